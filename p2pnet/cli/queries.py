@@ -18,6 +18,7 @@ from p2pnet.cli.jobs import progress_text, scores_of
 from p2pnet.cli.options import CommonOptions, client_options, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
+from p2pnet.node.timings import DRAIN_WAIT_S
 from p2pnet.wiring import Slot
 
 T = TypeVar("T")
@@ -27,7 +28,6 @@ _COMMUNITY_STATUS: Slot[Callable[..., Coroutine[Any, Any, tuple[Any, list[str]] 
     "community status"
 )
 
-DRAIN_TIMEOUT_S = 60.0
 VNODES_LISTED_MAX = 20  # `status` summarizes a larger network by host
 MOVES_LISTED_MAX = 5
 
@@ -324,7 +324,7 @@ def drain(data_dir: Path, as_json: bool) -> None:
     from p2pnet.v1 import control_pb2
 
     with query(data_dir) as client:
-        reply = client.run(client.session.ask_node(control_pb2.DrainRequest(), DRAIN_TIMEOUT_S))
+        reply = client.run(client.session.ask_node(control_pb2.DrainRequest(), DRAIN_WAIT_S))
     drained = json.loads(reply.json)
     lines = [f"{drained['moved']} VNodes moved away. The node accepts no new ones."]
     if drained["left"]:

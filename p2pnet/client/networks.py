@@ -49,7 +49,6 @@ from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, orchestrator_pb2, pno
 
 logger = logging.getLogger(__name__)
 
-CANCEL_TIMEOUT_S = 45.0  # for requests that make the orchestrator write to the log
 LEASE_TIMEOUT_S = 3.0
 DESCRIBE_TIMEOUT_S = 5.0
 HOSTS_ASKED = 8

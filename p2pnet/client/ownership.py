@@ -9,7 +9,7 @@ from contextlib import suppress
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, is_peer_id
 from p2pnet.base.tasks import ask_each
-from p2pnet.client.networks import CANCEL_TIMEOUT_S, NetworkInfo, access_of, check_owner
+from p2pnet.client.networks import NetworkInfo, access_of, check_owner
 from p2pnet.client.replicated_logs import ASKED_MAX
 from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, UsageError
@@ -18,6 +18,7 @@ from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.new_entries import new_access, new_cancellation
 from p2pnet.log.tickets import new_ticket
+from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.records.access import TICKET_MS_MAX, Access
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
@@ -75,7 +76,7 @@ async def change_access(
 async def write_access(session: Session, network: NetworkInfo, terms: common_pb2.Signed) -> None:
     """Writes signed access terms to a network's log. Raises like `Session.ask`."""
     request = orchestrator_pb2.AccessRequest(terms=terms)
-    await session.ask(network, request, timeout_s=CANCEL_TIMEOUT_S)
+    await session.ask(network, request, timeout_s=APPEND_TIMEOUT_S)
 
 
 def issue_ticket(
@@ -125,7 +126,7 @@ async def cancel(session: Session, network: NetworkInfo, owner: KeyPair, reason:
     request = orchestrator_pb2.CancelRequest(
         cancellation=new_cancellation(owner, network.network_id, reason, wall_ms())
     )
-    await session.ask(network, request, timeout_s=CANCEL_TIMEOUT_S)
+    await session.ask(network, request, timeout_s=APPEND_TIMEOUT_S)
     await reclaim(session, network.network_id)
 
 

@@ -35,6 +35,7 @@ from p2pnet.errors import (
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Hops
 from p2pnet.hops.refusals import CLOSED, NO_ACCESS, STILL_STORING
+from p2pnet.log.timings import SNAPSHOT_TIMEOUT_S
 from p2pnet.net.rpc.channel import Stream, method_of
 from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
@@ -67,7 +68,6 @@ CONTROL_TIMEOUT_S = 30.0
 SETTLE_S = 5.0  # how long a new client waits to learn the membership
 ASK_TIMEOUT_S = 10.0
 ASK_LIMIT_S = 60.0  # the total time to get an answer from any orchestrator
-SNAPSHOT_TIMEOUT_S = 65.0
 NETWORKS_MAX = 256
 _DOWNLOADS_BYTES_MAX = 8 << 30
 

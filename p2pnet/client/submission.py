@@ -27,6 +27,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import MATRICES
 from p2pnet.log.new_entries import first_access
 from p2pnet.log.replication.quorum import first_log_replicas, majority
+from p2pnet.log.timings import SUBMIT_TIMEOUT_S
 from p2pnet.log.trusted_nodes import TRUSTED_HOLDERS, on_trusted_nodes
 from p2pnet.records.access import ANYONE
 from p2pnet.records.community import Community
@@ -38,7 +39,6 @@ from p2pnet.v1 import common_pb2, data_pb2, gossip_pb2, log_pb2, orchestrator_pb
 
 logger = logging.getLogger(__name__)
 
-SUBMIT_TIMEOUT_S = 65.0
 ORCHESTRATORS_TRIED = 4
 SHARE_TIMEOUT_S = 10.0
 BLOB_COPIES = 3

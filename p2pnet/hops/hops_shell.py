@@ -27,6 +27,7 @@ from p2pnet.hops.frames import (
     Request,
 )
 from p2pnet.hops.protocol import UNKNOWN_BYTES_MAX, Cancelled, Requested, Requester, Responder
+from p2pnet.hops.timings import SERVED_IDLE_S, STREAM_IDLE_S
 from p2pnet.net.rpc.channel import Stream
 from p2pnet.net.rpc.dialer import Dialer, PeerContact
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, refusal_for
@@ -37,10 +38,8 @@ logger = logging.getLogger(__name__)
 CLIENT_STREAMS_MAX = 256
 OPEN_S = 15.0
 STREAM_S = 3600.0  # a stream's maximum age; no new requests in the last quarter
-IDLE_S = 120.0
 UNSENT_BYTES_MAX = 64 << 20  # per stream; beyond it callers wait
 
-SERVED_IDLE_S = 300.0  # longer than callers keep an idle stream
 STREAMS_MAX = 8  # per caller
 ALL_EXCHANGES_MAX = 4096  # of all callers together
 ALL_BYTES_MAX = 1 << 30  # received and not yet released, of all callers together
@@ -156,7 +155,7 @@ class _ClientStream:
         self._room = asyncio.Event()
         self._waiting: dict[int, asyncio.Future[Answer]] = {}
         self._users = 0
-        self._idle = loop.call_later(IDLE_S, self._check_idle)
+        self._idle = loop.call_later(STREAM_IDLE_S, self._check_idle)
 
     def takes_more(self) -> bool:
         """Whether it accepts new requests."""
@@ -288,10 +287,10 @@ class _ClientStream:
 
     def _check_idle(self) -> None:
         quiet_s = self._loop.time() - self._used_at
-        if quiet_s >= IDLE_S and not self._users:
+        if quiet_s >= STREAM_IDLE_S and not self._users:
             self._drop(self)
         else:
-            self._idle = self._loop.call_later(max(IDLE_S - quiet_s, 1.0), self._check_idle)
+            self._idle = self._loop.call_later(max(STREAM_IDLE_S - quiet_s, 1.0), self._check_idle)
 
 
 def _fail(answer: asyncio.Future[Answer], error: Exception) -> None:

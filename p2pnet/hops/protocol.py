@@ -29,11 +29,11 @@ from p2pnet.hops.frames import (
     request_of,
 )
 from p2pnet.hops.refusals import BUSY, TOO_LARGE, refusal
+from p2pnet.hops.timings import REPLY_S
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 UNKNOWN_BYTES_MAX = 64 << 20  # payload for a network that this host does not know (yet)
 ARRIVE_S_MAX = 600.0  # to receive a payload
-REPLY_S = 0.5  # reserved from a caller's timeout for replying that it expired
 ID_MAX = (1 << 63) - 1
 NO_ROOM = "too many of your requests are in progress; retry later"
 

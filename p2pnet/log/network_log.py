@@ -19,6 +19,7 @@ from p2pnet.log.history import History
 from p2pnet.log.replication import proposer as writing
 from p2pnet.log.replication import reader as reading
 from p2pnet.log.replication.quorum import add_proof
+from p2pnet.log.timings import REPLICA_TIMEOUT_S
 from p2pnet.v1 import common_pb2, log_pb2
 
 
@@ -113,7 +114,6 @@ class Log(ABC):
 
 logger = logging.getLogger(__name__)
 
-CALL_TIMEOUT_S = 1.5
 
 WriteDriver = Driver[writing.Event, writing.Effect, None]
 ReadDriver = Driver[reading.Event, reading.Effect, None]
@@ -198,7 +198,9 @@ class LogOnPeers(Log):
 
     async def _ask(self, ask: reading.Ask, driver: ReadDriver) -> None:
         try:
-            reply = await self._swarm.call(ask.log_replica, ask.request, timeout_s=CALL_TIMEOUT_S)
+            reply = await self._swarm.call(
+                ask.log_replica, ask.request, timeout_s=REPLICA_TIMEOUT_S
+            )
         except P2PNetError as error:
             driver.feed(reading.Missed(ask.log_replica, str(error)))
             return
@@ -209,7 +211,7 @@ class LogOnPeers(Log):
         reply: Message | None = None
         try:
             for request in send.requests:
-                timeout_s = CALL_TIMEOUT_S + writing.transfer_s(request.ByteSize())
+                timeout_s = REPLICA_TIMEOUT_S + writing.transfer_s(request.ByteSize())
                 reply = await self._swarm.call(send.log_replica, request, timeout_s=timeout_s)
         except RemoteError as error:
             if not isinstance(send.requests[-1], log_pb2.LearnRequest):

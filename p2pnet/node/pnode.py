@@ -54,12 +54,12 @@ from p2pnet.node.nat.direct_routes import DirectRoutes
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.node.persistence import Ports
 from p2pnet.node.roles import Drainer, Roles, Services
+from p2pnet.node.timings import DRAIN_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
 MAINTENANCE_EVERY_S = 1.0
 ADDRS_EVERY = 3  # rounds of maintenance, since listing the interfaces takes a millisecond
-DRAIN_TIMEOUT_S = 30.0
 GOODBYE_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 5.0
 GRACE_S = 0.5

@@ -16,12 +16,10 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas, others
 from p2pnet.hops.refusals import BUSY, STATE_LOST
 from p2pnet.log.history import History
+from p2pnet.log.timings import ALLOCATE_TIMEOUT_S, CLAIM_LEASE_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, by_host, locations
-from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
-
-ALLOCATE_TIMEOUT_S = 5.0
 
 
 def allocate_requests(
@@ -147,7 +145,7 @@ class PendingAllocation:
             network.graph,
             claim,
             self.replicas,
-            lease_s=LEASE_S,
+            lease_s=CLAIM_LEASE_S,
             step=network.committed_step,
             states=network.states,
             state_url=network.parsed_manifest.state_url,

@@ -19,11 +19,11 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import DRAINING, FAILED, raise_refusal
 from p2pnet.log.frozen import States
 from p2pnet.log.network_log import Log
+from p2pnet.log.timings import CLAIM_LEASE_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.orchestrator.placement.eligibility import eligibility_note, eligible
 from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_for, unplanned
 from p2pnet.orchestrator.placement.replicas import NO_LIMITS
@@ -110,7 +110,7 @@ class Publisher:
 
     def __init__(self, swarm: Peers, state: ControllerState) -> None:
         self._swarm, self._state = swarm, state
-        self._ttl_s = LEASE_S
+        self._ttl_s = CLAIM_LEASE_S
         self._records = OwnRecords(swarm.keypair)
         self._keys: dict[bytes, None] = {}
         self._term, self._network = 0, b""  # the newest network record

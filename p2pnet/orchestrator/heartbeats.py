@@ -11,20 +11,17 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.hops.refusals import CLOSED, STALE_TERM, UNKNOWN_TERM
 from p2pnet.hops.traffic import EDGES_MAX
+from p2pnet.log.timings import CLAIM_LEASE_S, HEARTBEAT_S, IDLE_HEARTBEAT_S, TRAFFIC_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, by_host
 from p2pnet.v1 import common_pb2, pnode_pb2
 
-LEASE_S = 60
-HEARTBEAT_S = 1.0
 HEARTBEAT_TIMEOUT_S = 2.0
 # Heartbeats slow down once a network has had no feeder and no missed heartbeat for this long.
 IDLE_AFTER_S = 60.0
-IDLE_HEARTBEAT_S = 5
 # Refusals that show that a host knows a different claim; the log decides which is valid. This
 # differs from the classification for callers in `hops.refusals`: a full host has the same claim.
 CLAIM_CONFLICTS = STALE_TERM, UNKNOWN_TERM, CLOSED
-TRAFFIC_S = 10.0  # longer than the heartbeat interval
 HOSTS_MAX = 1024
 
 
@@ -86,7 +83,7 @@ class Heartbeats:
         request = pnode_pb2.HeartbeatRequest(
             network_id=network.history.network_id,
             epoch=network.term,
-            lease_s=LEASE_S,
+            lease_s=CLAIM_LEASE_S,
             every_s=every_s,
             moved=network.assignment.to_proto() if network.assignment.number else None,
             access=network.history.access,

@@ -13,6 +13,7 @@ from p2pnet.base.keys import short
 from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas
 from p2pnet.hops.refusals import BUSY, FAILED
 from p2pnet.log.history import claims_left
+from p2pnet.log.timings import PREFETCH_TIMEOUT_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, by_host
 from p2pnet.orchestrator.placement.replicas import replica_count
@@ -22,7 +23,6 @@ from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.v1 import pnode_pb2
 
 TRIES = 3
-READY_TIMEOUT_S = 30.0
 LOG_REPLICA_GONE_S = 30.0
 # How long new peers must stay before an idle network adds them as log replicas.
 MORE_LOG_REPLICAS_S = 300.0
@@ -133,7 +133,7 @@ class Migrations:
                     vnodes=vnodes,
                     states={v: network.states[v] for v in vnodes if v in network.states},
                 )
-                network.out.append(m.CallHost(host, request, READY_TIMEOUT_S))
+                network.out.append(m.CallHost(host, request, PREFETCH_TIMEOUT_S))
 
     def _refuse_leaves(self, reason: str) -> None:
         why = f"no other peer can take the VNodes: {reason}"

@@ -13,7 +13,9 @@ from p2pnet.base.keys import peer_id_of
 from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_TERM
+from p2pnet.hops.timings import TRAIN_TIMEOUT_S
 from p2pnet.log.permissions import FEED
+from p2pnet.log.timings import APPEND_WAIT_S, COMMIT_WAIT_S
 from p2pnet.net.rpc.methods import Caller, Method, refusal_for, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_shell import ControllerShell
@@ -23,9 +25,6 @@ from p2pnet.records.access import EXPORT, TRAIN
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
-TRAIN_TIMEOUT_S = 7 * 24 * 3600.0
-COMMIT_TIMEOUT_S = 60.0
-CANCEL_TIMEOUT_S = 40.0
 RESOLVE_TIMEOUT_S = 5.0
 
 
@@ -97,13 +96,13 @@ class NetworkCalls:
         network = await self._use(request.network_id, USED_S)
         state = network.state
         state.permissions.authorize(caller, EXPORT)
-        await network.ask(m.SnapshotRequested, COMMIT_TIMEOUT_S)
+        await network.ask(m.SnapshotRequested, COMMIT_WAIT_S)
         return pb.CommitReply(step=state.committed_step, states=state.states)
 
     async def _cancel(self, request: pb.CancelRequest, caller: Caller) -> pb.CancelReply:
         network = await self._use(_network_id_in(log_pb2.Cancellation, request.cancellation))
         cancel = partial(m.CancelRequested, cancellation=request.cancellation)
-        await network.ask(cancel, CANCEL_TIMEOUT_S)
+        await network.ask(cancel, APPEND_WAIT_S)
         return pb.CancelReply()
 
     async def _access(self, request: pb.AccessRequest, caller: Caller) -> pb.AccessReply:
@@ -111,7 +110,7 @@ class NetworkCalls:
         if why := self._too_old(network.state, request.terms):
             raise RefusedError(why, code=BAD_REQUEST)
         statement = partial(m.StatementRequested, what="access", signed=request.terms)
-        await network.ask(statement, CANCEL_TIMEOUT_S)
+        await network.ask(statement, APPEND_WAIT_S)
         return pb.AccessReply()
 
     def _too_old(self, state: ControllerState, signed: common_pb2.Signed) -> str:
@@ -143,7 +142,7 @@ class NetworkCalls:
             may_train=may_train,
             by_governor=signer in self._governors(network.state),
         )
-        await network.ask(statement, CANCEL_TIMEOUT_S)
+        await network.ask(statement, APPEND_WAIT_S)
         return pb.JobReply()
 
     def _governors(self, state: ControllerState) -> tuple[str, ...]:

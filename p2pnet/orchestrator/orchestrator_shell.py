@@ -38,13 +38,14 @@ from p2pnet.hops.refusals import (
 from p2pnet.log.cache import LogCache
 from p2pnet.log.history import History
 from p2pnet.log.jobs import OpenJob
+from p2pnet.log.timings import CLAIM_LEASE_S, PLACE_WAIT_S, SUBMIT_HANDLER_S
 from p2pnet.log.trusted_nodes import why_not_run
 from p2pnet.net.rpc.methods import Caller, Method, served
+from p2pnet.node.timings import LEAVE_TIMEOUT_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_shell import ControllerShell, call_host
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.orchestrator.leader_takeover import (
     KnownNetwork,
     closed_by_owner,
@@ -78,8 +79,6 @@ CLEAN_EVERY_S = 3600.0
 FORMER_MAX = 256
 LOGS_MAX = 8
 SUCCESSORS_ASKED = 4
-SETTLE_TIMEOUT_S = 50.0
-LEAVE_TIMEOUT_S = 14.0
 RESIGN_TIMEOUT_S = 6.0
 SUCCEED_TIMEOUT_S = 6.0
 
@@ -138,7 +137,7 @@ class Orchestrator:
         """The gRPC methods."""
         methods = {
             **self._calls.methods(),
-            **served(self._submit, timeout_s=SETTLE_TIMEOUT_S + 10),
+            **served(self._submit, timeout_s=SUBMIT_HANDLER_S),
             **served(self._leaving, self._lease, self._succeed, self._sight, self._standings),
             **served(self._overview),
         }
@@ -246,7 +245,7 @@ class Orchestrator:
             network = self._start_controller(request.manifest, manifest, graph, history, request)
             network.feed(m.Begin("submitted"))
         try:
-            await asyncio.wait_for(network.settled.wait(), SETTLE_TIMEOUT_S)
+            await asyncio.wait_for(network.settled.wait(), PLACE_WAIT_S)
         except TimeoutError:
             state = network.state
             raise RefusedError(
@@ -446,11 +445,11 @@ class Orchestrator:
         if request.network_id in self._stored and not self._draining:
             # This node would load it. Term 0 ranks it below a node that has done so, and any reply
             # keeps earlier versions from taking it over.
-            return pb.LeaseReply(lease_s=LEASE_S)
+            return pb.LeaseReply(lease_s=CLAIM_LEASE_S)
         network = self._find(request.network_id)
         if not network.core.holds(self._swarm.now()):
             raise RefusedError("this orchestrator cannot write the network's log", code=BUSY)
-        return pb.LeaseReply(epoch=network.state.term, lease_s=LEASE_S)
+        return pb.LeaseReply(epoch=network.state.term, lease_s=CLAIM_LEASE_S)
 
     async def _leaving(self, request: pb.LeavingRequest, caller: Caller) -> pb.LeavingReply:
         return pb.LeavingReply(moved=await self.move_away(caller.peer_id))

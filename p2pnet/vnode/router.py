@@ -24,6 +24,7 @@ from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.peers import Peers, find_allocations, may_compute
 from p2pnet.hops.refusals import LEASE_EXPIRED, NOT_HOSTED, Meaning, meaning
 from p2pnet.hops.tensors import CodecChooser
+from p2pnet.hops.timings import HOP_TIMEOUT_S, SLOWEST_BYTES_PER_S
 from p2pnet.hops.traffic import Traffic
 from p2pnet.net.rpc.methods import refusal_for
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -34,8 +35,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-HOP_TIMEOUT_S = 5.0  # plus the time for the payload at SLOWEST_BYTES_S
-SLOWEST_BYTES_S = 128 << 10  # slower links are too slow for training
 BUSY_LIMIT_S = 60.0  # how long to retry while a host is busy; see `_busy_limit_s`
 HOSTS_MAX = 1024
 UNDER_WAY_MAX = 8  # messages in transit per edge; more wait
@@ -244,7 +243,7 @@ class HopRouter:
                 except RefusedError as refused:
                     return refusal_for(refused)
             began = self._swarm.now()
-            timeout_s = HOP_TIMEOUT_S + size_bytes / SLOWEST_BYTES_S
+            timeout_s = HOP_TIMEOUT_S + size_bytes / SLOWEST_BYTES_PER_S
             if (
                 isinstance(request, vnode_pb2.FollowRequest)
                 or not request.also

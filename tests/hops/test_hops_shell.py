@@ -317,7 +317,7 @@ def test_one_subnet_cannot_use_up_a_hosts_requests_with_many_keys() -> None:
 
 @pytest.mark.more
 async def test_a_stream_that_is_idle_closes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hops_shell, "IDLE_S", 0.05)
+    monkeypatch.setattr(hops_shell, "STREAM_IDLE_S", 0.05)
 
     async with a_host(serving().method) as (host, hops, contact, _):
         await hops.hop(contact, train(), b"x", timeout_s=5)

@@ -17,10 +17,11 @@ from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim
 from p2pnet.log.replication.quorum import LOG_REPLICAS
+from p2pnet.log.timings import IDLE_HEARTBEAT_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_state import Phase
-from p2pnet.orchestrator.heartbeats import IDLE_AFTER_S, IDLE_HEARTBEAT_S
+from p2pnet.orchestrator.heartbeats import IDLE_AFTER_S
 from p2pnet.orchestrator.migrations import MORE_LOG_REPLICAS_S
 from p2pnet.orchestrator.requests import SNAPSHOT_S
 from p2pnet.orchestrator.training.snapshots import copies_of

@@ -11,9 +11,9 @@ import click
 
 from p2pnet.cli.node.join import join
 from p2pnet.cli.options import AnyPath, data_dir_option
+from p2pnet.node.timings import SERVICE_STOP_S
 
 NAME = "p2pnet"
-STOP_S = 45  # a leaving node moves its VNodes away for up to 30 s
 _UNIT = """\
 [Unit]
 Description=p2pnet node
@@ -64,7 +64,7 @@ def _program() -> list[str]:
 
 
 def _unit(command: list[str]) -> str:
-    return _UNIT.format(command=" ".join(map(_quoted, command)), stop_s=STOP_S)
+    return _UNIT.format(command=" ".join(map(_quoted, command)), stop_s=SERVICE_STOP_S)
 
 
 def _quoted(word: str) -> str:
@@ -80,7 +80,7 @@ def _plist(command: list[str]) -> str:
         "ProgramArguments": command,
         "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False},
-        "ExitTimeOut": STOP_S,
+        "ExitTimeOut": SERVICE_STOP_S,
         "LowPriorityIO": True,
     }
     return plistlib.dumps(job, sort_keys=False).decode()

@@ -11,8 +11,7 @@ from p2pnet.base.units import parse_duration
 from p2pnet.cli.options import Parsed, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
-
-TIMEOUT_S = 60.0
+from p2pnet.node.timings import DRAIN_WAIT_S
 
 
 @click.command()
@@ -35,7 +34,7 @@ def pause(for_s: float | None, data_dir: Path, as_json: bool) -> None:
         raise UsageError("--for must be longer than zero: use for example --for 2h, or omit it")
     request = control_pb2.PauseRequest(for_s=for_s or 0)
     with query(data_dir) as client:
-        reply = client.run(client.session.ask_node(request, TIMEOUT_S))
+        reply = client.run(client.session.ask_node(request, DRAIN_WAIT_S))
     drained = json.loads(reply.json)
     text = f"Paused. {drained['moved']} VNodes moved away; `p2pnet resume` ends the pause."
     if drained["left"]:
@@ -54,5 +53,5 @@ def resume(data_dir: Path, as_json: bool) -> None:
     from p2pnet.v1 import control_pb2
 
     with query(data_dir) as client:
-        client.run(client.session.ask_node(control_pb2.ResumeRequest(), TIMEOUT_S))
+        client.run(client.session.ask_node(control_pb2.ResumeRequest(), DRAIN_WAIT_S))
     print_result({"paused": False}, as_json, "The node accepts VNodes again.")

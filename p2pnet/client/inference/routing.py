@@ -32,6 +32,7 @@ from p2pnet.hops.otlp import begin_tracing
 from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
+from p2pnet.hops.timings import HOP_TIMEOUT_S
 from p2pnet.v1 import gossip_pb2, vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
@@ -117,7 +118,6 @@ async def send_to_vnode(
     raise TransientError(why, vnode)
 
 
-HOP_TIMEOUT_S = 5.0
 REQUEST_ID_BYTES = 16
 LOOK_AGAIN_S = 1.0  # interval between lookups of peers that serve the whole network
 

@@ -27,11 +27,10 @@ from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.tensors import AUTO, LOSSY, RAW, Array, codec_of, encode, encode_all
+from p2pnet.hops.timings import HOP_TIMEOUT_S, SLOWEST_BYTES_PER_S
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 HOPS_MAX = 32  # in transit at a time
-HOP_TIMEOUT_S = 5.0
-SLOWEST_BYTES_PER_S = 128 << 10  # slower connections are too slow for training
 BUSY_S = 15.0  # how long to retry while a host is busy and nothing is decided, plus a slow step
 BUSY_PAUSE_S = 0.01  # between tries; doubles up to BUSY_PAUSE_MAX_S
 BUSY_PAUSE_MAX_S = 0.5

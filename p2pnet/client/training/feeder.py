@@ -27,12 +27,12 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.graph.data_parallel import ReplicaAssignment
+from p2pnet.hops.timings import FEEDER_STALL_S
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
 RESULT_S = 2.0  # to wait for results of steps that were decided while disconnected
-STALL_S = 20.0  # without a decision after sending a batch, before reporting a failure
-STALL_MAX_S = 160.0  # the wait doubles up to this: a recovery may take longer than STALL_S
+STALL_MAX_S = 160.0  # the wait doubles up to this: a recovery may take longer than FEEDER_STALL_S
 # While hosts report work, a step may take this long plus its batch's `slow_s`. The limit is for
 # hosts that hang in a computation, or lie. It doubles whenever it is exceeded, up to a factor.
 WORKING_S, SLOWER_MAX = 600.0, 64
@@ -112,7 +112,7 @@ class FeederCore:
         self._sent_decision = 0  # the newest decision sent to hosts in this term
         self._norms: tuple[float, ...] = ()  # of the last decided steps
         self._norms_kept = 0
-        self._usual_stall_s = self._stall_s = STALL_S
+        self._usual_stall_s = self._stall_s = FEEDER_STALL_S
         self._assignment = ReplicaAssignment(1, {})
         self._ending = False
         self._pausing_since: float | None = None  # waiting until all kept batches are committed
@@ -197,7 +197,7 @@ class FeederCore:
                 self._window = max(self._window, event.window)
                 self._norms_kept = min(event.norms, NORMS_MAX)
                 self._keeps_more = event.keeps_more
-                self._usual_stall_s = self._stall_s = STALL_S + event.slow_step_s
+                self._usual_stall_s = self._stall_s = FEEDER_STALL_S + event.slow_step_s
                 self._assignment = ReplicaAssignment(event.shards, self._assignment.replicas)
             case ev.BatchGiven():
                 assert self._started

@@ -42,13 +42,13 @@ from p2pnet.graph.draft import SOME
 from p2pnet.hops.otlp import begin_tracing
 from p2pnet.hops.spans import Fields, Tracing
 from p2pnet.hops.tensors import Array
+from p2pnet.hops.timings import TRAIN_TIMEOUT_S
 from p2pnet.v1 import orchestrator_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-STREAM_TIMEOUT_S = 7 * 24 * 3600.0
 STATUS_S = 3.0
 COPYING_S = 5.0
 COPYING = "all steps are done: replicating the weights to other machines"
@@ -305,7 +305,7 @@ class TrainingRun:
     ) -> None:
         try:
             async with self._session.stream(
-                to.peer, "Orchestrator/Train", pb.TrainEvent, timeout_s=STREAM_TIMEOUT_S
+                to.peer, "Orchestrator/Train", pb.TrainEvent, timeout_s=TRAIN_TIMEOUT_S
             ) as stream:
 
                 async def send() -> None:

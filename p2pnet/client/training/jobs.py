@@ -14,7 +14,7 @@ from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.networks import CANCEL_TIMEOUT_S, access_of, describe
+from p2pnet.client.networks import access_of, describe
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import smallest_batch
 from p2pnet.client.training.data_sources import Data
@@ -31,6 +31,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
 from p2pnet.log.jobs import BY_PROGRAM, KEPT_MAX, STEPS_MAX, STOPPED, begun, sign_end, sign_job
+from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_metrics import seconds_left
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
@@ -230,7 +231,7 @@ async def write(session: Session, network: NetworkInfo, terms: common_pb2.Signed
     """Asks the orchestrator to append a signed job statement to the network's log."""
     try:
         await session.ask(
-            network, orchestrator_pb2.JobRequest(terms=terms), timeout_s=CANCEL_TIMEOUT_S
+            network, orchestrator_pb2.JobRequest(terms=terms), timeout_s=APPEND_TIMEOUT_S
         )
     except RefusedError as error:
         raise UsageError(f"{network.name}: {error}") from None

@@ -15,9 +15,8 @@ from aiohttp import web
 
 from p2pnet.client.session import Session
 from p2pnet.net import identity
+from p2pnet.node.timings import DRAIN_WAIT_S
 from p2pnet.v1 import control_pb2
-
-DRAIN_S = 60.0
 
 
 def token_of(data_dir: Path) -> str:
@@ -42,12 +41,14 @@ class Controls:
         """POST /pause, or /pause?for_s=SECONDS: as `p2pnet pause --json`."""
         self._check_token(request)
         pause = control_pb2.PauseRequest(for_s=_seconds(request.query.get("for_s")))
-        return web.json_response(json.loads((await self._session.ask_node(pause, DRAIN_S)).json))
+        return web.json_response(
+            json.loads((await self._session.ask_node(pause, DRAIN_WAIT_S)).json)
+        )
 
     async def resume(self, request: web.Request) -> web.Response:
         """POST /resume: as `p2pnet resume --json`."""
         self._check_token(request)
-        await self._session.ask_node(control_pb2.ResumeRequest(), DRAIN_S)
+        await self._session.ask_node(control_pb2.ResumeRequest(), DRAIN_WAIT_S)
         return web.json_response({"paused": False})
 
     def _check_token(self, request: web.Request) -> None:

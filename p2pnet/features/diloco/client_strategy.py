@@ -8,12 +8,12 @@ from contextlib import closing
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.drivers import RunProgress, StepDriver
 from p2pnet.client.training.feeder_events import with_cure
-from p2pnet.client.training.feeder_shell import STREAM_TIMEOUT_S
 from p2pnet.client.training.strategy import TrainingStrategy
 from p2pnet.errors import BatchError, RefusedError, UnreachableError
 from p2pnet.features.diloco.inner_loop import time_inner_step
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
+from p2pnet.hops.timings import TRAIN_TIMEOUT_S
 from p2pnet.v1 import log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 from p2pnet.vnode.executor import ComputePool
@@ -51,7 +51,7 @@ class _RoundsDriver(StepDriver):
     async def _train_to(self, orchestrator: str, step: int) -> pb.TrainDone:
         begin = pb.TrainBegin(network_id=self._network.info.network_id, for_job=True)
         async with self._network.session.stream(
-            orchestrator, "Orchestrator/Train", pb.TrainEvent, timeout_s=STREAM_TIMEOUT_S
+            orchestrator, "Orchestrator/Train", pb.TrainEvent, timeout_s=TRAIN_TIMEOUT_S
         ) as stream:
             await stream.write(pb.TrainCommand(begin=begin))
             await stream.write(pb.TrainCommand(end=pb.TrainEnd(last_step=step)))

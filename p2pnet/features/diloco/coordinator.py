@@ -16,11 +16,12 @@ from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import TRAINERS_MAX, assignment_in, samples_of
-from p2pnet.features.diloco.participants import IDLE_EVERY_S, Participant, Participants
+from p2pnet.features.diloco.participants import Participant, Participants
 from p2pnet.features.diloco.planners import Plan
 from p2pnet.features.diloco.round_commits import with_holders
 from p2pnet.features.diloco.round_status import round_detail, round_status
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
+from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.diloco.verified_rounds import Finding, RoundVerification, SignedUpdate
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.deadlines import slow_step_s
@@ -138,7 +139,7 @@ class DilocoTraining(RoundStrategy):
                 count += not worker.ready
                 self._ask(peer)
             else:
-                worker.at = now + IDLE_EVERY_S
+                worker.at = now + IDLE_POLL_S
 
     def _forget_rounds(self) -> None:
         self._round, self._ahead_since = None, math.inf
@@ -169,7 +170,7 @@ class DilocoTraining(RoundStrategy):
         elif takes_part and self._open:
             worker.at = now  # that poll was about the previous round
         elif reply.ready:
-            worker.at = now + IDLE_EVERY_S
+            worker.at = now + IDLE_POLL_S
 
     @property
     def _open(self) -> rounds.Round | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
+from p2pnet.features.diloco.timings import BUSY_POLL_S, POLL_TIMEOUT_S
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
 from p2pnet.orchestrator.controller_events import CallHost
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -12,8 +13,6 @@ from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
 from p2pnet.orchestrator.training.snapshots import States
 from p2pnet.v1.pnode_pb2 import RoundRequest
 
-ASK_TIMEOUT_S = 20.0  # a long poll: the peer waits briefly for news before it replies
-EVERY_S, IDLE_EVERY_S = 0.5, 5.0  # between the polls of a peer with work, and of one without
 FIRST_RETRY_S = 0.5  # after a peer's first failure to train
 REFUSED_S = 30.0  # before a peer that refused is polled again
 FASTER_MAX = 4.0  # a claimed speed counts up to this multiple of the observed one
@@ -72,14 +71,18 @@ class Participants:
     def poll(self, peer: str, request: RoundRequest) -> None:
         """Sends a request, whose reply the peer's next poll waits for."""
         worker, network = self.by_peer[peer], self._network
-        worker.is_polled, worker.invited, worker.at = True, not worker.why, network.now + EVERY_S
+        worker.is_polled, worker.invited, worker.at = (
+            True,
+            not worker.why,
+            network.now + BUSY_POLL_S,
+        )
         request.keepers.extend(network.history.log_replicas)
         self.tell(peer, request)
 
     def tell(self, peer: str, request: RoundRequest) -> None:
         """Sends a request besides the polls."""
         request.manifest.CopyFrom(self._network.manifest)
-        self._network.out.append(CallHost(peer, request, ASK_TIMEOUT_S))
+        self._network.out.append(CallHost(peer, request, POLL_TIMEOUT_S))
 
     def job_begins(self) -> None:
         """Polls all peers again, since earlier refusals and failures may not apply to this job."""

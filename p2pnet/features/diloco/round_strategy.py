@@ -14,11 +14,12 @@ from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.forecast import forecast
-from p2pnet.features.diloco.participants import EVERY_S, Participant, Participants
+from p2pnet.features.diloco.participants import Participant, Participants
 from p2pnet.features.diloco.planners import RoundPlanner, planner_for
 from p2pnet.features.diloco.round_commits import serve_commit
 from p2pnet.features.diloco.round_status import RoundView, mean_step, report_end
 from p2pnet.features.diloco.round_times import RoundTimes
+from p2pnet.features.diloco.timings import BUSY_POLL_S, SILENT_PEER_S
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.orchestrator import controller_events as m
@@ -31,7 +32,6 @@ from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
 
 GATHER_S = 20.0  # how long the first ready peer waits for others
-SILENT_S = 30.0
 RETRY_S = 5.0
 
 
@@ -121,8 +121,8 @@ class RoundStrategy(TrainingStrategy):
                 self._take_reply(peer, worker, request, event.reply)
             except RemoteError as error:
                 self._refused(peer, request, 0, str(error))
-        elif event.code in (0, BUSY) and now < worker.heard_at + SILENT_S:
-            worker.at = now + EVERY_S
+        elif event.code in (0, BUSY) and now < worker.heard_at + SILENT_PEER_S:
+            worker.at = now + BUSY_POLL_S
         else:
             self._refused(peer, request, event.code, event.reason)
         self._after_poll(peer, event)

@@ -31,7 +31,6 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 logger = logging.getLogger(__name__)
 
 FETCHED_AT_ONCE = 4
-WAITS_S = 5.0  # how long a call waits for progress (long polling)
 
 
 @cache

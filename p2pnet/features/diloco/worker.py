@@ -26,7 +26,8 @@ from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.community.worker import CommunityWorker
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress
 from p2pnet.features.diloco.round_base import RoundBase
-from p2pnet.features.diloco.round_trainer import WAITS_S, RoundTrainer, refusal_of
+from p2pnet.features.diloco.round_trainer import RoundTrainer, refusal_of
+from p2pnet.features.diloco.timings import EVICTABLE_S, NOTICE_S, POLL_LEASE_S, POLL_WAIT_S
 from p2pnet.features.diloco.worker_state import LocalRound, WorkerNetwork
 from p2pnet.features.diloco.worker_updates import WorkerUpdates
 from p2pnet.hops.peers import Peers
@@ -49,9 +50,6 @@ from p2pnet.vnode.hosting.spare_memory import SpareMemory
 logger = logging.getLogger(__name__)
 
 NETWORKS_MAX = 4
-LEASE_S = 60.0  # after the last call
-IDLE_S = 15.0  # without a call, after which a network may be evicted: its job is probably over
-NOTICE_S = 200.0  # for which one without an end applies: two polls of a stranger
 NOTICE_CHARS_MAX = 400
 
 
@@ -137,7 +135,7 @@ class DilocoWorker(RoundWorker):
                 self._networks.pop(network_id, None)
                 self._communities.pop(network_id, None)
             raise
-        entry.until = loop_time() + LEASE_S
+        entry.until = loop_time() + POLL_LEASE_S
         self._alarm.by(entry.until)
         if (worker := self._communities.get(network_id)) is not None:
             return await worker.round(request)
@@ -148,7 +146,7 @@ class DilocoWorker(RoundWorker):
         self._advance(network_id, entry, request)
         works = entry.local.work, entry.local.trains, entry.replay
         if under_way := [work for work in works if work is not None and not work.done()]:
-            await asyncio.wait(under_way, timeout=WAITS_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(under_way, timeout=POLL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
             self._advance(network_id, entry, request)  # starts the next phase, if any
         local = entry.local
         if local.problem is not None:
@@ -274,7 +272,7 @@ class DilocoWorker(RoundWorker):
     def _end_idlest(self) -> bool:
         """Evicts the network that has been idle longest. Returns False if none is idle."""
         network_id = min(self._networks, key=lambda name: self._networks[name].until)
-        is_idle = self._networks[network_id].until - LEASE_S + IDLE_S <= loop_time()
+        is_idle = self._networks[network_id].until - POLL_LEASE_S + EVICTABLE_S <= loop_time()
         if is_idle:
             self._end(network_id)
         return is_idle

@@ -28,9 +28,9 @@ from p2pnet.log.replication.quorum import (
 )
 from p2pnet.log.replication.replica import BATCH_ENTRIES, ROUND_MAX, to_ballot, to_key
 from p2pnet.log.restrictions import check_new_entry, why_refused
+from p2pnet.log.timings import ROUND_TIMEOUT_S
 from p2pnet.v1 import common_pb2, log_pb2
 
-ROUND_TIMEOUT_S = 2.0
 BACKOFF_S = 0.05  # the mean wait after the first round; doubles each round
 BACKOFF_MAX_S = 2.0
 ROUNDS_MAX = 12

@@ -21,13 +21,13 @@ from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import add_decided, describe_failures, majority
 from p2pnet.log.replication.replica_store import BYTES_MAX
+from p2pnet.log.timings import ROUND_TIMEOUT_S
 from p2pnet.records.manifest import check_log_replicas
 from p2pnet.v1 import common_pb2, log_pb2
 
 GRACE_S = 0.3  # how long to wait for further replies after a quorum
 ROUNDS_MAX = 4
 PAUSE_S = 0.1  # before the second round; doubles each round
-ROUND_TIMEOUT_S = 2.0
 NAMED_MAX = 32  # how many hinted replicas are followed up
 
 

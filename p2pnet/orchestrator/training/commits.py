@@ -11,6 +11,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.errors import RemoteError
 from p2pnet.graph.deadlines import slow_step_s
 from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
+from p2pnet.hops.timings import STORE_TIMEOUT_S
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.log.new_entries import new_commit
 from p2pnet.log.restrictions import check_new_entry
@@ -31,7 +32,6 @@ from p2pnet.records.access import ANYONE
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 COMMIT_RETRY_S = 2.0
-STORE_TIMEOUT_S = 30.0
 RETAIN_TIMEOUT_S = 2.0
 UPLOAD_BYTES_PER_S = 1_000_000  # assumed for timeouts: a slow volunteer's uplink
 

@@ -22,9 +22,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from p2pnet.base.core import Tick
+from p2pnet.hops.timings import STEP_STALL_S
 
-# If only some VNodes have reported a step for this long, a message or a host was lost.
-STALL_S = 10.0
 SNAPSHOT_SHARE = 0.1  # of the time, at most, for snapshots that are taken because of their age
 
 
@@ -183,7 +182,7 @@ class StepLedger:
     norms_kept: int = 1
     attempt: int = 0
     checked: bool = False
-    patience_s: float = STALL_S
+    patience_s: float = STEP_STALL_S
     age_max_s: float = math.inf
     began_at: float = 0.0
     last: Decide | None = field(init=False, default=None)  # the last decision

@@ -11,6 +11,7 @@ import math
 from p2pnet.base.core import Tick
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import LOCAL
+from p2pnet.hops.timings import WORKING_EVERY_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training import step_ledger
@@ -23,7 +24,6 @@ from p2pnet.v1.orchestrator_pb2 import ReportRequest
 
 SNAPSHOT_RETRY_S = 5.0  # after a host could not store its states
 # In a packed network, whose steps may take an hour:
-WORKING_EVERY_S = 5.0  # between messages that keep the feeder waiting
 SNAPSHOT_AGE_MAX_S = 300.0  # limits the work that a failure undoes
 
 
@@ -123,7 +123,7 @@ class SynchronousTraining(TrainingStrategy):
             norms_kept=graph.staleness + 1,
             attempt=network.assignment.number,
             checked=self._verifier is not None,
-            patience_s=step_ledger.STALL_S + graph.slow_step_s,
+            patience_s=step_ledger.STEP_STALL_S + graph.slow_step_s,
             age_max_s=SNAPSHOT_AGE_MAX_S if graph.max_length else math.inf,
             began_at=network.now,
         )

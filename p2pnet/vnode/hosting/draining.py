@@ -10,17 +10,17 @@ from dataclasses import dataclass, field, replace
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError
 from p2pnet.hops.peers import Peers
+from p2pnet.hops.timings import DROP_AFTER_S
 from p2pnet.node.contribution import DrainResult
 from p2pnet.node.roles import Drainer, LocalOrchestrator
+from p2pnet.node.timings import TELL_TIMEOUT_S
 from p2pnet.v1 import orchestrator_pb2
 from p2pnet.vnode.hosting.host_shell import Host
 
 logger = logging.getLogger(__name__)
 
-TELL_TIMEOUT_S = 15.0
 EMPTIED_S = 2.0
 EMPTIED_CHECKS = 20
-DROP_AFTER_S = 6.0  # shorter than an orchestrator's timeout for a stalled step
 
 
 @dataclass(eq=False)

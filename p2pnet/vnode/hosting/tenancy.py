@@ -19,6 +19,7 @@ from p2pnet.base.core import Tick
 from p2pnet.errors import LocalError, RefusedError, RemoteError
 from p2pnet.hops.refusals import BAD_REQUEST, FAILED, NOT_GRANTED, NOT_IN_SERVICE
 from p2pnet.log.entries import parse_entry, placement_of
+from p2pnet.log.timings import ALLOCATE_WAIT_S, PREFETCH_WAIT_S, QUIET_BEATS, QUIET_S
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import AllocateRequest, DropRequest, HeartbeatRequest, ReadyRequest
 from p2pnet.vnode.hosting import tenancy_events as m
@@ -51,12 +52,6 @@ logger = logging.getLogger(__name__)
 KNOWN_MAX = 1024  # current and former networks whose log positions are kept on disk
 UNHOSTED_MAX = 32  # other networks whose logs were read recently
 READS_MAX = 32  # concurrent reads of logs
-WAITS_S = 3.0  # for a log; shorter than callers' timeouts
-READY_WAITS_S = 15.0
-# After this many missed heartbeats, and at least this long, a host checks the log for a newer
-# claim.
-QUIET_BEATS = 3
-QUIET_S = 3.0
 LOOK_AGAIN_S = 10.0
 ORPHANED_S = 600.0  # how long VNodes outlive their lease, in case the orchestrator returns
 
@@ -205,7 +200,7 @@ class Tenancy:
     # Handling calls; a refusal raises RefusedError
 
     def _asked(self, event: m.Asked, now: float) -> list[m.Effect]:
-        waits_s, offer = WAITS_S, None
+        waits_s, offer = ALLOCATE_WAIT_S, None
         by = event.caller, self._limits, event.wall_ms
         try:
             match event.request:
@@ -214,7 +209,7 @@ class Tenancy:
                 case AllocateRequest():
                     offer = validate_allocation(event.request, *by)
                 case ReadyRequest():
-                    offer, waits_s = validate_manifest(event.request, *by), READY_WAITS_S
+                    offer, waits_s = validate_manifest(event.request, *by), PREFETCH_WAIT_S
         except RefusedError as no:
             return [m.Reply(event.ask, no)]
         except RemoteError as error:

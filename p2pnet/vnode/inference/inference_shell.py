@@ -23,6 +23,7 @@ from p2pnet.hops import tensors
 from p2pnet.hops.refusals import clip, refusal
 from p2pnet.hops.spans import Fields, SpanContext, Tracing, named
 from p2pnet.hops.tensors import Array, Buffer, codec_of
+from p2pnet.hops.timings import REPLY_S
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, answer
@@ -62,7 +63,6 @@ logger = logging.getLogger(__name__)
 LOADING_MAX = 16  # batches that wait for VNodes to load
 REMOTE_CALLS_MAX = 16  # batches that wait for a remote expert without blocking others
 GENERATION_S = 1.0  # the longest that this host generates before it replies
-REPLY_S = 0.5  # reserved from a caller's timeout, to report that the output is late
 
 Deliver = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]]
 

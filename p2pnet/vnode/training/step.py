@@ -32,6 +32,7 @@ import math
 from collections.abc import Sequence
 
 from p2pnet.errors import RefusedError
+from p2pnet.graph.memory import IN_FLIGHT_MAX
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, UNKNOWN_TERM
 from p2pnet.vnode.training import step_events as m
@@ -39,7 +40,6 @@ from p2pnet.vnode.training.shard_progress import Inbox, PipelineProgress, ShardP
 
 AHEAD_STEPS_MAX = 2  # messages are accepted up to this far beyond the present step
 QUEUE_MAX = 8  # waiting micro-batches per edge
-IN_FLIGHT_MAX = 8  # forward passes per stage that wait for their backward pass
 UNSENT_MAX = 4  # forward passes per stage with undelivered outputs; `ahead` if that is more
 # Computations given to the shell at a time: one runs and one is next, or one for each worker.
 # Stages that run on external systems do not count, so that local work never waits for them.

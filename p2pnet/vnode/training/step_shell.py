@@ -24,6 +24,7 @@ from p2pnet.graph.draft import OFF
 from p2pnet.graph.packed import training_graph
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LOST, clip
 from p2pnet.hops.tensors import Array, Buffer
+from p2pnet.hops.timings import ROOM_S, SAVE_TIMEOUT_S
 from p2pnet.v1 import pnode_pb2, vnode_pb2
 from p2pnet.vnode.hosting.extensions import COMPARISONS
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
@@ -41,8 +42,6 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-SAVE_TIMEOUT_S = 20.0  # plus a slow step, which may be computed first
-ROOM_S = 3.0  # how long a message waits for a free queue before its sender is told to retry
 SETTLE_S = 3.0  # how long an inference request waits for a step
 
 

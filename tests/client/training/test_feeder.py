@@ -11,7 +11,7 @@ import pytest
 
 from p2pnet.base.core import Tick
 from p2pnet.client.training import feeder as module
-from p2pnet.client.training.feeder import RESULT_S, STALL_S, FeederCore
+from p2pnet.client.training.feeder import RESULT_S, FeederCore
 from p2pnet.client.training.feeder_events import (
     Batch,
     BatchesEnded,
@@ -48,6 +48,7 @@ from p2pnet.client.training.orchestrator_link import (
     SILENT_S,
 )
 from p2pnet.errors import RefusedError, RolledBackError, UnreachableError, UsageError
+from p2pnet.hops.timings import FEEDER_STALL_S
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
@@ -375,18 +376,18 @@ def test_end_is_resent_on_every_stream_until_done() -> None:
 
 def test_stall_is_reported_periodically() -> None:
     run = training(1)
-    effects = run.wait(STALL_S)
+    effects = run.wait(FEEDER_STALL_S)
     failed = only(Send, effects).command.failed
     assert (failed.step, failed.host, failed.reason) == (
         2,
         "",
-        f"nothing was decided for {STALL_S:g} s",
+        f"nothing was decided for {FEEDER_STALL_S:g} s",
     )
-    assert not run.wait(STALL_S)
-    assert commands(run.wait(STALL_S)) == ["failed"]
+    assert not run.wait(FEEDER_STALL_S)
+    assert commands(run.wait(FEEDER_STALL_S)) == ["failed"]
     run.take(decided(2))
     run.take(committed(2))
-    assert commands(run.wait(STALL_S)) == ["failed"]
+    assert commands(run.wait(FEEDER_STALL_S)) == ["failed"]
 
 
 def test_feed_failure_is_reported_once_and_only_for_steps_in_flight() -> None:

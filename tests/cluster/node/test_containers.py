@@ -16,8 +16,8 @@ import yaml
 from swarm import Swarm, environment
 
 from p2pnet.bootstrap.sources import read_all
-from p2pnet.cli.node.autostart import STOP_S
 from p2pnet.cli.node.join import join
+from p2pnet.node.timings import SERVICE_STOP_S
 from p2pnet.storage.blob_store import check_state
 
 ROOT = Path(__file__).parents[3]
@@ -47,7 +47,7 @@ def test_image_copies_existing_files_and_joins() -> None:
     assert last["EXPOSE"].split() == [params["listen"][0].rpartition("/")[2], "4002"]
     assert params["grpc_port"] == 4002
     assert f"P2PNET_DATA_DIR={last['VOLUME']}" in last["ENV"]
-    assert f"docker run -d --stop-timeout {STOP_S} " in text
+    assert f"docker run -d --stop-timeout {SERVICE_STOP_S} " in text
     ignored = (ROOT / ".dockerignore").read_text().splitlines()
     for needed in ("p2pnet", "proto", "setup.py", "bootstrap_peers.txt", "constraints.txt"):
         assert (ROOT / needed).exists()
@@ -61,7 +61,7 @@ def test_five_nodes_share_a_bucket(services: dict[str, Any]) -> None:
     for container in nodes:
         url = node(container["command"]).params["state_url"]
         check_state(url)
-        assert container["stop_grace_period"] == f"{STOP_S}s"
+        assert container["stop_grace_period"] == f"{SERVICE_STOP_S}s"
         assert f"create -name {urlsplit(url).netloc}'" in store["healthcheck"]["test"]
         assert urlsplit(container["environment"]["AWS_ENDPOINT_URL"]).hostname in services
         assert store["environment"].items() < container["environment"].items()

@@ -12,9 +12,8 @@ import numpy as np
 import pytest
 from swarm import Figure, Swarm, until
 
-from p2pnet.graph.memory import vnode_bytes
+from p2pnet.graph.memory import IN_FLIGHT_MAX, vnode_bytes
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.training.step import IN_FLIGHT_MAX
 
 PARTS = 32  # micro-batches per step
 BATCH = 32 * PARTS

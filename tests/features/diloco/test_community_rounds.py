@@ -27,7 +27,8 @@ from p2pnet.features.demo.faults import Faults
 from p2pnet.features.diloco.community import coordinator, notices, timed_round, verification_queue
 from p2pnet.features.diloco.community.polls import Polls
 from p2pnet.features.diloco.rounds import STALL_S
-from p2pnet.features.diloco.worker import LEASE_S, DilocoWorker
+from p2pnet.features.diloco.timings import POLL_LEASE_S
+from p2pnet.features.diloco.worker import DilocoWorker
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.jobs import DONE, FAILED
@@ -149,7 +150,7 @@ async def test_volunteers_keep_no_states_or_updates_after_a_job(tmp_path: Path) 
         network = await submitted(swarm, **ROUNDS, hosts_min=1)
         await train(network, 2)
         await swarm["x"].host._worker.close()  # type: ignore[union-attr]
-        await asyncio.sleep(LEASE_S + 1)
+        await asyncio.sleep(POLL_LEASE_S + 1)
         for name in "xy":
             kept = swarm[name].blobs._needs._blobs.values()
             assert not [blob for blob in kept if network.info.network_id in blob.networks]

@@ -197,9 +197,9 @@ async def test_finished_network_is_evicted_before_its_lease_ends(
     async with FedSwarm(tmp_path, "a") as swarm:
         for name in ("first", "second"):
             network = await submitted(swarm, **ROUNDS, name=name)
-            async with asyncio.timeout(worker.IDLE_S):
+            async with asyncio.timeout(worker.EVICTABLE_S):
                 await network.train(data(), batch_size=BATCH)
-            await asyncio.sleep(worker.IDLE_S)
+            await asyncio.sleep(worker.EVICTABLE_S)
 
 
 async def interrupted(swarm: FedSwarm, network: AsyncNetwork, **options: Any) -> None:

@@ -37,7 +37,7 @@ from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
 from p2pnet.features.diloco.community import coordinator, roster, scheduler, verification_queue
 from p2pnet.features.diloco.community.penalties import Penalties
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
-from p2pnet.features.diloco.worker import LEASE_S
+from p2pnet.features.diloco.timings import POLL_LEASE_S
 from p2pnet.features.verification import audit
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.log.jobs import DONE, FAILED
@@ -129,7 +129,7 @@ async def test_half_train_while_the_others_verify(
         assert len(replays) > 2
         assert all(by_a[digest] <= 1 for digest in replays), "only the author sends an update"
 
-        await asyncio.sleep(LEASE_S + 1)
+        await asyncio.sleep(POLL_LEASE_S + 1)
         kept = swarm["x"].blobs._needs._blobs.values()
         assert not [blob for blob in kept if network.info.network_id in blob.networks]
         assert (await network.audit(tokens(), epochs=EPOCHS, batch_size=BATCH)).is_clear

@@ -202,7 +202,7 @@ async def test_peers_stop_computing_when_the_job_is_stopped(tmp_path: Path) -> N
         await network.begin_job(data(), batch_size=BATCH)
         await swarm.until(lambda: compute.steps == 1)
         await network.stop_job()
-        await asyncio.sleep(worker.LEASE_S)
+        await asyncio.sleep(worker.POLL_LEASE_S)
         assert compute.steps <= 2
 
 
@@ -277,11 +277,11 @@ async def test_schedule_follows_the_batches_of_all_peers(
 async def test_peers_train_on_while_the_job_is_validated(
     tmp_path: Path, committed: Rounds, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "LEASE_S", 8.0)
+    monkeypatch.setattr(worker, "POLL_LEASE_S", 8.0)
     validate = job_feeder._validate
 
     async def slowly(*given: Any) -> Any:
-        await asyncio.sleep(2 * worker.LEASE_S)
+        await asyncio.sleep(2 * worker.POLL_LEASE_S)
         return await validate(*given)
 
     monkeypatch.setattr(job_feeder, "_validate", slowly)
@@ -315,7 +315,7 @@ async def test_only_adapters_travel_once_a_peer_has_the_base(
         loaded[self] += self._frozen is None
         await load_frozen(self, *given)
 
-    monkeypatch.setattr(worker, "LEASE_S", 8.0)
+    monkeypatch.setattr(worker, "POLL_LEASE_S", 8.0)
     monkeypatch.setattr(BlobServer, "_get", counted)
     monkeypatch.setattr(InnerLoop, "load_frozen", noted)
     async with FedSwarm(tmp_path, "a") as swarm:
@@ -326,7 +326,7 @@ async def test_only_adapters_travel_once_a_peer_has_the_base(
         peer = swarm.add("b").peer_id
         for job in range(3):
             if job == 1:
-                await asyncio.sleep(2 * worker.LEASE_S)
+                await asyncio.sleep(2 * worker.POLL_LEASE_S)
             elif job == 2:
                 swarm["b"].machine.restart()
             await adapter.train(data(32), batch_size=BATCH)

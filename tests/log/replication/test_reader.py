@@ -15,7 +15,6 @@ from p2pnet.log.replication import replica as log_replica_module
 from p2pnet.log.replication.proposer import learn_requests
 from p2pnet.log.replication.reader import (
     GRACE_S,
-    ROUND_TIMEOUT_S,
     ROUNDS_MAX,
     Answered,
     Ask,
@@ -27,6 +26,7 @@ from p2pnet.log.replication.reader import (
     Missed,
 )
 from p2pnet.log.replication.replica import LogReplica, Reply, Requested
+from p2pnet.log.timings import ROUND_TIMEOUT_S
 from p2pnet.v1 import log_pb2
 
 A, B = given.key(1), given.key(2)

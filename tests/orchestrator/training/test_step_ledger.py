@@ -7,8 +7,8 @@ import random
 import pytest
 
 from p2pnet.base.core import Tick
+from p2pnet.hops.timings import STEP_STALL_S
 from p2pnet.orchestrator.training.step_ledger import (
-    STALL_S,
     Decide,
     Effect,
     EndOfData,
@@ -109,10 +109,10 @@ def test_end_of_data_at_a_snapshot_finishes_immediately() -> None:
 def test_stall_names_the_missing_vnodes_and_is_reported_once() -> None:
     core = ledger()
     feed(core, held(5)[0], now=1.0)
-    assert core.deadline() == 1.0 + STALL_S
+    assert core.deadline() == 1.0 + STEP_STALL_S
     assert feed(core, Tick(), now=5.0) == []
-    assert feed(core, Tick(), now=1.0 + STALL_S) == [Stalled(5, ("out", "loss"))]
-    assert feed(core, Tick(), now=2.0 + STALL_S) == []
+    assert feed(core, Tick(), now=1.0 + STEP_STALL_S) == [Stalled(5, ("out", "loss"))]
+    assert feed(core, Tick(), now=2.0 + STEP_STALL_S) == []
 
 
 def test_requested_snapshot_is_taken_once_there_is_something_to_store() -> None:
@@ -130,7 +130,7 @@ def test_nothing_is_decided_after_the_last_snapshot() -> None:
     assert feed(core, SnapshotWanted(last=True)) == [Snapshot(Decide(5, 0.5, 0, 8))]
     assert feed(core, *held(6), Saved(5)) == []
     assert core.decided == 5
-    assert feed(core, Tick(), now=10 * STALL_S) == []  # and no stall is reported
+    assert feed(core, Tick(), now=10 * STEP_STALL_S) == []  # and no stall is reported
 
 
 @pytest.mark.parametrize("seed", range(20))

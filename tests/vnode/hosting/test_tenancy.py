@@ -17,20 +17,12 @@ from p2pnet.base import keys
 from p2pnet.base.core import Tick
 from p2pnet.errors import LocalError, RefusedError
 from p2pnet.graph.memory import vnode_bytes
+from p2pnet.log.timings import ALLOCATE_WAIT_S, PREFETCH_WAIT_S, QUIET_S
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
 from p2pnet.vnode.hosting import claims as standing
 from p2pnet.vnode.hosting.admission import Limits
 from p2pnet.vnode.hosting.claims import WAITING_MAX, unseal_position
-from p2pnet.vnode.hosting.tenancy import (
-    LOOK_AGAIN_S,
-    ORPHANED_S,
-    QUIET_S,
-    READS_MAX,
-    READY_WAITS_S,
-    UNHOSTED_MAX,
-    WAITS_S,
-    Tenancy,
-)
+from p2pnet.vnode.hosting.tenancy import LOOK_AGAIN_S, ORPHANED_S, READS_MAX, UNHOSTED_MAX, Tenancy
 from p2pnet.vnode.hosting.tenancy_events import (
     Asked,
     Begin,
@@ -532,8 +524,8 @@ def test_callers_time_out_while_a_long_log_is_still_read() -> None:
     log, (_, _, newest) = grown()
     rig = Rig(log)
     first = rig.allocate(log, newest)
-    assert rig.core.deadline() == rig.now + WAITS_S
-    rig.now += WAITS_S - 0.1
+    assert rig.core.deadline() == rig.now + ALLOCATE_WAIT_S
+    rig.now += ALLOCATE_WAIT_S - 0.1
     second = rig.allocate(log, newest)
     assert rig.do(Tick()) == []
     rig.now += 0.1
@@ -542,7 +534,7 @@ def test_callers_time_out_while_a_long_log_is_still_read() -> None:
         common_pb2.REFUSAL_CODE_BUSY,
         False,
     ]
-    rig.now += WAITS_S
+    rig.now += ALLOCATE_WAIT_S
     rig.do(Tick())
     assert rig.replies[second].code == common_pb2.REFUSAL_CODE_BUSY  # type: ignore[union-attr]
     assert rig.core.deadline() is None
@@ -585,7 +577,7 @@ def test_ready_request_waits_for_the_log_but_succeeds_without_it(how: str) -> No
         rig.reads.clear()
         rig.do(LogReadFailed(log.network_id, "no majority"))
     elif how == "long":
-        rig.now += READY_WAITS_S
+        rig.now += PREFETCH_WAIT_S
         rig.do(Tick())
         assert rig.replies == {ask: None}
         assert rig.reads, "it goes on"

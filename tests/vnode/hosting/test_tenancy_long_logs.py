@@ -13,8 +13,9 @@ from memory_swarm import MemorySwarm
 from small_network import small_graph
 
 from p2pnet.log.replication.replica import BATCH_ENTRIES
+from p2pnet.log.timings import ALLOCATE_WAIT_S
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
-from p2pnet.vnode.hosting.tenancy import WAITS_S, Tenancy
+from p2pnet.vnode.hosting.tenancy import Tenancy
 from p2pnet.vnode.hosting.tenancy_events import LogRead
 from p2pnet.vnode.hosting.tenancy_shell import PART_ENTRIES
 
@@ -94,7 +95,7 @@ async def test_host_is_busy_during_a_long_read_and_reads_each_entry_once(
         async def ask() -> pnode_pb2.AllocateReply:
             asked_at = swarm.loop.time()
             reply = await swarm.ask("b", request, by=ORCHESTRATOR)
-            assert swarm.loop.time() - asked_at < WAITS_S + 0.1
+            assert swarm.loop.time() - asked_at < ALLOCATE_WAIT_S + 0.1
             answers.append(reply.refusal.code)
             return reply
 

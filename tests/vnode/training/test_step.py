@@ -18,17 +18,11 @@ from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
+from p2pnet.graph.memory import IN_FLIGHT_MAX
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
 from p2pnet.testing.nodes.compute import Golden, Hosted, batch_of, initial
 from p2pnet.v1 import common_pb2 as pb
-from p2pnet.vnode.training.step import (
-    AHEAD_STEPS_MAX,
-    IN_FLIGHT_MAX,
-    QUEUE_MAX,
-    RUNNING_MAX,
-    UNSENT_MAX,
-    StepCore,
-)
+from p2pnet.vnode.training.step import AHEAD_STEPS_MAX, QUEUE_MAX, RUNNING_MAX, UNSENT_MAX, StepCore
 from p2pnet.vnode.training.step_events import (
     ActivationArrived,
     ApplyDone,

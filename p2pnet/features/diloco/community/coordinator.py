@@ -29,10 +29,11 @@ from p2pnet.features.diloco.community.scheduler import Scheduler
 from p2pnet.features.diloco.community.timed_round import TimedRound
 from p2pnet.features.diloco.community.trials import Trials
 from p2pnet.features.diloco.community.verification import CommunityVerification, blind
-from p2pnet.features.diloco.participants import IDLE_EVERY_S, Participant
+from p2pnet.features.diloco.participants import Participant
 from p2pnet.features.diloco.planners import Plan
 from p2pnet.features.diloco.round_status import report_end, round_detail, round_status
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
+from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.deadlines import slow_step_s
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
@@ -133,7 +134,7 @@ class CommunityTraining(RoundStrategy):
         times = [math.inf if self.commits.retry_at is None else self.commits.retry_at]
         if network.job is not None:
             times.append(self._batch_at if now < self._batch_at else self._polls.deadline())
-            times += [now + IDLE_EVERY_S, self._verification.queue.deadline()]
+            times += [now + IDLE_POLL_S, self._verification.queue.deadline()]
             times += [self._trials.deadline(), *(each.deadline() for each in self._rounds)]
             times += [at for at in (self._gather_until or 0.0, self._waits_until) if at > now]
             if self._seen != (network.history.next_slot, self._wanted):

@@ -12,15 +12,13 @@ from collections.abc import Callable, Container
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import assignment_in
 from p2pnet.features.diloco.community.roster import NEWCOMER, STANDING, Roster
-from p2pnet.features.diloco.participants import IDLE_EVERY_S
+from p2pnet.features.diloco.timings import IDLE_POLL_S, RESERVE_POLL_S, STRANGER_POLL_S
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records.observed_addresses import open_observed_address
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import RoundRequest
 
-RESERVE_EVERY_S = 20.0  # for a peer that no round needs for now; a third of its lease
 STRANGERS_MAX = 64  # that are polled at once
-ASK_AGAIN_S = 90.0  # a stranger, whose address may change; longer than its lease
 
 
 class Polls:
@@ -93,11 +91,13 @@ class Polls:
         roster, now = self._roster, self._network.now
         is_first = not roster.is_seen(peer)  # so it has not been told its standing yet
         roster.groups[peer] = open_observed_address(signed, peer, self._challenge, roster.trusted)
-        roster.by_peer[peer].at = now if is_first or roster.may_train(peer) else now + ASK_AGAIN_S
+        roster.by_peer[peer].at = (
+            now if is_first or roster.may_train(peer) else now + STRANGER_POLL_S
+        )
 
     def rest(self, peer: str, *, is_reserve: bool) -> None:
         """Polls a ready peer seldom, until it has work."""
-        every_s = RESERVE_EVERY_S if is_reserve else IDLE_EVERY_S
+        every_s = RESERVE_POLL_S if is_reserve else IDLE_POLL_S
         self._roster.by_peer[peer].at = self._network.now + every_s
 
     def start_afresh(self, *peers: str) -> None:

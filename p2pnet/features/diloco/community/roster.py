@@ -8,7 +8,8 @@ from p2pnet.base.core import keep_latest
 from p2pnet.features.diloco.community.benches import Bench, Benches
 from p2pnet.features.diloco.community.compatibility import Compatibility
 from p2pnet.features.diloco.community.referees import Referees
-from p2pnet.features.diloco.participants import IDLE_EVERY_S, Participant, Participants
+from p2pnet.features.diloco.participants import Participant, Participants
+from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.standings import GROUPS_MAX, Standings
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
@@ -92,7 +93,7 @@ class Roster(Participants):
                 self._ready_at[peer] = now
             if peer in hosts.members and not self._network.graph.is_known_to(hosts.members[peer]):
                 worker = self.by_peer[peer]  # is never polled, so it cannot fail
-                worker.why, worker.ready, worker.at = OUTDATED, False, now + IDLE_EVERY_S
+                worker.why, worker.ready, worker.at = OUTDATED, False, now + IDLE_POLL_S
         self._follow_builds()
 
     def declares(self, peer: str, software: str) -> None:

@@ -26,7 +26,8 @@ from p2pnet.features.diloco.community.observed_address import observed_address
 from p2pnet.features.diloco.community.weights import RoundWeights
 from p2pnet.features.diloco.inner_loop import Progress
 from p2pnet.features.diloco.round_base import RoundBase
-from p2pnet.features.diloco.round_trainer import WAITS_S, RoundTrainer, refusal_of
+from p2pnet.features.diloco.round_trainer import RoundTrainer, refusal_of
+from p2pnet.features.diloco.timings import POLL_WAIT_S
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY
 from p2pnet.storage.blob_service import BlobService
@@ -132,7 +133,7 @@ class CommunityWorker:
             woken = asyncio.ensure_future(self._woken.wait())
             try:
                 waits = [woken, *under_way]
-                await asyncio.wait(waits, timeout=WAITS_S, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(waits, timeout=POLL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
             finally:
                 woken.cancel()
         self._woken.clear()

@@ -1,0 +1,24 @@
+"""The timings of hops and steps that depend on each other. `graph.deadlines` adds compute time."""
+
+# A receiver whose queue is full waits for room, but tells the sender to retry before it times out.
+ROOM_S = 3.0
+HOP_TIMEOUT_S = ROOM_S + 2  # plus the time for the payload at SLOWEST_BYTES_PER_S
+SLOWEST_BYTES_PER_S = 128 << 10  # slower links are too slow for training
+REPLY_S = 0.5  # reserved from a caller's timeout for replying that it expired
+
+# The caller closes an idle stream first, so that it never sends on one that is being closed.
+STREAM_IDLE_S = 120.0
+SERVED_IDLE_S = 2.5 * STREAM_IDLE_S
+
+# Whoever knows more about a stalled step acts first: a pausing host drops its VNodes, then the
+# orchestrator misses the reports of some VNodes, and last the feeder misses the decision.
+DROP_AFTER_S = 6.0
+STEP_STALL_S = DROP_AFTER_S + 4
+FEEDER_STALL_S = 2 * STEP_STALL_S
+WORKING_EVERY_S = FEEDER_STALL_S / 4  # between the messages that keep the feeder waiting
+
+# A host gives up on a snapshot before the orchestrator does. Both add a slow step.
+SAVE_TIMEOUT_S = 20.0
+STORE_TIMEOUT_S = SAVE_TIMEOUT_S + 10
+
+TRAIN_TIMEOUT_S = 7 * 24 * 3600.0  # of a feeder's stream, at both ends
