@@ -17,6 +17,7 @@ from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.net.rpc.methods import Caller, method_for
 from p2pnet.net.rpc.server import RpcServer
 from p2pnet.platforms import sockets
+from p2pnet.platforms.permissions import is_private
 from p2pnet.v1.common_pb2 import Refusal
 
 pytestmark = pytest.mark.runs_on("asyncio", limit_s=60)
@@ -52,6 +53,7 @@ async def test_a_client_follows_the_node_through_a_restart(tmp_path: Path) -> No
         await name_of(channel)
     for name in ("first", "second"):  # the second finds a stale file, as after a kill
         async with node(path, name):
+            assert is_private(path)
             assert await name_of(channel) == name
         await channel.until_broken()
     await channel.close()
