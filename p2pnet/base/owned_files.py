@@ -25,7 +25,7 @@ _OURS = re.compile(
     r"|join\.json|\.join\.json\.\d+|\.?left_community(\.deleting)?(\.\d+)?"
     r"|events\.jsonl(\.1)?|capabilities\.(json|part)"
     r"|\.(peers|ports|records|hosts|today|traffic|blob_owners)\.\w+"
-    r"|\.(control\.path|dashboard\.url|owner|identity|charter)\.\w+"
+    r"|\.(control\.(path|sock)|dashboard\.url|owner|identity|charter)\.\w+"
     r"|tls/(grpc\.pem|\.grpc\.pem\.\w+|tmp\w{8})"
     r"|(blobs|downloads)/([0-9a-f]{64}|\.put-\w+)"
     r"|tokens/\.?[0-9a-f]{64}"

@@ -49,6 +49,7 @@ MUTANTS = {
     "it.surplus = lambda groups, room: [len(groups) - 1]",
     "idle_at_grpc": "import p2pnet.net.rpc.connection_gate as gate; gate.surplus = lambda *_: []",
 }
+WITH_PROXY = "import p2pnet.platforms.sockets as it; it.can_list_descriptors = lambda: False"
 NO_TURNS = "import p2pnet.net.rpc.throttle as it; it.BURST = 1 << 40"
 
 
@@ -97,6 +98,14 @@ def test_r16_idle_connections(
 ) -> None:
     with AttackedNode(tmp_path) as node:
         judge_idle(node, kind, FULL if scale.as_written else SHORT, figure)
+
+
+@pytest.mark.more
+def test_r16_idle_connections_as_on_windows_and_macos(
+    tmp_path: Path, scale: Scale, figure: Callable[[str], None]
+) -> None:
+    with AttackedNode(tmp_path, WITH_PROXY) as node:
+        judge_idle(node, "idle_at_grpc", FULL if scale.as_written else SHORT, figure)
 
 
 def test_r16_a_flood_of_calls(tmp_path: Path, scale: Scale, figure: Callable[[str], None]) -> None:

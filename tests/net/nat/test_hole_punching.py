@@ -89,6 +89,18 @@ async def test_bytes_pass_as_if_the_peer_had_been_dialled() -> None:
             assert got == DATA
 
 
+async def test_grpc_gets_the_connection_at_a_loopback_port_for_one_use() -> None:
+    async with world() as setup:
+        setup.direct = True
+        target, _ = await setup.meetings[0].meet_at_port(setup.home.peer_id, 0)
+        host, port = target.split(":")
+        async with await trio.open_tcp_stream(host, int(port)) as stream:
+            await stream.send_all(b"x")
+            assert await stream.receive_some() == b"x"
+            with pytest.raises(OSError, match="all attempts"):
+                await trio.open_tcp_stream(host, int(port))
+
+
 @pytest.mark.usefixtures("outside")
 async def test_reasons_why_hole_punching_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     async with world() as setup:

@@ -19,6 +19,7 @@ from p2pnet.net.multiaddr import of_socket
 from p2pnet.net.nat import relay, tunnel
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient, pass_on
 from p2pnet.net.origins import observed_group
+from p2pnet.platforms.sockets import CAN_SPLICE
 
 pytestmark = pytest.mark.runs_on("trio")
 
@@ -130,6 +131,7 @@ async def test_a_tunnel_leads_only_to_relayed_listeners(head: str, answer: bytes
             assert await caller.receive_some() == answer
 
 
+@pytest.mark.skipif(not CAN_SPLICE, reason="only Linux has splice(2)")
 @pytest.mark.parametrize("fails", ["never", "reading", "writing"])
 async def test_all_bytes_pass_when_splice_fails(
     fails: str, monkeypatch: pytest.MonkeyPatch
