@@ -6,9 +6,10 @@ a tolerance (`p2pnet.features.verification.comparison`).
 
 The first half of a fingerprint covers optimizer steps and random numbers. These have no reductions
 and are the same on nearly all machines, so replicas that apply the same gradients stay
-bit-identical. Measured: equal with 1 and 2 threads, without oneDNN, and with MKL's and oneDNN's
-code for older processors; different on processors without fused multiply-add. The last digit of
-that half is 1 on machines that multiply float32 at reduced precision.
+bit-identical; a GPU leaves replicas' optimizer steps and all random numbers to the CPU. Measured:
+equal with 1 and 2 threads, without oneDNN, and with MKL's and oneDNN's code for older processors;
+different on processors without fused multiply-add. The last digit of that half is 1 on machines
+that multiply float32 at reduced precision.
 
 Importing this module imports torch.
 """
@@ -22,6 +23,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from p2pnet.graph.attestations import STEPS_CHARS
+from p2pnet.vnode.layers.devices import seeded
 from p2pnet.vnode.training.optimizers import Optimizer
 
 _SIZES = ((3, 5, 7), (33, 65, 17), (64, 256, 256), (1, 1024, 96))  # matrix sizes, some of them odd
@@ -39,13 +41,12 @@ def fingerprint(device: str) -> str:
 def _hash_steps(device: str) -> str:
     digest = hashlib.sha256()
     for kind, config in (("SGD", {"lr": 0.1, "momentum": 0.9}), ("AdamW", {"lr": 0.01})):
-        weight = torch.nn.Parameter(_test_matrix(67, 33, device))
+        weight = torch.nn.Parameter(_test_matrix(67, 33, "cpu"))
         optimizer = Optimizer(kind, config)
         for step in range(_STEPS):
-            optimizer.step({"": weight}, [_test_matrix(67 + step, 33, device)[step:].contiguous()])
-        digest.update(weight.detach().cpu().numpy().tobytes())
-    with torch.random.fork_rng(devices=[] if device == "cpu" else [device]):
-        torch.manual_seed(0)
+            optimizer.step({"": weight}, [_test_matrix(67 + step, 33, "cpu")[step:].contiguous()])
+        digest.update(weight.detach().numpy().tobytes())
+    with seeded(0, torch.device(device)):
         digest.update(F.dropout(_test_matrix(67, 33, device)).cpu().numpy().tobytes())
     return digest.hexdigest()[: STEPS_CHARS - 1]
 

@@ -283,6 +283,9 @@ class HeldGradients:
     apart: bool = False  # keep each shard's sum separate, to be quantized
     sums: dict[Span, ShardSum] = field(default_factory=dict)  # of complete shards
     bound: float = 0.0  # an upper bound of the values in `sums`, up to rounding
+    squares: list[float] = field(
+        default_factory=list
+    )  # of a GPU's `total`; see `check_held_on_gpu`
     buffers: dict[str, Tensor] = field(default_factory=dict)
     shared: dict[int, None] = field(default_factory=dict)  # shards already passed to the all-reduce
     taken: bool = False  # the all-reduce has delivered the total
@@ -342,6 +345,7 @@ class HeldGradients:
         for tensor in like:
             total.append(whole[at : at + tensor.numel()].view(tensor.shape))
             at += tensor.numel()
+        self.squares = []
         self.sums, self.taken = {(0, self.shards): ShardSum(self.entries, 0, total)}, True
 
 
@@ -349,7 +353,7 @@ def flat(tensors: Sequence[Tensor]) -> Array:
     """Flattens and concatenates tensors. A single tensor is not copied."""
     import torch
 
-    rows = [tensor.reshape(-1) for tensor in tensors]
+    rows = [tensor.reshape(-1) for tensor in on_host(tensors)]
     return to_array(rows[0] if len(rows) == 1 else torch.cat(rows))
 
 
@@ -366,18 +370,33 @@ def _memory(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr()
 
 
-def to_tensor(array: Array) -> Tensor:
+def to_tensor(array: Array | Tensor) -> Tensor:
     """Converts an array; shares its memory if it is writable."""
     import torch
 
+    if not isinstance(array, np.ndarray):
+        return array
     # torch has no read-only tensors.
     return torch.from_numpy(array if array.flags.writeable else array.copy())
 
 
-def to_array(tensor: Tensor) -> Array:
-    """Converts a tensor; shares its memory."""
-    array: Array = tensor.detach().numpy()
-    return array
+def to_array(tensor: Tensor | Array) -> Array:
+    """Converts a tensor; shares its memory, unless it is on a GPU."""
+    return tensor if isinstance(tensor, np.ndarray) else tensor.detach().cpu().numpy()
+
+
+def on_host(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Tensors in the host's memory. A GPU's float32 tensors take one copy together."""
+    import torch
+
+    away = {id(each): each for each in tensors if not each.is_cpu and each.dtype == torch.float32}
+    if len(away) > 1:
+        whole = torch.cat([each.flatten() for each in away.values()]).cpu()
+        parts = torch.split(whole, [each.numel() for each in away.values()])
+        away = {key: part.view(away[key].shape) for key, part in zip(away, parts, strict=True)}
+    else:
+        away = {key: each.cpu() for key, each in away.items()}
+    return [away.get(id(each), each).cpu() for each in tensors]
 
 
 # Input gradients for callers outside the network. With `experts: train`, each step returns the

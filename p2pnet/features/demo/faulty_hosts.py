@@ -12,7 +12,7 @@ import numpy as np
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import BLOCK, Array
-from p2pnet.vnode.state import PARAM, HeldGradients, decode_state, encode_state, to_array
+from p2pnet.vnode.state import PARAM, HeldGradients, decode_state, encode_state, to_array, to_tensor
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
 
@@ -131,7 +131,7 @@ class FaultyRunner(StageRunner):
             for place, shard_sum in held.sums.items():
                 for number, tensor in enumerate(shard_sum.total):
                     right = to_array(tensor).copy()
-                    to_array(tensor)[...] = self._corrupt(how, (vnode, place, number), right)
+                    tensor.copy_(to_tensor(self._corrupt(how, (vnode, place, number), right)))
         super()._share(step, vnode, held)
 
     def do_apply(self, step: int, norm: float) -> None:
@@ -140,7 +140,7 @@ class FaultyRunner(StageRunner):
             for component in self._components.values():
                 for param in component.params.values():
                     weights = to_array(param)
-                    weights[...] = how(weights, weights)
+                    param.detach().copy_(to_tensor(how(weights, weights)))
 
 
 def faulty_runner(fault: Fault) -> Callable[..., FaultyRunner]:

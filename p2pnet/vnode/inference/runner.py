@@ -37,6 +37,7 @@ class InferenceRunner:
     """Runs inference on some VNodes of a network. The subclass `StageRunner` loads them.
 
     Attributes:
+        device: torch's name of the device for the components that are created from now on.
         kernels: whether components that are created from now on may use compiled CPU kernels.
         cores: how many threads those kernels may use in inference.
     """
@@ -45,7 +46,7 @@ class InferenceRunner:
         self.graph = graph
         self.vnodes = tuple(vnode for vnode in graph.vnodes() if vnode in vnodes)
         self.stages = stages_of(graph, self.vnodes)
-        self._device = device
+        self.device = device
         self._components: dict[str, Component] = {}
         self._made = StagePlanner(graph)
         self._runs = tuple(map(self._made.of_stage, self.stages))
@@ -176,21 +177,22 @@ class InferenceRunner:
         for ref, gradient in zip(leaves, found, strict=True):
             if not finite(gradient):
                 raise MalformedError(f"the gradient of {ref} has NaN or infinity")
-        return [to_array(gradient.cpu().contiguous()) for gradient in found]
+        return [to_array(gradient.contiguous()) for gradient in found]
 
 
 def finite_outputs(
     values: Mapping[str, Array], nodes: Sequence[str], outputs: Sequence[str]
 ) -> list[Array]:
     """The values of `outputs`. If one has NaN or infinity, MalformedError names the first node."""
-    if not all(np.isfinite(values[node]).all() for node in outputs):
+    found = [to_array(values[node]) for node in outputs]
+    if not all(np.isfinite(array).all() for array in found):
         known = (node for node in nodes if node in values)
-        culprit = next(node for node in known if not np.isfinite(values[node]).all())
+        culprit = next(node for node in known if not np.isfinite(to_array(values[node])).all())
         raise MalformedError(
             f"the output of {culprit} has NaN or infinity: check the input, or if training has "
             "diverged, undo it with `p2pnet revert`"
         )
-    return [values[node] for node in outputs]
+    return found
 
 
 def array_as_received(op: Operation, array: Array) -> Array:

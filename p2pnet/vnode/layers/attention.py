@@ -25,7 +25,7 @@ class PositionalEmbedding(nn.Embedding):
 
     def forward_packed(self, lengths: Sequence[int], x: Tensor) -> Tensor:
         """See `p2pnet.vnode.layers.packed`."""
-        return x + super().forward(torch.cat([*map(torch.arange, lengths)]).to(x.device))
+        return x + super().forward(torch.cat([torch.arange(n, device=x.device) for n in lengths]))
 
 
 class MultiheadAttention(nn.MultiheadAttention):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -19,6 +19,7 @@ from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.buffers import Buffers
+from p2pnet.vnode.layers.devices import CPU, moved
 from p2pnet.vnode.layers.frozen_weights import load_frozen, unfilled
 from p2pnet.vnode.layers.input_validation import InputValidator, dtype_and_shape
 from p2pnet.vnode.layers.modules import Embedding, module_factory
@@ -27,7 +28,7 @@ from p2pnet.vnode.state import BUFFER, PARAM, Expected, to_array, to_tensor
 # CUDA has no deterministic kernels for these. They have no weights, so the CPU computes them.
 _ON_CPU = ("AdaptiveAvgPool1d", "AdaptiveAvgPool2d", "AdaptiveMaxPool2d", "Upsample")
 _NOT_DETERMINISTIC = " does not have a deterministic implementation"  # in torch's errors
-CPU = torch.device("cpu")
+_RECURRENT = ("LSTM", "GRU")  # with dropout, whose masks only the CPU can repeat
 _TORCH_ERRORS = (RuntimeError, MemoryError, IndexError, ValueError, TypeError)
 
 
@@ -56,7 +57,8 @@ def draw_seed(seed: int, node: str, step: int, micro_batch: int) -> int:
 class InferenceComponent:
     """A module from the catalogue on a device, for inference. Not thread-safe.
 
-    Tensors are passed and returned in CPU memory, whatever the device.
+    Inputs may be anywhere, and results stay on its device. They are row-major as after a hop, since
+    later results may depend on the memory layout.
 
     Args:
         config: torch's keyword arguments; omitted ones have torch's defaults.
@@ -90,6 +92,7 @@ class InferenceComponent:
         self.validator = InputValidator(vnode, type, self.config)
         self.draws = any(self.config.get(key, 0.0) for key in ("p", "dropout"))
         on_cpu = type in _ON_CPU or self.config.get("function") == "cumsum"
+        on_cpu |= type in _RECURRENT and self.draws
         self.device = CPU if on_cpu else torch.device(device)
         self.kernels = kernels and self.device.type == "cpu"
         create = module_factory(type)
@@ -128,19 +131,19 @@ class InferenceComponent:
             with torch.no_grad():
                 return self.infer(inputs, entry=entry, forward=forward, position=position)
         self.validator.check(inputs, entry=entry, before=position)
-        on_device = inputs if self.device == CPU else [tensor.to(self.device) for tensor in inputs]
+        on_device = [moved(tensor, self.device) for tensor in inputs]
         # This runs for every token, where context managers would add noticeable overhead.
         try:
             if self._has_modes:
                 with self._evaluating():
-                    return contiguous_on_cpu(self._compute(on_device, entry, forward))
-            return contiguous_on_cpu(self._compute(on_device, entry, forward))
+                    return self._compute(on_device, entry, forward).contiguous()
+            return self._compute(on_device, entry, forward).contiguous()
         except _TORCH_ERRORS as error:
             raise self._translate(error, inputs) from error
 
     def infer_arrays(self, entry: int, *inputs: Array) -> Array:
-        """`infer` on numpy arrays."""
-        return to_array(self.infer([*map(to_tensor, inputs)], entry=entry))
+        """`infer` on numpy arrays; see `activation`."""
+        return activation(self.infer([*map(to_tensor, inputs)], entry=entry))
 
     def flow(self, inputs: Sequence[Tensor], *, entry: int = 0) -> Tensor:
         """Computes the output in eval mode, within the caller's autograd graph.
@@ -230,9 +233,9 @@ class InferenceComponent:
         return self.validator.misfit(inputs)
 
 
-def contiguous_on_cpu(tensor: Tensor) -> Tensor:
-    """The tensor as after a hop: row-major, since results may depend on the memory layout."""
-    return tensor.contiguous() if tensor.is_cpu else tensor.to(CPU).contiguous()
+def activation(tensor: Tensor) -> Any:
+    """A result as inference passes it on: as an array, but a GPU's tensor stays there."""
+    return to_array(tensor) if tensor.is_cpu else tensor
 
 
 def _no_memory(error: Exception) -> bool:

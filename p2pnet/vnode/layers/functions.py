@@ -11,6 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.graph.catalogue.functions import unpack_constant
+from p2pnet.vnode.layers.devices import moved
 
 
 def _pad(x: Tensor, dim: int, before: float, after: float, value: float) -> Tensor:
@@ -97,7 +98,7 @@ class Constant(nn.Module):
         self._value = torch.from_numpy(numbers.reshape(tuple(shape)).copy())
 
     def forward(self, x: Tensor) -> Tensor:
-        return self._value.to(x.device).expand(x.shape[0], *self._value.shape)
+        return moved(self._value, x.device).expand(x.shape[0], *self._value.shape)
 
 
 class Lookup(nn.Embedding):

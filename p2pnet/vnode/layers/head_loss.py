@@ -58,6 +58,7 @@ def head_loss(module: nn.Module, hidden: Tensor, target: Tensor, cap: float) -> 
 
     Args:
         module: a Linear, an Embedding or a `Head`.
+        target: in the host's memory.
         cap: the soft cap of the logits; 0: none.
 
     Raises:
@@ -71,7 +72,12 @@ def head_loss(module: nn.Module, hidden: Tensor, target: Tensor, cap: float) -> 
     wanted = target[trained]
     if bool(((wanted < 0) | (wanted >= head.vocabulary)).any()):
         raise ValueError("a target is not in the vocabulary")
-    x, params = hidden[trained], [param for param in module.parameters() if param.requires_grad]
+    if hidden.is_cpu:
+        x = hidden[trained]
+    else:  # one copy; with a mask, the host would wait for the number of rows
+        places, wanted = torch.stack([trained.nonzero()[:, 1], wanted]).to(hidden.device)
+        x = hidden[0].index_select(0, places)
+    params = [param for param in module.parameters() if param.requires_grad]
     needs_gradients = torch.is_grad_enabled()
     with torch.no_grad():
         if params and needs_gradients:

@@ -30,7 +30,8 @@ from p2pnet.graph.packed import POSITIONS
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.layers.buffers import Buffers
-from p2pnet.vnode.layers.components import CPU, InferenceComponent, contiguous_on_cpu
+from p2pnet.vnode.layers.components import InferenceComponent
+from p2pnet.vnode.layers.devices import CPU, moved, seeded
 from p2pnet.vnode.layers.head_loss import head_loss
 from p2pnet.vnode.layers.input_validation import dtype_and_shape
 from p2pnet.vnode.layers.modules import LocalHead
@@ -63,7 +64,7 @@ class Component(InferenceComponent):
         optimizer: one of `OPTIMIZERS`; ignored by a component without parameters.
         optimizer_config: torch's keyword arguments; omitted ones have torch's defaults.
         decay: see `Settings`.
-        hidden, exact: see `Optimizer`.
+        hidden, exact: see `Optimizer`. With `exact`, it runs on the CPU: a GPU rounds otherwise.
         stash: weight stashing: how many steps' weights are kept for later forward passes. Those of
             a forward pass are also kept until its backward pass.
         spread: the number of micro-batches per step, if several hosts compute them. Batch
@@ -105,6 +106,7 @@ class Component(InferenceComponent):
         self.module.requires_grad_(not frozen)
         self._buffers = Buffers(self.module, 0 if frozen else spread)
         self._optimizer = Optimizer(optimizer, optimizer_config or {}, decay, hidden, exact=exact)
+        self._optimizer_device = CPU if exact else self.device
         self._passes: dict[Hashable, _Pass] = {}
 
     @property
@@ -175,9 +177,11 @@ class Component(InferenceComponent):
         wanted = (
             [False] * len(inputs) if self._no_gradient else wants_gradient or [True] * len(inputs)
         )
+        # A pack's positions and target stay on the host, which reads them.
+        devices = [self.device] * (len(inputs) - 1) + [CPU if extra else self.device]
         leaves = [
-            tensor.detach().to(self.device).requires_grad_(want and tensor.is_floating_point())
-            for tensor, want in zip(inputs, wanted, strict=True)
+            moved(tensor, device).detach().requires_grad_(want and tensor.is_floating_point())
+            for tensor, device, want in zip(inputs, devices, wanted, strict=True)
         ]
         statistics: list[Tensor] = []
         if self._frozen and self._buffers.own:  # running statistics stay as they are
@@ -193,7 +197,7 @@ class Component(InferenceComponent):
             _ALONE if self.draws or self._buffers.own else nullcontext(),
             torch.enable_grad(),
             self.translating_errors(inputs),
-            self._seeded(draw),
+            seeded(draw, self.device) if self.draws else nullcontext(),
             holding,
             aged,
         ):
@@ -208,7 +212,9 @@ class Component(InferenceComponent):
             else:
                 output, metrics = self._compute(leaves, entry), None
         self._passes[key] = _Pass(leaves, output, list(params.values()), statistics)
-        return contiguous_on_cpu(output.detach()), metrics
+        if metrics is not None and not output.is_cpu:  # the host has its value already
+            return torch.tensor(metrics.loss), metrics
+        return output.detach().contiguous(), metrics
 
     def backward(
         self, key: Hashable, gradients: Sequence[Tensor], weight: float = 1.0
@@ -234,24 +240,24 @@ class Component(InferenceComponent):
         if self.is_loss:
             total = torch.full_like(output, weight)
         else:
-            total = gradients[0]
+            total = gradients[0].to(self.device)
             for gradient in gradients[1:]:
-                total = total + gradient
+                total = total + gradient.to(self.device)
         targets = [leaf for leaf in done.leaves if leaf.requires_grad] + done.params
         found: list[Tensor] = []
         if targets:
             with self._memory():
-                found = list(torch.autograd.grad(output, targets, total.to(self.device)))
+                found = list(torch.autograd.grad(output, targets, total))
         self._last.bound = self._bound(done, total)
         del self._passes[key]
-        rest = iter([contiguous_on_cpu(tensor) for tensor in found])
+        rest = iter([tensor.contiguous() for tensor in found])
         inputs = [next(rest) if leaf.requires_grad else None for leaf in done.leaves]
         return inputs, [*rest, *done.statistics]
 
     def _bound(self, done: _Pass, total: Tensor) -> float:
         """Bounds a Linear's gradients by the largest values of its input and output gradient."""
         is_head_loss = done.leaves[-1].dtype == torch.int64
-        if self.type != "Linear" or self._frozen or is_head_loss:
+        if self.type != "Linear" or self._frozen or is_head_loss or not total.is_cpu:
             return math.inf
         rows = total.numel() // total.shape[-1]
         return rows * _largest(total) * max(1.0, _largest(done.leaves[0].detach()))
@@ -293,12 +299,15 @@ class Component(InferenceComponent):
             self._buffers.track(gradients[-1])
             gradients = gradients[:-1]
         if gradients:
-            here = [gradient.to(self.device) for gradient in gradients]
+            here = [gradient.to(self._optimizer_device) for gradient in gradients]
             if clip_norm and (scale := clip_scale(norm, clip_norm)) != 1:
                 here = [gradient * scale for gradient in here]
             if self._stash:
                 self._copy_params()
-            self._optimizer.step(self._params, here, terms, step)
+            params = {name: each.to(self._optimizer_device) for name, each in self._params.items()}
+            self._optimizer.step(params, here, terms, step)
+            for name in params if self._optimizer_device != self.device else ():
+                self._params[name].detach().copy_(params[name].detach())
         self._buffers.replace(self._buffers.held if buffers is None else buffers)
         if not self._stash:
             self._buffers.held = {}
@@ -350,7 +359,7 @@ class Component(InferenceComponent):
         for param, key, name, _ in kept:
             state = self._optimizer.state.setdefault(param, {})
             kept_tensor = torch.from_numpy(np.array(tensors[name]))
-            state[key] = kept_tensor if key == "step" else kept_tensor.to(self.device)
+            state[key] = kept_tensor if key == "step" else kept_tensor.to(self._optimizer_device)
         self.forget()
 
     def _optimizer_tensors(self) -> list[tuple[str, str, str, tuple[int, ...]]]:
@@ -394,25 +403,15 @@ class Component(InferenceComponent):
         finally:
             self._use(self._params)
 
-    @contextmanager
-    def _seeded(self, draw: int) -> Iterator[None]:
-        if not self.draws:
-            yield
-            return
-        devices = [] if self.device.type == "cpu" else [self.device]
-        with torch.random.fork_rng(devices=devices):
-            (torch.manual_seed if devices else torch.default_generator.manual_seed)(draw)
-            yield
-
 
 def _mean_loss(sums: Tensor, target: Tensor) -> tuple[Tensor, Metrics]:
     """The loss of a pack and its metrics, from the output of `head_loss`."""
     if sums.shape != (1, 2):
         raise ValueError("not the output of a head")
     count = int((target != IGNORED).sum())
-    loss = sums[0, 0] / max(1, count)
-    correct = int(sums[0, 1].detach().nan_to_num().clamp(0, count))
-    return loss, Metrics(float(loss.detach()), correct, count)
+    total, correct = sums.detach().cpu()[0]
+    correct = correct.nan_to_num().clamp(0, count)
+    return sums[0, 0] / max(1, count), Metrics(float(total / max(1, count)), int(correct), count)
 
 
 def _largest(tensor: Tensor) -> float:

@@ -31,7 +31,15 @@ from p2pnet.vnode.inference.runner import InferenceRunner, as_received
 from p2pnet.vnode.parallel import in_parallel, tiling
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, StagePlan, StagePlanner
-from p2pnet.vnode.state import HeldGradients, encode_state, flat, to_array, to_tensor, view_state
+from p2pnet.vnode.state import (
+    HeldGradients,
+    encode_state,
+    flat,
+    on_host,
+    to_array,
+    to_tensor,
+    view_state,
+)
 from p2pnet.vnode.training.all_reduce import rounded
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.component_factory import make_component
@@ -39,6 +47,7 @@ from p2pnet.vnode.training.recomputation import Recomputation
 from p2pnet.vnode.training.step_checks import (
     check_finite,
     check_held,
+    check_held_on_gpu,
     check_outputs,
     checked_inputs,
 )
@@ -99,7 +108,7 @@ class StageRunner(InferenceRunner):
     @property
     def tile_workers(self) -> int:
         """How many workers may share the tiles of one pack; 0: it has no tiles."""
-        has_tiles = is_tiled(self.graph) and self._device == CPU
+        has_tiles = is_tiled(self.graph) and self.device == CPU
         return self.workers + self.recomputation.helpers if has_tiles else 0
 
     @property
@@ -109,7 +118,7 @@ class StageRunner(InferenceRunner):
 
     def beside(self, vnode: str, step: int) -> Self:
         """Returns a runner that shares a VNode's component, to recompute a step without effects."""
-        other = type(self)(self.graph, (vnode,), self._device)
+        other = type(self)(self.graph, (vnode,), self.device)
         other._components, other._again = {vnode: self._components[vnode]}, step
         return other
 
@@ -142,7 +151,7 @@ class StageRunner(InferenceRunner):
         """
         frozen = self.graph.is_frozen(vnode)
         empty = frozen and state is not None
-        made = make_component(self.graph, vnode, self._device, empty=empty, kernels=self.kernels)
+        made = make_component(self.graph, vnode, self.device, empty=empty, kernels=self.kernels)
         step = 0
         if state is not None:
             tensors, step = view_state(state)
@@ -156,7 +165,7 @@ class StageRunner(InferenceRunner):
 
     def do_make_like(self, vnode: str, other: Component) -> None:
         """Creates a frozen component that has the same weights as another, not a copy."""
-        made = make_component(self.graph, vnode, self._device, empty=True, kernels=self.kernels)
+        made = make_component(self.graph, vnode, self.device, empty=True, kernels=self.kernels)
         made.adopt(other)
         self._add(vnode, made)
 
@@ -221,7 +230,7 @@ class StageRunner(InferenceRunner):
         """Returns values by node, and the loss's metrics; `last`: the last micro-batch."""
         outside, recorder = checked_inputs(run.shape, inputs, step), self.statements
         whole = recorder is not None and (step == self._again or recorder.keeps)
-        sent, learns = {edge.node for edge in run.shape.outputs}, run.shape.learns
+        sent, learns = dict.fromkeys(edge.node for edge in run.shape.outputs), run.shape.learns
         metrics: Metrics | None = None
 
         def compute(op: Operation, tensors: Sequence[Tensor], keep: bool) -> Tensor:
@@ -236,6 +245,7 @@ class StageRunner(InferenceRunner):
             return output
 
         values = self.recomputation.forward(run, step, micro_batch, outside, compute)
+        values |= zip(sent, on_host([values[node] for node in sent]), strict=True)
         check_outputs(run.shape, values, step)
         if recorder is not None:
             got = zip(run.shape.inputs, inputs, strict=True)
@@ -307,6 +317,7 @@ class StageRunner(InferenceRunner):
                 place = (-self._made.position[out.consumer], out.slot, to_tensor(array))
                 arrived.setdefault(out.node, []).append(place)
         leaving: dict[tuple[str, int], Tensor] = {}
+        unchecked: list[tuple[Component, HeldGradients]] = []
 
         def recompute(op: Operation, tensors: Sequence[Tensor], keep: bool) -> Tensor:
             return self._forward_node(step, micro_batch, op, tensors, keep)[0]
@@ -339,11 +350,17 @@ class StageRunner(InferenceRunner):
                     held = self._holding(step, op.vnode)
                     held.add(micro_batch, op.entry, params, others)
                     held.bound += component.bound
-                    if held.complete:
+                    if held.complete and not params[0].is_cpu:
+                        unchecked.append((component, held))
+                    elif held.complete:
                         check_held(component, held, step)
                     if op.vnode in self.shared:
+                        while unchecked:  # before its gradients leave
+                            check_held_on_gpu([unchecked.pop()], step)
                         self._share(step, op.vnode, held)
+        check_held_on_gpu(unchecked, step)
         wanted = run.shape.gradients_out
+        leaving = dict(zip(leaving, on_host([*leaving.values()]), strict=True))
         for edge in wanted:
             check_finite(leaving[edge.node, edge.slot], f"the gradient of {edge.node}", step)
         if self.statements is not None:
@@ -430,7 +447,8 @@ class StageRunner(InferenceRunner):
             square
             for vnode in self.vnodes
             if vnode in held and (vnodes is None or vnode in vnodes)
-            for square in gradient_squares(held[vnode].total[: len(self._components[vnode].params)])
+            for square in held[vnode].squares
+            or gradient_squares(held[vnode].total[: len(self._components[vnode].params)])
         ]
 
     def do_apply(self, step: int, norm: float) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from p2pnet.errors import MalformedError
@@ -30,13 +32,14 @@ def checked_inputs(
 ) -> dict[tuple[str, int], Tensor]:
     """A stage's inputs by node and slot. They must also have the same number of samples."""
     found: dict[tuple[str, int], Tensor] = {}
+    tensors: dict[int, Tensor] = {}  # one for each array, which a GPU then needs only once
     for edge, array in zip(stage.inputs, inputs, strict=True):
         if len(array) != len(inputs[0]):
             raise MalformedError(
                 f"{edge.node} got {len(array)} samples of {edge.source} in step {step}, "
                 f"but {len(inputs[0])} of {stage.inputs[0].source}"
             )
-        tensor = found[edge.node, edge.slot] = to_tensor(array)
+        tensor = found[edge.node, edge.slot] = tensors.setdefault(id(array), to_tensor(array))
         check_finite(tensor, f"the input {edge.source} of {edge.node}", step)
     return found
 
@@ -47,6 +50,18 @@ def check_outputs(stage: Stage, values: Mapping[str, Tensor], step: int) -> None
     if not all(finite(values[node]) for node in dict.fromkeys(ends)):
         for node in filter(values.__contains__, stage.nodes):
             check_finite(values[node], node, step)
+
+
+def check_held_on_gpu(complete: Sequence[tuple[Component, HeldGradients]], step: int) -> None:
+    """Like `check_held`, but reads only the norms, all at once, and keeps them for clipping."""
+    from p2pnet.vnode.training.optimizers import gradient_squares
+
+    gradients = [each for owner, held in complete for each in held.total[: len(owner.params)]]
+    squares = iter(gradient_squares(gradients))
+    for component, held in complete:
+        held.squares = list(islice(squares, len(component.params)))
+        if not math.isfinite(sum(held.squares)):
+            check_held(component, held, step)
 
 
 def check_held(component: Component, held: HeldGradients, step: int) -> None:

@@ -184,7 +184,7 @@ def check_param_shapes(type: str) -> None:
 def check_same(run: Callable[[str], Sequence[Tensor]]) -> None:
     wanted = run("cpu")
     with other_device():
-        found = run(DEVICE)
+        found = [tensor.cpu() for tensor in run(DEVICE)]
     torch.testing.assert_close(found, wanted, atol=1e-4, rtol=1e-4)
 
 

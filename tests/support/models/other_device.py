@@ -2,17 +2,20 @@
 
 Like GPU tensors, they refuse `.numpy()` and operations with CPU tensors (except scalars, indices
 and copies). They raise `CudaWouldFail` where torch's documentation says that CUDA fails or is
-non-deterministic. They say nothing about a real GPU's rounding or speed.
+non-deterministic, and for float64, which Apple's GPUs lack. They draw their own random numbers, and
+say nothing about a real GPU's rounding or speed.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._mode_utils import no_dispatch
@@ -31,6 +34,12 @@ _NONDETERMINISTIC = (
     "upsample_bilinear2d_backward", "upsample_bicubic2d_backward", "nll_loss2d_forward", "cumsum",
 )  # fmt: skip
 
+# The host waits for their results: a number, or a size.
+_READS = ("_local_scalar_dense", "nonzero", "bincount", "equal", "masked_select")
+
+# "copies" between host and device, including such waits; "written bytes" on the device.
+COUNTS = Counter[str]()
+
 
 class CudaWouldFail(AssertionError):
     """Not a RuntimeError, which components would report as bad input."""
@@ -48,6 +57,9 @@ class OnDevice(Tensor):
         )
         made.held = held
         return made
+
+    def tolist(self) -> Any:
+        return self.cpu().tolist()
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
@@ -77,9 +89,18 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if kwargs.get("device") == _DEVICE:
         kwargs = {**kwargs, "device": torch.device("cpu")}
     try:
-        found = func(*tree_map(_held, args), **tree_map(_held, kwargs))
+        found = _KERNELS.get(name, func)(*tree_map(_held, args), **tree_map(_held, kwargs))
     except IndexError as error:
         raise CudaWouldFail(f"{name}: a device-side assert ends the context") from error
+    made = [leaf for leaf in tree_leaves(found) if isinstance(leaf, Tensor)]
+    if stays and any(tensor.dtype == torch.float64 for tensor in made):
+        raise CudaWouldFail(f"{name}: Apple's GPUs have no float64")
+    given = [each for each in tensors if may_mix or name == "_to_copy"]
+    is_upload = any(not isinstance(each, OnDevice) for each in given)
+    is_masked = name.startswith("index") and any(each.dtype == torch.bool for each in given)
+    COUNTS["copies"] += is_upload or is_masked or name in _READS or not stays
+    if stays and not func.is_view and "empty" not in name:
+        COUNTS["written bytes"] += sum(tensor.nbytes for tensor in made)
     if func._schema.is_mutable and args and found is _held(args[0]):
         if func is _aten.transpose_.default:  # the wrapper has a shape of its own
             with no_dispatch():
@@ -88,6 +109,20 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     return tree_map(
         lambda value: OnDevice(value) if stays and isinstance(value, Tensor) else value, found
     )
+
+
+def _int4_layout(pairs: Tensor, tiles: int) -> Tensor:
+    """A GPU takes the high nibble first; see torch's `_group_quantize_tensor`."""
+    values = torch.stack([pairs >> 4, pairs & 15], -1).flatten(1).int()
+    assert values.shape[1] % (16 * tiles) == 0
+    return torch._convert_weight_to_int4pack_for_cpu(values, tiles)
+
+
+_KERNELS: dict[str, Any] = {
+    "_convert_weight_to_int4pack": _int4_layout,
+    "_weight_int4pack_mm": torch._weight_int4pack_mm_for_cpu,
+    "bernoulli_": lambda x, p=0.5: x.copy_(torch.rand(x.shape) > 1 - p),
+}
 
 
 class _Operations(TorchDispatchMode):
@@ -103,6 +138,8 @@ class _Functions(TorchFunctionMode):
         if func is torch.tensor and kwargs.get("device") in (DEVICE, _DEVICE):
             return func(*args, **{**kwargs, "device": "cpu"}).to(_DEVICE)
         if args and isinstance(args[0], OnDevice):
+            if func is F.dropout and kwargs["training"] and kwargs["p"]:  # fused, as on CUDA
+                return torch.native_dropout(args[0], kwargs["p"], True)[0]
             if kwargs.get("enable_gqa"):
                 raise CudaWouldFail("in float32, only the math kernel takes enable_gqa")
             if func in (torch.lstm, torch.gru):

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from component_cases import (
+    CONFIGS,
     GROUPED,
     LANGUAGE_TYPES,
     SAMPLE,
@@ -26,6 +27,8 @@ from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.vnode import fingerprint
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.layers import attention
+from p2pnet.vnode.state import encode_state
+from p2pnet.vnode.training.component import Component
 
 
 @pytest.mark.parametrize(
@@ -69,11 +72,39 @@ def test_losses_of_classes(type: str, places: tuple[int, ...]) -> None:
 def test_recurrent_layers_give_gradients_in_eval_mode(type: str) -> None:
     def gradient(device: str) -> Sequence[Tensor]:
         x = inputs_for(type)[0].requires_grad_()
-        output = make_component(type, device=device, num_layers=2, dropout=0.5).flow([x])
+        output = make_component(type, device=device, num_layers=2).flow([x])
         return torch.autograd.grad(output, x, torch.ones_like(output))
 
     check_same(gradient)
     assert torch.backends.cudnn.enabled
+
+
+@pytest.mark.parametrize(
+    "type",
+    ["Dropout", "StochasticDepth", "MultiheadAttention", "ScaledDotProductAttention", "LSTM"],
+)
+def test_dropout_has_the_masks_of_the_cpu(type: str) -> None:
+    config = {"p" if type in ("Dropout", "StochasticDepth") else "dropout": 0.4}
+    inputs = [torch.cat([each] * 8) for each in inputs_for(type)]
+    check_same(lambda device: run_step(make_component(type, device=device, **config), inputs))
+
+
+@pytest.mark.parametrize("optimizer", ["AdamW", "Muon"])
+def test_replicas_take_the_optimizer_step_of_the_cpu(optimizer: str) -> None:
+    def stepped(device: str) -> bytes:
+        options: Any = {"optimizer": optimizer, "hidden": ["weight"], "device": device}
+        component = Component("v", "Linear", CONFIGS["Linear"], seed=0, exact=True, **options)
+        for step in (1, 2):
+            component.apply([torch.arange(24.0).view(4, 6).sin(), torch.ones(4)])
+            assert all(
+                t.is_cpu for kept in component._optimizer.state.values() for t in kept.values()
+            )
+            component.load(component.state(), step)
+        return encode_state(component.state(), 2)
+
+    with other_device():
+        found = stepped(DEVICE)
+    assert found == stepped("cpu")
 
 
 @pytest.mark.parametrize("index", [2.0, -1.0, 1e30, float("nan"), float("inf")])

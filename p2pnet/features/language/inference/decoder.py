@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pnet.base.core import keep_latest
+from p2pnet.base.units import CPU
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.features.language.generation.sampling import Sampler
@@ -151,7 +152,7 @@ class LanguageDecoder(Decoder):
                 for node in dict.fromkeys((graph.head, graph.output)):
                     op = self._runner.operation(node)
                     values = self._forward_node(graph_capture.run_eagerly, op, [values], None)
-                scores.append(token_scores(values[0], targets[some]))
+                scores.append(token_scores(to_array(values)[0], targets[some]))
         return np.concatenate(scores)
 
     def _generate(
@@ -202,7 +203,8 @@ class LanguageDecoder(Decoder):
         query = _Query(tuple(nodes), tuple(inputs), tuple(outputs), last, hidden)
         arrays = [np.require(array, requirements="W") for array in inputs.values()]
         with torch.no_grad(), np.errstate(all="ignore"), on_cores(self._runner.cores):
-            if caches is not None and not self._graph.trainable and arrays[0].shape[1:2] == (1,):
+            captures = self._runner.device == CPU and not self._graph.trainable
+            if caches is not None and captures and arrays[0].shape[1:2] == (1,):
                 return self._decode(query, arrays, caches)
             return self._forward(graph_capture.run_eagerly, query, arrays, caches or {})
 
@@ -263,8 +265,9 @@ class LanguageDecoder(Decoder):
 
 def _infer_cached(component: InferenceComponent, *inputs: Array, caches: KVCacheBatch) -> Array:
     from p2pnet.features.language.layers.cached_forward import infer_cached
+    from p2pnet.vnode.layers.components import activation
 
-    return to_array(infer_cached(component, [*map(to_tensor, inputs)], caches))
+    return activation(infer_cached(component, [*map(to_tensor, inputs)], caches))
 
 
 def _earliest(caches: Mapping[str, KVCache]) -> int:
@@ -273,4 +276,6 @@ def _earliest(caches: Mapping[str, KVCache]) -> int:
 
 
 def _last_token(do: Dispatch, array: Array) -> Array:
+    if not isinstance(array, np.ndarray):  # see `activation`
+        return array[:, -1:]
     return array if array.shape[1] == 1 else do(lambda x: np.ascontiguousarray(x[:, -1:]), array)

@@ -14,6 +14,7 @@ from p2pnet.features.language.layers.kv_cache import KVCacheBatch, causal
 from p2pnet.features.language.layers.packed_attention import attend, rotate
 from p2pnet.features.language.layers.projections import Projection, project
 from p2pnet.vnode.layers.attention import grouped_attention
+from p2pnet.vnode.layers.devices import moved
 from p2pnet.vnode.layers.lora import adapted, pairs
 from p2pnet.vnode.layers.rms_norm import rms_norm
 
@@ -90,7 +91,7 @@ class RotaryAttention(Fusable):
         elif self.ahead:
             near = None
             if self.distance is not None:
-                near = self.distance(_position_buckets(tokens, self.distances).to(x.device))
+                near = self.distance(moved(_position_buckets(tokens, self.distances), x.device))
                 near = near.permute(2, 0, 1)[None].to(query.dtype)
             output = grouped_attention(query, key, value, near)
         else:
@@ -126,7 +127,7 @@ def rotated(
 ) -> tuple[Tensor, Tensor]:
     """Applies RoPE to queries and keys of shape [samples, heads, tokens, values]."""
     begin = (0,) if caches is None else caches.begin
-    cos, sin = (angles.to(query.device) for angles in _angles(rope, begin, query.shape[2]))
+    cos, sin = (moved(angles, query.device) for angles in _angles(rope, begin, query.shape[2]))
     both = _rotate(torch.cat([query, key], dim=1), cos, sin)
     return both[:, : query.shape[1]], both[:, query.shape[1] :]
 
@@ -168,9 +169,15 @@ def pack_angles(
     rope: Rope, lengths: tuple[int, ...], device: torch.device
 ) -> tuple[Tensor, Tensor]:
     """RoPE's cosines and sines for the tokens of a pack, [tokens, 1, pairs]."""
-    inv_freq, scale = frequencies(*rope)
-    angles = torch.cat([*map(torch.arange, lengths)])[:, None, None].float() * inv_freq
-    return (angles.cos() * scale).to(device), (angles.sin() * scale).to(device)
+    inv_freq, scale = _frequencies_of(rope)
+    places = torch.cat([torch.arange(length, device=device) for length in lengths])
+    angles = places[:, None, None].float() * moved(inv_freq, device)
+    return angles.cos() * scale, angles.sin() * scale
+
+
+@lru_cache(maxsize=8)  # so that a GPU keeps them
+def _frequencies_of(rope: Rope) -> tuple[Tensor, float]:
+    return frequencies(*rope)
 
 
 def _rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:

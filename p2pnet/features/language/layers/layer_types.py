@@ -49,11 +49,13 @@ class _LanguageLayers(LayerTypes):
             layer: nn.Module
             bias = rest.pop(f"{name.removesuffix(last)}bias", None)
             if isinstance(module.get_submodule(path), Embedding):
-                layer = KernelEmbedding(parts) if kernels else QuantizedEmbedding(parts, device)
+                layer = (
+                    KernelEmbedding(parts) if kernels else QuantizedEmbedding(parts, device, exact)
+                )
             elif kernels:  # only a top-level Linear can be the LM head
                 layer = KernelLinear(parts, bias, scores=not path, exact=exact)
             else:
-                layer = QuantizedLinear(parts, bias, device)
+                layer = QuantizedLinear(parts, bias, device, exact)
             if path:
                 module.set_submodule(path, layer)
             else:

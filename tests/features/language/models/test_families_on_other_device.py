@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -43,8 +44,9 @@ def logits(lm: StageRunner) -> list[Any]:
 
 
 def check_family(path: Path, weights: str) -> None:
+    """Checks float32 products; for the fused kernels, see test_device_traffic.py."""
     wanted = logits(loaded(path, "cpu", weights, dequantized=True))
-    with other_device():
+    with other_device(), mock.patch.object(quantized, "has_fused_product", return_value=False):
         found = logits(loaded(path, DEVICE, weights))
     for ours, theirs in zip(found, wanted, strict=True):
         np.testing.assert_allclose(ours, theirs, atol=2e-4)

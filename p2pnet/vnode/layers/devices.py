@@ -1,0 +1,57 @@
+"""Moves tensors between the host and a GPU, and gives a GPU the CPU's random numbers.
+
+Importing this module imports torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.weak import WeakTensorKeyDictionary
+
+CPU = torch.device("cpu")
+_UPLOADS: Any = WeakTensorKeyDictionary()  # a node has one GPU
+_aten: Any = torch.ops.aten
+
+
+def moved(tensor: Tensor, device: torch.device) -> Tensor:
+    """A tensor on a device. One of the host's is uploaded only once, so it must not change."""
+    if device == CPU or not tensor.is_cpu:
+        return tensor.to(device)
+    if tensor not in _UPLOADS:
+        _UPLOADS[tensor] = tensor.detach().to(device)
+    uploaded: Tensor = _UPLOADS[tensor]
+    return uploaded
+
+
+@contextmanager
+def seeded(seed: int, device: torch.device) -> Iterator[None]:
+    """Draws dropout masks from a seed, on the CPU, so that all devices can verify each other."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(seed)
+        if device == CPU:
+            yield
+            return
+        with sdpa_kernel(SDPBackend.MATH), _MasksFromCpu():  # type: ignore[no-untyped-call]
+            yield  # fused attention would draw its own
+
+
+class _MasksFromCpu(TorchDispatchMode):
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is _aten.bernoulli_.float:
+            return args[0].copy_(_mask(*args))
+        if func is _aten.native_dropout.default and args[2]:  # CUDA's fused kernel
+            x, kept = args[0], 1 - args[1]
+            mask = _mask(x, kept).to(x.device)
+            return x * (mask / kept), mask.bool()
+        return func(*args, **(kwargs or {}))
+
+
+def _mask(like: Tensor, kept: float = 0.5) -> Tensor:
+    return torch.empty_like(like, device=CPU).bernoulli_(kept)
