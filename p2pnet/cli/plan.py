@@ -124,18 +124,17 @@ def plan(
 
 def _plan_spec(spec: Path, batch_size: int | None, dataset: str, common: CommonOptions) -> None:
     from p2pnet.client.auto_settings import OPEN, choose, explain
-    from p2pnet.client.training.jobs import PACKED_BATCH
     from p2pnet.client.training.strategy import strategy_of
     from p2pnet.graph.colocation import regrouped
-    from p2pnet.graph.draft import USUAL_BATCH
     from p2pnet.graph.spec import load_spec
+    from p2pnet.graph.training_mode import mode_of
 
     def load(chosen: Mapping[str, int]) -> CompiledGraph:
         return regrouped(load_spec(spec, chosen))
 
     graph = load({})
-    batch_size = batch_size or (PACKED_BATCH if graph.max_length else USUAL_BATCH)
-    step_s = 0.0 if graph.max_length else strategy_of(graph).measure_step_s(graph, batch_size)
+    batch_size = batch_size or mode_of(graph).usual_batch_size
+    step_s = 0.0 if graph.is_packed else strategy_of(graph).measure_step_s(graph, batch_size)
     with common.connect() as client:
         data = client.dataset(dataset) if dataset else None
         samples = data["samples"] if data else 0

@@ -383,7 +383,7 @@ class Network:
         graph = self._wait(self._twin._trainer.network.graph())
         # Peers cut the batches in rounds, so a stored corpus need not be downloaded. A community
         # checks whose dataset it is, which its samples would not show.
-        as_whole = (graph.rounds and graph.max_length) or community_of(self._twin.info.manifest)
+        as_whole = (graph.rounds and graph.is_packed) or community_of(self._twin.info.manifest)
         is_for_peers = batches is None or (as_whole and is_data(batches))
         here = batches if is_for_peers else self._local_batches(portal, batches, **options)
         try:

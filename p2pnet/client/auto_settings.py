@@ -13,6 +13,7 @@ from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_default_split, is_splittable
 from p2pnet.graph.draft import AUTO, DTYPE, OFF, USUAL_BATCH
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.v1 import control_pb2
 
 logger = logging.getLogger(__name__)
@@ -68,7 +69,7 @@ async def choose(
     chosen = _shards(load)
     graph = load(chosen)
     while True:
-        size = batch_size if graph.max_length else min(batch_size, graph.batch_max)
+        size = min(batch_size, mode_of(graph).batch_max)
         found = await plan(session, graph, size, step_s, job_samples=job_samples)
         better = found.get("predicted", {}).get("pipelined") or found
         more = {key: better[key] for key in OPEN if better.get(key)}
@@ -86,7 +87,7 @@ def _shards(load: Callable[[Mapping[str, int]], CompiledGraph]) -> dict[str, int
     count = 2 if graph.replicas == AUTO else graph.replicas
     chosen = {"lanes": count, "micro_batches": math.lcm(count, graph.micro_batches)}
     # Micro-batches of sequences may have different numbers of ignored labels.
-    is_even = graph.max_length or graph.target.dtype == DTYPE or not graph.target.shape
+    is_even = mode_of(graph).counts_tokens or graph.target.dtype == DTYPE or not graph.target.shape
     try:
         if load(chosen).lanes == 1:
             return {}  # the spec says so

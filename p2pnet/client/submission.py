@@ -130,7 +130,7 @@ async def submit(
             f"peer {short(chosen)} does not keep states where the weights of this network are: "
             f"do this on a node that was started with {need}"
         )
-    if states or (graph.max_length and graph.rounds):
+    if states or (graph.is_packed and graph.rounds):
         await _check_fit(session, graph, {**(like or {}), **(kept or {})})
     # With two machines there is one log replica. Put it on the orchestrator, so that the other
     # machine may fail.
@@ -243,7 +243,7 @@ async def needs_windows(session: Session, graph: CompiledGraph) -> bool:
 
     A caller that did not ask for a `max_length` then does without one, as earlier versions did.
     """
-    members = await session.hosting_member_records() if graph.max_length else ()
+    members = await session.hosting_member_records() if graph.is_packed else ()
     if not members or any(member.capabilities.packs for member in members):
         return False
     logger.warning(

@@ -42,13 +42,13 @@ async def with_usual_version(
     Args:
         is_preset: a community has preset its rounds, so the planner chooses their steps if it can.
     """
-    may_plan = is_preset and bool(graph.rounds and graph.max_length)
+    may_plan = is_preset and graph.rounds > 0 and graph.is_packed
     if existing is not None:
         version = max(graph.training_version, existing.training_version)
         plans_steps = graph.plans_steps or (may_plan and existing.plans_steps)
         return replace(graph, training_version=version, plans_steps=plans_steps)
     community = await session.community()
-    if not graph.rounds or not (graph.max_length or community):
+    if not graph.rounds or not (graph.is_packed or community):
         return graph
     if graph.training_version < TRAINING_VERSION and (outdated := await outdated_peers(session)):
         logger.warning(

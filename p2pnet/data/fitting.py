@@ -19,7 +19,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.packable import usual_max_length, why_not_packable
+from p2pnet.graph.packable import usual_max_length
 from p2pnet.graph.packed import scores_whole_samples
 
 _TOKENS_AT_ONCE = 1 << 22
@@ -56,16 +56,16 @@ def fit_input(graph: CompiledGraph, name: str, x: Array) -> Array:
     return x
 
 
-def fitted(graph: CompiledGraph, name: str, array: Array, *, for_inference: bool = False) -> Array:
+def fitted(graph: CompiledGraph, name: str, array: Array, *, any_length: bool = False) -> Array:
     """Validates a batch of an input or the target, and converts it to the graph's dtype.
 
-    A packed network's training batches may have any width: `pack` limits the samples' lengths.
+    With `any_length`, it has tokens, but need not have the length of the network's input.
 
     Raises:
         UsageError: with the expected form.
     """
     array = np.asarray(array)
-    if graph.max_length and not for_inference:
+    if any_length:
         _check_token_array(graph, name, array)
     else:
         _check_batch(graph, name, array)
@@ -128,8 +128,7 @@ def _check_classes(graph: CompiledGraph, y: Array) -> None:
 
 def takes_whole_samples(graph: CompiledGraph) -> bool:
     """Whether a language model's samples differ in length: it is packed, or is only evaluated."""
-    is_frozen = graph.context and not graph.trainable
-    return bool(graph.max_length or (is_frozen and not why_not_packable(graph)))
+    return graph.is_packed or (not graph.trainable and scores_whole_samples(graph))
 
 
 def for_evaluation(graph: CompiledGraph) -> CompiledGraph:
@@ -140,7 +139,7 @@ def for_evaluation(graph: CompiledGraph) -> CompiledGraph:
 
 def for_training(graph: CompiledGraph) -> CompiledGraph:
     """A network as it takes training data: in windows unless it is packed, even if it is frozen."""
-    is_frozen = takes_whole_samples(graph) and not graph.max_length
+    is_frozen = not graph.trainable and takes_whole_samples(graph)
     return replace(graph, trainable=True) if is_frozen else graph
 
 
@@ -158,7 +157,7 @@ def sample_limit(graph: CompiledGraph, max_length: int | None = None) -> int:
             )
         return 0
     if not max_length:
-        return graph.max_length or usual_max_length(graph)
+        return graph.max_length if graph.is_packed else usual_max_length(graph)
     if not 0 < max_length <= _longest(graph):
         raise UsageError(
             f"{graph.name} takes samples of 1 to {_longest(graph)} tokens, not {max_length}: "
@@ -197,7 +196,7 @@ def check_max_length(what: str, longest: int, max_length: int | None) -> None:
 
 
 def _longest(graph: CompiledGraph) -> int:
-    return graph.max_length or graph.context_tokens
+    return graph.max_length if graph.is_packed else graph.context_tokens
 
 
 def _fit_token_arrays(graph: CompiledGraph, x: Array, y: Array) -> tuple[Array, Array]:

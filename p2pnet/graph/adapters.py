@@ -141,7 +141,7 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
     settings["max_length"] = _max_length(graph, adaptation)
     if settings["max_length"]:
         settings["micro_batches"] = graph.lanes
-    elif not graph.trainable or graph.max_length:
+    elif not graph.trainable or graph.is_packed:
         settings["batch_max"] = BATCH_MAX
     settings["experts"] = FORWARD if graph.experts == TRAIN else graph.experts
     if adaptation.rounds:
@@ -176,7 +176,7 @@ def _replication(inherited: Settings, adaptation: Adaptation) -> dict[str, str |
     if not 0 <= (replicas := adaptation.replicas) <= REPLICAS_MAX:
         raise SpecError(f"an adapter has replicas of 1 to {REPLICAS_MAX}, not {replicas}")
     if replicas:
-        parts = math.lcm(replicas, 1 if inherited.max_length else inherited.micro_batches)
+        parts = math.lcm(replicas, 1 if inherited.is_packed else inherited.micro_batches)
         changes = {"replicas": replicas, "lanes": replicas, "micro_batches": parts}
     if adaptation.check:
         changes["round_check" if inherited.rounds else "checked"] = adaptation.check

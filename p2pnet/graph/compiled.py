@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, wraps
 from typing import Any, TypeVar
@@ -202,6 +202,18 @@ class CompiledGraph(Settings):
         node = self._by_id[vnode]
         kept = COMPONENTS[node.type].state(node.config) if node.type in COMPONENTS else 0
         return kept * DTYPE_BYTES[DTYPE]
+
+    def session_bytes(self, vnodes: Iterable[str], tokens: int) -> int:
+        """What these VNodes keep of a session of that length."""
+        return sum(self.cache_bytes(vnode) * tokens + self.fixed_bytes(vnode) for vnode in vnodes)
+
+    def weight_bytes(self, vnode: str) -> int:
+        """The size of a VNode's state in memory, in a network whose frozen weights stay quantized.
+
+        Inference holds tied quantized weights in two layouts: for lookup and for matmul.
+        """
+        is_quantized = self.weights != "float32" and self.is_frozen(vnode)
+        return self.node(vnode).state_bytes * (1 + (is_quantized and len(self.entries(vnode)) > 1))
 
     def held_values(self, vnode: str) -> int:
         """How many values a step holds for a VNode's optimizer: gradients and statistics.

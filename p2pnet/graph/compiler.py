@@ -256,7 +256,7 @@ def _compile_node(
     }
     values = sum(map(math.prod, params.values()))
     kind = find_optimizer(optimizer.type)
-    stays_quantized = not settings.trainable or (settings.max_length and draft.frozen)
+    stays_quantized = not settings.trainable or (settings.is_packed and draft.frozen)
     weights = packed_as(component, settings.weights if stays_quantized else "float32", draft.type)
     param_bytes = values * WEIGHTS[weights] // 8
     kept = param_bytes // DTYPE_BYTES[DTYPE]
@@ -383,7 +383,7 @@ def at_length(graph: CompiledGraph, length: int) -> CompiledGraph:
         for name, spec in graph.inputs.items()
     }
     # The context, which limits `max_length`, defaults to the length of the inputs.
-    pinned = dataclasses.replace(graph, context=graph.context_tokens) if graph.max_length else graph
+    pinned = dataclasses.replace(graph, context=graph.context_tokens) if graph.is_packed else graph
     resized = changed(graph, pinned, inputs=inputs)
     keep_latest(graph.by_length, length, resized, _LENGTHS_KEPT)
     return resized

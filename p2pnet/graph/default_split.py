@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, IGNORED
 from p2pnet.graph.compiled import CompiledGraph, per_graph
-from p2pnet.graph.draft import CHAIN, INTEGER_DTYPE, USUAL_BATCH
-from p2pnet.graph.memory import IN_FLIGHT_MAX
+from p2pnet.graph.draft import CHAIN, IN_FLIGHT_MAX, INTEGER_DTYPE, USUAL_BATCH
 
 # What one more micro-batch costs, in equivalent FLOPs: per node for Python, and per trained value
 # for reading the weights again and adding another gradient.
@@ -42,7 +41,7 @@ def useful_workers(graph: CompiledGraph, vnodes: Sequence[str], batch_samples: i
     """The most workers that speed up these VNodes."""
     nodes = [graph.node(entry) for vnode in vnodes for entry in graph.entries(vnode)]
     samples = batch_samples / graph.micro_batches
-    if graph.max_length:
+    if graph.is_packed:
         samples = graph.max_length / graph.part_tokens
     flops = samples * sum(node.flops_forward for node in nodes)
     return IN_FLIGHT_MAX if flops >= CALL_FLOPS_MIN * len(nodes) else 1
@@ -50,7 +49,7 @@ def useful_workers(graph: CompiledGraph, vnodes: Sequence[str], batch_samples: i
 
 def worthwhile_split(graph: CompiledGraph, batch_size: int) -> int:
     """The most micro-batches, a power of two, that barely slow down a step on one core."""
-    if not graph.trainable or graph.max_length or graph.staleness or not is_splittable(graph):
+    if not graph.trainable or graph.is_packed or graph.staleness or not is_splittable(graph):
         return 1
     work = batch_size * sum(node.flops_forward + node.flops_backward for node in graph.nodes)
     each = NODE_FLOPS * len(graph.nodes)

@@ -51,6 +51,8 @@ OFF, SOME, ALL = CHECKS = ("off", "auto", "all")
 CLOSED, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
 # Steps in progress at a time: one is applied while the next is fed.
 CHAIN_WINDOW, LOCAL_WINDOW = 2, 32
+# Micro-batches between forward and backward, for which a VNode keeps activations (1F1B's bound).
+IN_FLIGHT_MAX = 8
 TARGET = "y"  # the name of the loss's second input
 DTYPE = "float32"  # for everything except tokens and class targets
 INTEGER_DTYPE = "int64"  # for those
@@ -183,6 +185,11 @@ class Settings:
     max_length: int = 0
 
     @property
+    def is_packed(self) -> bool:
+        """Whether it trains on packed samples. `TrainingMode` has what follows from that."""
+        return bool(self.max_length)
+
+    @property
     def copied(self) -> bool:
         """Whether several hosts may compute a step, or hold its result."""
         return self.lanes > 1 or self.replicas != 1 or self.is_rounded
@@ -231,7 +238,7 @@ class Settings:
     def is_known_to(self, peer: Version) -> bool:
         """Whether a peer's version supports these settings. Otherwise it refuses the network."""
         return (
-            (peer.packs or not self.max_length)
+            (peer.packs or not self.is_packed)
             and (peer.exempts or self.decay == EVERYTHING)
             and self.training_version <= max(1, peer.training_version)
         )
@@ -277,7 +284,7 @@ class Settings:
                 f"micro_batches={self.micro_batches} cannot be divided into lanes={self.lanes} of "
                 "the same size"
             )
-        if self.batch_max < self.micro_batches and not self.max_length:
+        if self.batch_max < self.micro_batches and not self.is_packed:
             raise SpecError(
                 f"batch_max={self.batch_max} samples cannot be split into "
                 f"micro_batches={self.micro_batches}"
@@ -321,7 +328,7 @@ class Settings:
             ("trainable: false", not self.trainable),
             ("micro_batches, as their number follows the batch", self.micro_batches != self.lanes),
         ):
-            if self.max_length and conflicts:
+            if self.is_packed and conflicts:
                 raise SpecError(f"a network with max_length has no {setting}")
 
     def _check_rounds(self) -> None:
@@ -336,7 +343,7 @@ class Settings:
                 f"rounds: warmup must be 0 to the {self.rounds} steps of a round, not "
                 f"{self.round_warmup!r}"
             )
-        if self.plans_steps and not (self.rounds and self.max_length):
+        if self.plans_steps and not (self.rounds and self.is_packed):
             raise SpecError(
                 "the steps of a round can be auto only in a language model with a max_length: give "
                 f"a number, such as {ROUND_STEPS}"

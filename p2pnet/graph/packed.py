@@ -30,12 +30,12 @@ SOFT_CAP_KEY = "soft_cap"  # in the head's config; 0: none
 
 def training_graph(graph: CompiledGraph) -> CompiledGraph:
     """The graph that training runs: `graph` itself, unless it is packed. Idempotent and cached."""
-    return _derive(graph) if graph.max_length and POSITIONS not in graph.inputs else graph
+    return _derive(graph) if graph.is_packed and POSITIONS not in graph.inputs else graph
 
 
 def scores_whole_samples(graph: CompiledGraph) -> bool:
     """Whether evaluation takes samples of any length up to the context, which hosts score."""
-    return bool(graph.max_length or (graph.context and not why_not_packable(graph)))
+    return graph.is_packed or (graph.context > 0 and not why_not_packable(graph))
 
 
 def extra_input(graph: CompiledGraph, node: Node) -> str:

@@ -28,7 +28,7 @@ def check_graph(graph: CompiledGraph) -> None:
         )
     if graph.learning == LOCAL:
         _check_all_taught(graph)
-    if graph.max_length:
+    if graph.is_packed:
         _check_packable(graph)
 
 

@@ -1,4 +1,4 @@
-"""The timings of hops and steps that depend on each other. `graph.deadlines` adds compute time."""
+"""The timings of hops and steps that depend on each other. `TrainingMode` adds compute time."""
 
 # A receiver whose queue is full waits for room, but tells the sender to retry before it times out.
 ROOM_S = 3.0

@@ -19,7 +19,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError
-from p2pnet.graph.deadlines import slow_step_s
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.peers import Peers, find_allocations, may_compute
 from p2pnet.hops.refusals import LEASE_EXPIRED, NOT_HOSTED, Meaning, meaning
@@ -304,7 +304,7 @@ def _busy_limit_s(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) ->
     """The time to retry: the last message in transit waits one step for each of the others."""
     if isinstance(request, vnode_pb2.ForwardRequest):
         return BUSY_LIMIT_S
-    return BUSY_LIMIT_S + UNDER_WAY_MAX * slow_step_s(net.graph)
+    return BUSY_LIMIT_S + UNDER_WAY_MAX * mode_of(net.graph).slow_step_s()
 
 
 def _edge(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> tuple[str, str]:

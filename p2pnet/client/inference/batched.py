@@ -133,7 +133,7 @@ async def infer_all(router: InferenceRouter, inputs: Mapping[str, Array]) -> Out
 
 def _other_length(graph: CompiledGraph, inputs: Mapping[str, Array]) -> int:
     """The length of a packed network's sequences, if it is not that of its input; otherwise 0."""
-    shape = np.shape(next(iter(inputs.values()))) if graph.max_length and inputs else ()
+    shape = np.shape(next(iter(inputs.values()))) if graph.is_packed and inputs else ()
     return shape[1] if len(shape) == 2 and shape[1] != graph.part_tokens else 0
 
 
@@ -144,7 +144,7 @@ def _checked(graph: CompiledGraph, inputs: Mapping[str, Array]) -> dict[str, Arr
             f"{graph.context_tokens}: shorten them"
         )
     arrays = {
-        name: fitted(graph, name, array, for_inference=not length) for name, array in inputs.items()
+        name: fitted(graph, name, array, any_length=length > 0) for name, array in inputs.items()
     }
     for name in graph.inputs:
         if name not in arrays:

@@ -14,7 +14,6 @@ from p2pnet.client import auto_settings
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import TrainingData
-from p2pnet.client.training.jobs import default_batch_size
 from p2pnet.client.training_version import with_usual_version
 from p2pnet.data.packing import sample_lengths, trained_tokens
 from p2pnet.data.token_samples import samples_of
@@ -24,6 +23,7 @@ from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed, from_json
 from p2pnet.graph.draft import PLANNED, WEIGHTS, Settings
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.frozen import frozen_states
 from p2pnet.wiring import Slot
 
@@ -85,7 +85,7 @@ async def plan_adapter(
     epoch = None
     if data is not None:
         epoch = await _count(session, graph, data)
-    batch_size = batch_size or default_batch_size(graph)
+    batch_size = batch_size or mode_of(graph).default_batch_size
 
     async def plan(model: _Model, max_length: int) -> dict[str, Any]:
         adapted = with_adapters(model.graph, replace(adaptation, max_length=max_length))
@@ -135,7 +135,7 @@ async def _count(session: Session, graph: CompiledGraph, data: TrainingData) -> 
     x, y = await data.samples(session, graph)
     if (stored := samples_of(x, y)) is not None:
         tokens, trained, _ = stored.totals
-    elif graph.max_length:
+    elif graph.is_packed:
         tokens, trained = int(sample_lengths(y).sum()), trained_tokens(y)
     else:
         tokens = trained = int(np.size(y))

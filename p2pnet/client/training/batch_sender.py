@@ -16,16 +16,19 @@ from typing import Any
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.units import format_size
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training.batches import PartsBatch, StepBatch
+from p2pnet.client.training.batches import PartsBatch
 from p2pnet.client.training.feeder import STALL_MAX_S
 from p2pnet.client.training.feeder_events import FeedFailed, FeedStep, SendDecision, with_cure
+from p2pnet.data.batching import StepBatch
 from p2pnet.errors import BatchError, LocalError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET, TRAIN
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
+from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import AUTO, LOSSY, RAW, Array, codec_of, encode, encode_all
 from p2pnet.hops.timings import HOP_TIMEOUT_S, SLOWEST_BYTES_PER_S
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -42,11 +45,12 @@ Request = vnode_pb2.TrainRequest | vnode_pb2.PartsRequest | vnode_pb2.DecidedReq
 def _oversized(graph: CompiledGraph) -> dict[str, int]:
     """The nodes whose output may exceed a hop's payload, with the samples or tokens that fit."""
     found = {}
+    length, most = (graph.max_length,) * 2 if mode_of(graph).counts_tokens else (1, graph.batch_max)
     for node in graph.nodes:
-        size_bytes = node.output.size_bytes // (graph.max_length or 1)
+        size_bytes = node.output.size_bytes // length
         if graph.codec_of(node.id) in LOSSY:
             size_bytes //= 4  # at best
-        if size_bytes * (graph.max_length or graph.batch_max) > PAYLOAD_BYTES_MAX:
+        if size_bytes * most > PAYLOAD_BYTES_MAX:
             found[node.id] = PAYLOAD_BYTES_MAX // size_bytes
     return dict(sorted(found.items(), key=lambda item: item[1]))
 
@@ -80,8 +84,9 @@ class BatchSender:
         self._oversized = _oversized(graph)
         self._on_failed = on_failed
         self._on_error = on_error
-        # A packed network's hosts report their work, so `FeederCore` knows when a step has stalled.
-        self._patience_s = math.inf if graph.max_length else BUSY_S + graph.slow_step_s
+        self._mode = mode_of(graph)
+        # If hosts report their work, `FeederCore` knows when a step has stalled.
+        self._patience_s = math.inf if self._mode.reports_work else BUSY_S + graph.slow_step_s
         self._decided = 0, 0  # term and step
         self._decided_at = 0.0
         self._term = 0
@@ -199,16 +204,15 @@ class BatchSender:
                 await self._feed_all(fed, content)
 
     async def _feed_all(self, fed: FeedStep, content: StepBatch) -> None:
-        parts, shards = content.split(self._graph.micro_batches), self._graph.lanes
-        in_shard, samples = len(parts) // shards, content.samples
+        parts, shards = content.micro_batches, self._graph.lanes
+        in_shard, samples = len(parts) // shards, batch_samples(self._graph, parts)
         # Interleave the shards, so that all hosts can start.
         for place, shard in product(
             range(in_shard), range(shards) if fed.shards is None else fed.shards
         ):
             index = shard * in_shard + place
-            part = parts[index]
-            self._check_payloads(fed, part, shard)
-            for name, array in (*part.inputs.items(), (TARGET, part.target)):
+            self._check_payloads(fed, parts[index][TARGET], shard)
+            for name, array in parts[index].items():
                 tensor, payload = await self._encode(name, array)
                 for (node, slot), *others in self._receivers(fed, name, shard):
                     request = vnode_pb2.TrainRequest(
@@ -222,20 +226,20 @@ class BatchSender:
                         batch_samples=samples,
                         norms=fed.norms,
                         also=[vnode_pb2.Slot(vnode=other, slot=at) for other, at in others],
-                        micro_batches=len(parts) if self._graph.max_length else 0,
+                        micro_batches=content.packs,
                     )
                     await self._send(fed, self._host(fed, node, shard), node, request, payload)
 
-    def _check_payloads(self, fed: FeedStep, part: StepBatch, shard: int) -> None:
+    def _check_payloads(self, fed: FeedStep, target: Array, shard: int) -> None:
         """Raises BatchError if hosts could not send a micro-batch's activations to each other."""
-        graph = self._graph
-        count = part.target.size if graph.max_length else len(part.target)
+        graph, counts_tokens = self._graph, self._mode.counts_tokens
+        count = target.size if counts_tokens else len(target)
         for node, most in self._oversized.items():
             host = self._host(fed, node, shard)
             takers = (self._host(fed, taker, shard) for taker, _ in graph.consumers(node))
             if count > most and any(other != host for other in takers):
                 advice = f"use a batch size of at most {most * graph.micro_batches}"
-                if graph.max_length or not most:
+                if counts_tokens or not most:
                     advice = f"use samples of at most {most} tokens" if most else "use one host"
                 raise BatchError(
                     f"the output of {node} for this batch is more than the "
@@ -246,7 +250,7 @@ class BatchSender:
     def _receivers(self, fed: FeedStep, name: str, shard: int) -> list[list[tuple[str, int]]]:
         """The nodes and slots that take an input, in groups that get one message each."""
         consumers = self._graph.consumers(name)
-        if not self._graph.max_length:  # its hosts may be too old for `also`
+        if not self._graph.is_packed:  # its hosts may be too old for `also`
             return [[consumer] for consumer in consumers]
         by_host: dict[str, list[tuple[str, int]]] = {}
         for node, slot in consumers:

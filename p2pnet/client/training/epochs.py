@@ -12,14 +12,16 @@ from typing import Any, TypeGuard
 import numpy as np
 
 from p2pnet.client.extensions.language_data import is_hugging_face, is_records, records_in
-from p2pnet.client.training.batches import joined, smallest_batch
+from p2pnet.client.training.batches import joined
 from p2pnet.client.training.data_sources import Data, TrainingData, is_references
-from p2pnet.client.training.jobs import default_batch_size, steps_in_epoch
+from p2pnet.client.training.jobs import steps_in_epoch
 from p2pnet.client.training.network_data import NetworkData
 from p2pnet.data.arrays import read_samples
+from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import batches, sample_order, steps_of
 from p2pnet.data.fitting import check_learnable, reads_tokens
 from p2pnet.errors import UsageError
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 
 Batches = Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]]
@@ -61,8 +63,8 @@ async def epochs_of(
     if is_data(given):
         x, y = await data.samples(given)
         check_learnable(y)
-        number, order = size or default_batch_size(graph), seed or 0
-        smallest = smallest_batch(graph, min(number, len(y)))
+        number, order = size or mode_of(graph).default_batch_size, seed or 0
+        smallest = batching_of(graph).smallest_batch(min(number, len(y)))
         return EpochBatches(
             lambda epoch: batches(x, y, number, order, epoch, smallest=smallest),
             steps_in_epoch(graph, len(y), number),
@@ -75,9 +77,9 @@ async def epochs_of(
         )
     if callable(given) and not is_dataset(given):
         return EpochBatches(given)
-    size = size or default_batch_size(graph)
+    size = size or mode_of(graph).default_batch_size
     count = _length(given)
-    smallest = smallest_batch(graph, min(size, count or size))
+    smallest = batching_of(graph).smallest_batch(min(size, count or size))
     of = by_epoch(given, epochs, size, smallest, seed or 0)
     return EpochBatches(of, steps_of(count, size, smallest) if is_dataset(given) else count)
 

@@ -19,14 +19,9 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import feeder_events as ev
 from p2pnet.client.training.batch_sender import BatchSender
-from p2pnet.client.training.batches import (
-    PackedBatch,
-    PartsBatch,
-    StepBatch,
-    digests,
-    validate_batch,
-)
+from p2pnet.client.training.batches import PartsBatch, digests, validate_batch
 from p2pnet.client.training.feeder import FeederCore
+from p2pnet.data.batching import StepBatch
 from p2pnet.errors import (
     LocalError,
     NotFoundError,
@@ -37,8 +32,8 @@ from p2pnet.errors import (
 )
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.deadlines import slow_step_s
 from p2pnet.graph.draft import SOME
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.otlp import begin_tracing
 from p2pnet.hops.spans import Fields, Tracing
 from p2pnet.hops.tensors import Array
@@ -136,14 +131,9 @@ class TrainingRun:
             if not self._results:
                 self._wait.restart()
             self._results[step] = result
-            batch = ev.Batch(content, content.size_bytes, self._slow_s(content))
+            batch = ev.Batch(content, content.size_bytes, content.slow_s)
             self._driver.feed(ev.BatchGiven(batch))
         return result
-
-    def _slow_s(self, content: StepBatch | PartsBatch) -> float:
-        if self._graph is None or not isinstance(content, PackedBatch):
-            return 0.0
-        return slow_step_s(self._graph, content.target.size)
 
     async def flush(self) -> None:
         """Waits until the hosts know of the decisions whose results were delivered here."""
@@ -284,8 +274,7 @@ class TrainingRun:
         )
         norms = graph.staleness + 1 if graph.clip_norm else 0
         more = graph.checked == SOME
-        # Hosts have no room for a later step's packs, whose retries would hold up resent ones.
-        window = 1 if graph.max_length else graph.window
+        window = mode_of(graph).window
         self._driver.feed(ev.FeederConfig(window, norms, graph.lanes, graph.slow_step_s, more))
         self._started.set_result(None)
 
@@ -295,7 +284,7 @@ class TrainingRun:
             found = await asyncio.to_thread(digests, self._graph, content)
             count = content.answers
             fed = pb.TrainFed(epoch=effect.term, step=effect.step, digests=found, answers=count)
-            fed.micro_batches = len(content.starts) if isinstance(content, PackedBatch) else 0
+            fed.micro_batches = content.packs
             commands.put_nowait(pb.TrainCommand(fed=fed))
 
     # The stream to the orchestrator

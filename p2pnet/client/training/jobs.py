@@ -16,12 +16,12 @@ from p2pnet.client import datasets
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of, describe
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training.batches import smallest_batch
 from p2pnet.client.training.data_sources import Data
 from p2pnet.client.training.evaluation import accuracy_of, score_json
 from p2pnet.client.training.small_jobs import warn_if_small
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.client.training_version import warn_of_outdated_trainers
+from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.data.stored_records import holds_records
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageError
@@ -30,6 +30,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.jobs import BY_PROGRAM, KEPT_MAX, STEPS_MAX, STOPPED, begun, sign_end, sign_job
 from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_metrics import seconds_left
@@ -38,25 +39,19 @@ from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 logger = logging.getLogger(__name__)
 
 RUNNING, WAITING, INTERRUPTED = "running", "waiting", "interrupted"
-PACKED_BATCH = 8  # samples, by default
-
-
-def default_batch_size(graph: CompiledGraph) -> int:
-    """Returns the batch size that is used if none is given."""
-    return PACKED_BATCH if graph.max_length else min(USUAL_BATCH, graph.batch_max)
 
 
 def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
     """Returns the number of batches per epoch. Raises UsageError for an unusable batch size."""
     size = min(batch_size, samples)
-    least = smallest_batch(graph, size)
+    least = batching_of(graph).smallest_batch(size)
     if size < least:
         cause = "the data has" if samples < least else "the batch size is"
         raise UsageError(
             f"there is nothing to train on: a batch of {graph.name} needs a sample for each of its "
             f"micro_batches, so at least {least}, but {cause} {size}"
         )
-    if size > graph.batch_max and not (graph.max_length or strategy_of(graph).hosts_read_data):
+    if size > mode_of(graph).batch_max and not strategy_of(graph).hosts_read_data:
         raise UsageError(
             f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
             f"reserve memory: use a smaller batch size than {batch_size}"
@@ -148,7 +143,7 @@ async def begin(
         terms.dataset = await _as_listed(session, terms.dataset, access.datasets)
     in_epoch = steps_in_epoch(graph, samples, terms.batch_size)
     terms.after_step, terms.steps = status.committed_step - terms.done, in_epoch * terms.epochs
-    if graph.max_length and graph.rounds:  # where an epoch's last batch is filled up
+    if graph.is_packed and graph.rounds:  # where an epoch's last batch is filled up
         terms.batch_size = min(terms.batch_size, samples)
     if terms.validation and not terms.validate_every:
         terms.validate_every = in_epoch

@@ -34,6 +34,7 @@ from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.lr_schedule import COSINE
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import BY_PROGRAM, DONE, STEPS_MAX, STOPPED, begun, schedule_of
 from p2pnet.v1 import log_pb2, orchestrator_pb2
@@ -238,11 +239,11 @@ async def begin_or_resume_job(
     if not is_interrupted and status.job.HasField("end") and status.job.end.state != DONE:
         file.report_new_run(digest, status.committed_step, notify)
     done = done if is_interrupted and 0 < done < epochs * in_epoch else 0
-    epochs_done = 0 if graph.max_length else done // in_epoch
-    if graph.max_length and done:
+    epochs_done = 0
+    if done and mode_of(graph).resumes_mid_epoch:
         terms.done = done
         notify(f"{network.name} resumes an interrupted run after step {done}")
-    elif epochs_done:
+    elif epochs_done := done // in_epoch:
         if schedule_of(terms).changes:
             raise UsageError(
                 f"a job cannot resume the schedule of the interrupted run of {network.name}: start "
@@ -265,7 +266,7 @@ def how_to_resume(graph: CompiledGraph, job: log_pb2.JobBegin | None, *, resume:
         )
     if job is None:
         return f"to resume at the sample where {graph.name} stopped, {command}"
-    if graph.max_length:
+    if mode_of(graph).resumes_mid_epoch:
         return f"to resume after the last commit of {graph.name}, {command}"
     if schedule_of(job).changes:
         return (

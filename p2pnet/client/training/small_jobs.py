@@ -23,7 +23,7 @@ def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bo
     Args:
         is_first: no earlier job can have changed the network's learning rate.
     """
-    if not (graph.max_length and graph.rounds and terms.steps) or terms.done:
+    if not (graph.is_packed and graph.rounds and terms.steps) or terms.done:
         return
     purpose, flags, steps = "to teach new facts", [], int(terms.steps)
     if steps < STEPS_MIN:

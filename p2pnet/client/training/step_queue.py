@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.training.batches import (
-    PartsBatch,
-    StepBatch,
-    as_array,
-    validate_batch,
-    validate_parts,
-)
+from p2pnet.client.training.batches import PartsBatch, as_array, validate_batch, validate_parts
 from p2pnet.client.training.feeder_events import StepResult
 from p2pnet.client.training.feeder_shell import TrainingRun
-from p2pnet.data.packing import sample_lengths
+from p2pnet.data.batching import StepBatch
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -65,10 +59,7 @@ class StepQueue:
     async def give(self, x: Any, y: Any) -> QueuedBatch:
         """Queues a batch. Waits for space in the queue, but not until the step is decided."""
         target = as_array(y)
-        queued = await self._queue(len(target), lambda graph: validate_batch(graph, x, target))
-        if not (await self.network.graph()).max_length:
-            return queued
-        return replace(queued, tokens=int(sample_lengths(target).sum()))
+        return await self._queue(len(target), lambda graph: validate_batch(graph, x, target))
 
     async def enqueue_parts(self, batches: Mapping[str, Sequence[Array]]) -> QueuedBatch:
         """Queues a step that trains single subgraphs, given their inputs and output gradients."""
@@ -119,8 +110,9 @@ class StepQueue:
     ) -> QueuedBatch:
         async with self._lock:
             run = await self._open()
-            result = await run.enqueue(validate(await run.start()))
-            return QueuedBatch(samples, run.last_queued, result)
+            batch = validate(await run.start())
+            result = await run.enqueue(batch)
+            return QueuedBatch(samples, run.last_queued, result, batch.tokens)
 
     async def _open(self) -> TrainingRun:
         if self._run is None:

@@ -10,10 +10,11 @@ import numpy as np
 
 from p2pnet.client import datasets
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.training.batches import async_batches, smallest_batch, validate_batch
+from p2pnet.client.training.batches import async_batches, validate_batch
 from p2pnet.client.training.drivers import BatchDriver, RunProgress, StepDriver
 from p2pnet.client.training.step_queue import StepQueue
 from p2pnet.data.arrays import Samples
+from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import batches
 from p2pnet.data.fitting import fit
 from p2pnet.errors import BatchError, NotFoundError, UnreachableError, UsageError
@@ -75,7 +76,7 @@ class _JobBatchDriver(StepDriver):
         self, graph: CompiledGraph, terms: log_pb2.JobBegin, done: int
     ) -> Iterator[tuple[Array, Array]]:
         x, y = fit_job_data(graph, self._data, terms.batch_size)
-        least = smallest_batch(graph, min(terms.batch_size, len(y)))
+        least = batching_of(graph).smallest_batch(min(terms.batch_size, len(y)))
         epochs_done, skip = divmod(done, int(terms.steps // terms.epochs))
         for epoch in range(epochs_done + 1, int(terms.epochs) + 1):
             yield from batches(x, y, terms.batch_size, terms.seed, epoch, smallest=least, skip=skip)

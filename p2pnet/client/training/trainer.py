@@ -39,8 +39,8 @@ from p2pnet.client.training.runs import AttachedRun, ResumeFile, begin_or_resume
 from p2pnet.client.training.step_queue import QueuedBatch, StepQueue
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.errors import CancelledByUs, RefusedError, RemoteError, UnreachableError, UsageError
-from p2pnet.graph.deadlines import slow_step_s
 from p2pnet.graph.draft import TRAIN
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
 from p2pnet.wiring import Slot
@@ -201,7 +201,7 @@ class NetworkTrainer:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
         await self.steps.finish()
         if batch_size is None:
-            terms.batch_size = jobs.default_batch_size(await self.network.graph())
+            terms.batch_size = mode_of(await self.network.graph()).default_batch_size
         data = await self.data.open(data)
         terms.dataset, samples = await self.data.upload(data)
         if validation is not None:
@@ -291,7 +291,9 @@ class NetworkTrainer:
         try:
             queued = await self.steps.give(x, y)
             graph = await self.network.graph()
-            timeout_s = STEP_TIMEOUT_S + slow_step_s(graph, queued.samples * graph.max_length)
+            timeout_s = STEP_TIMEOUT_S + mode_of(graph).slow_step_s(
+                queued.samples * graph.max_length
+            )
             return float((await with_timeout(queued.result, timeout_s)).loss)
         except BaseException as error:
             await self.steps.step_failed(error)

@@ -126,11 +126,10 @@ class RoundReplayer(Replayer):
 
     async def _data_of(self, job: log_pb2.JobBegin, peer: str, assignment: Assignment) -> Data:
         """Returns the part of the data that a peer trained on."""
-        is_packed = self.graph.max_length
-        if not is_packed and sum(array.nbytes for array in self._data) <= SHARD_BYTES_MAX:
+        if not self.graph.is_packed and sum(part.nbytes for part in self._data) <= SHARD_BYTES_MAX:
             return self._data
         dataset, _ = await datasets.existing(self.session, job.dataset)
-        if not is_packed:
+        if not self.graph.is_packed:
             return select_shard(self.graph, dataset, peer, self._data)
         if len(self._data[1]) != dataset.about.samples:
             raise UsageError(

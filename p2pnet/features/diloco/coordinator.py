@@ -24,7 +24,7 @@ from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.diloco.verified_rounds import Finding, RoundVerification, SignedUpdate
 from p2pnet.features.verification.verifier_shell import NodeVerifier
-from p2pnet.graph.deadlines import slow_step_s
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.verifier import Verifier
@@ -98,7 +98,7 @@ class DilocoTraining(RoundStrategy):
         """Does what is due; the network is ready."""
         self.commits.tick()
         network = self._network
-        if network.job is None and self._job and network.graph.max_length and not self.commits.busy:
+        if network.job is None and self._job and self._planner.wraps_up and not self.commits.busy:
             self._job = b""  # it may have been stopped, and peers would train on for a lease
             self._wrap_up(() if self._round is None else self._round.peers, network.committed_step)
         self._advance()
@@ -199,7 +199,7 @@ class DilocoTraining(RoundStrategy):
         idle = [peer for peer in willing if peer not in shares]
         verified, patience = self._verifier is not None, self._planner.patience
         self._began, self._ahead_since = min(now, self._ahead_since), math.inf
-        slow_s = slow_step_s(network.graph) if network.graph.max_length else 0.0
+        slow_s = mode_of(network.graph).slow_pass_s()
         self._round = rounds.Round(
             shares, now, network.key.peer_id, idle, verified, patience, now - self._began, slow_s
         )
@@ -358,7 +358,7 @@ class DilocoTraining(RoundStrategy):
         assert self._round is not None
         now, self._updates = self._network.now, tuple(self._made[peer] for peer in peers)
         self._concluded_at = now
-        if self._network.graph.max_length:
+        if self._planner.wraps_up:
             self._ahead_since = now
             for peer, part in self._round.parts.items():
                 if peer not in self._made and not part.steps:

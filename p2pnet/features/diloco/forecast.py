@@ -37,7 +37,7 @@ def forecast(
     Args:
         step_s: the step time measured on one worker of `me`; 0 uses the cost model's estimate.
     """
-    size = batch_size * (job.kind.tokens if graph.max_length else 1)
+    size = batch_size * (job.kind.tokens if graph.is_packed else 1)
     flops = [work_of(graph, vnode, size) for vnode in graph.vnodes()]
     parallelism = parallelism_of(graph, size)
     able = [h for h in (*hosts, *job.volunteers) if trains_alone(graph, h) or h.peer_id == me]
@@ -66,7 +66,7 @@ def forecast(
     given = Conditions(
         machines=len(able),
         trainers=max(1.0, trainers),
-        speed=fmean(chosen.values() if graph.max_length else map(speeds.__getitem__, chosen)),
+        speed=fmean(chosen.values() if graph.is_packed else map(speeds.__getitem__, chosen)),
         up_bytes_per_s=min(h.up_bytes_per_s or unmeasured for h in linked),
         down_bytes_per_s=min(h.down_bytes_per_s or unmeasured for h in linked),
         has_aggregator=job.in_community,
@@ -78,7 +78,7 @@ def forecast(
         "step_ms": round(here_s * 1e3, 1),
         "round_s": round(choice.train_s + choice.overhead_s, 1),
         "sharing_s": round(choice.overhead_s, 1),
-        "samples_per_s": float(f"{rate:.4g}") if graph.max_length else round(rate, 1),
+        "samples_per_s": float(f"{rate:.4g}") if graph.is_packed else round(rate, 1),
         "times": round(rate * here_s / batch_size, 2),
         "steps": choice.steps,
         "trainers": round(choice.trainers, 2),

@@ -17,15 +17,15 @@ import numpy as np
 
 from p2pnet.base import clock
 from p2pnet.base.driver import loop_time
+from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import sample_order
-from p2pnet.data.fitting import fitted
-from p2pnet.data.packing import pack
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.shard_data import Data as Data
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET, usual_warmup
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
@@ -162,7 +162,7 @@ class InnerLoop:
             fingerprint=self._compute.fingerprint,
             assignment=assignment.to_proto(),
         )
-        if graph.max_length:  # its steps have different numbers of targets
+        if mode_of(graph).counts_tokens:  # its steps have different numbers of targets
             unit.loss = math.fsum(each.loss * each.samples for each in done) / max(1, unit.answers)
         return update, unit
 
@@ -206,28 +206,21 @@ def _terms(start: RoundStart, assignment: Assignment, number: int) -> TrainingTe
         start.terms,
         share=warmup * outer_step.peers_factor(assignment.peers, graph.optimizer.type),
         at_step=start.step + assignment.step_of(number),
-        vocabulary=graph.node(graph.head).output.shape[-1] if graph.max_length else 0,
+        vocabulary=graph.node(graph.head).output.shape[-1] if graph.is_packed else 0,
     )
 
 
 def _batches(graph: CompiledGraph, samples: int, assignment: Assignment) -> Sequence[Array]:
     """Returns the rows of each step's batch."""
-    if graph.max_length:
+    if graph.is_packed:
         return np.array_split(np.arange(samples), assignment.steps)
     shape = assignment.steps, max(assignment.samples, graph.micro_batches)
     return list(np.resize(sample_order(samples, graph.seed, 0), shape))
 
 
 def _micro_batches(graph: CompiledGraph, data: Data, rows: Array) -> list[dict[str, Array]]:
-    batch = data[0][rows], data[1][rows]
-    if graph.max_length:
-        return pack(graph, *batch)
-    names = (next(iter(graph.inputs)), TARGET)
-    x, y = (
-        np.array_split(fitted(graph, name, array), graph.micro_batches)
-        for name, array in zip(names, batch, strict=True)
-    )
-    return [dict(zip(names, pair, strict=True)) for pair in zip(x, y, strict=True)]
+    batch = {next(iter(graph.inputs)): data[0][rows], TARGET: data[1][rows]}
+    return batching_of(graph).split(batch)
 
 
 @contextmanager

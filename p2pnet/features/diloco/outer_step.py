@@ -187,7 +187,7 @@ class OuterStep:
     def finish(self, step: int) -> dict[str, bytes]:
         """Returns the states after `step`."""
         graph = self._graph
-        steps = step - self._after if graph.max_length else graph.rounds
+        steps = step - self._after if graph.is_packed else graph.rounds
         rate = np.float32(graph.round_rate)
         momentum = np.float32(outer_momentum(graph.round_momentum, steps, step))
         after: dict[str, bytes] = {}

@@ -43,6 +43,7 @@ class RoundPlanner(ABC):
             their peers choose them, so a community does without it.
 
     Attributes:
+        wraps_up: inner loops can end early, and their finished steps count.
         steps: the inner steps of the current round.
         patience: see `Round`.
         is_last: the current round would end the job.
@@ -50,6 +51,8 @@ class RoundPlanner(ABC):
         seconds_left: until the job ends, from the start of the current round; 0 if unknown.
         outlook: with `seconds_left`: how many machines help, and what limits the job.
     """
+
+    wraps_up = False
 
     def __init__(self, graph: CompiledGraph, job: Job, *, keeps_work: bool = True) -> None:
         self._graph, self._job, self._batch_size = graph, job, int(job.begin.batch_size)
@@ -166,6 +169,8 @@ class WholeBatches(RoundPlanner):
     Args:
         commit: the network's last one.
     """
+
+    wraps_up = True
 
     def __init__(
         self,
@@ -334,6 +339,6 @@ def planner_for(
     graph: CompiledGraph, job: Job, commit: log_pb2.Commit | None = None, *, keeps_work: bool = True
 ) -> RoundPlanner:
     """The planner for a network's job, which continues from its last commit."""
-    if graph.max_length:
+    if graph.is_packed:
         return WholeBatches(graph, job, commit, keeps_work=keeps_work)
     return DividedBatches(graph, job, keeps_work=keeps_work)

@@ -18,7 +18,7 @@ NAMES_MAX, HOLDERS_MIN = 2048, 4
 def with_holders(network: ControllerState, made: States, holders: Sequence[str]) -> States:
     """The states of a round's commit: those that `holders` have made, and the frozen ones."""
     most = HOLDERS_MAX
-    if network.graph.max_length:
+    if network.graph.is_packed:
         most = min(most, max(HOLDERS_MIN, NAMES_MAX // len(made)))
     names = () if network.parsed_manifest.state_url else holders[:most]
     new = {

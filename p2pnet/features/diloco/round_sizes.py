@@ -103,7 +103,7 @@ class Workload:
             graph.rounds * (not graph.plans_steps),
             sum(map(graph.gradient_values, vnodes)),
         )
-        if not graph.max_length:
+        if not graph.is_packed:
             slots = min(TRAINERS_MAX, max(1, batch_size // graph.micro_batches))
             return cls(samples, batch_size, batch_size, slots, steps, values, is_divided=True)
         fixed_ns, one_ns = (

@@ -230,7 +230,7 @@ class RoundStrategy(TrainingStrategy):
             self._record(replace(result, step=earlier))
         self._step = step
         self._decided(result)
-        if network.graph.max_length:  # a round may have several epochs
+        if network.graph.is_packed:  # a round may have several epochs
             self._metrics.spread_time()
         self.commits.stored(result, states, units, contributions, planner.untrained)
 

@@ -15,6 +15,7 @@ from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
 from p2pnet.features.diloco.round_base import RoundBase
 from p2pnet.features.diloco.worker_data import WorkerData
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, FAILED, NOT_GRANTED, clip, refused
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
@@ -106,7 +107,7 @@ class RoundTrainer:
         """A commit as a starting point without states. Loads the data and frozen VNodes, once."""
 
         async def load(runner: StageRunner, vnodes: Sequence[str]) -> None:
-            if net.graph.max_length:
+            if mode_of(net.graph).keeps_quantized:
                 runner.kernels = reserve_kernels(self._memory, self._compute, net)
             for vnode in loading_order(net.graph, vnodes):
                 ref = commit.states.get(vnode)

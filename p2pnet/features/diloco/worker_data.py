@@ -37,17 +37,17 @@ class WorkerData:
     async def prepare(self, graph: CompiledGraph, job: log_pb2.JobBegin) -> None:
         """Fetches what does not depend on an assignment. Raises P2PNetError."""
         dataset = await self._open(job.dataset)
-        if not graph.max_length:
+        if not graph.is_packed:
             await self._shard_of(graph, dataset, self._swarm.keypair.peer_id)
 
     async def load(
         self, graph: CompiledGraph, job: log_pb2.JobBegin, peer: str, assignment: Assignment
     ) -> Data:
         """Returns the data of a peer's inner loop, for `InnerLoop.train`. Raises P2PNetError."""
-        if bool(assignment.positions) != bool(graph.max_length):
+        if bool(assignment.positions) != graph.is_packed:
             raise MalformedError("an assignment is for another kind of network")
         dataset = await self._open(job.dataset)
-        if not graph.max_length:
+        if not graph.is_packed:
             return await self._shard_of(graph, dataset, peer)
         is_long = assignment.steps > graph.rounds and not graph.plans_steps
         if is_long or assignment.samples > _BATCHES_MAX * job.batch_size:

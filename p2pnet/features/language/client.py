@@ -134,7 +134,7 @@ class CheckpointImporter(ModelImporter):
             kind = theirs.optimizer.type if theirs and theirs.trainable else "AdamW"
             optimizer = {"type": kind, "lr": FINE_TUNING_LR, **optimizer}
         if theirs is not None and max_length is None:  # earlier versions had another default
-            max_length = None if theirs.max_length else 0
+            max_length = None if theirs.is_packed else 0
         is_preset = community is not None and bool(train) and rounds is None
         if is_preset and (theirs is None or theirs.rounds):
             settings["rounds"] = {"steps": ROUND_STEPS if theirs is None else theirs.rounds}

@@ -12,6 +12,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.entries import STATEMENTS_MAX
 from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2
@@ -69,7 +70,7 @@ class TensorOrder:
         nodes = (*graph.inputs, TARGET, *(node.id for node in graph.nodes), graph.loss.id)
         self._at = {node: at for at, node in enumerate(nodes)}
         self._shards = range(graph.lanes)
-        self._in_shard = 0 if graph.max_length else graph.micro_batches // graph.lanes
+        self._in_shard = mode_of(graph).micro_batches // graph.lanes
 
     def is_at_fault(self, statement: Statement, values: Mapping[str, bytes]) -> bool:
         """Whether a host turned correct inputs into a wrong output, given correct `values`."""

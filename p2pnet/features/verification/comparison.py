@@ -172,13 +172,14 @@ def noise_of(graph: CompiledGraph, task: Task, name: str, array: Array) -> float
 
     In a packed network the head computes the loss, so that holds for the head's gradients.
     """
-    tensor, of_loss = parse_name(name), graph.head if graph.max_length else graph.loss.id
-    if tensor.micro_batch is None:  # a sum of gradients
-        is_noisy = bool(graph.max_length) and task.vnode == graph.home(of_loss)
-    elif tensor.slot is None:  # the head's count of correct predictions: rounding can flip a tie
-        return TIE_NOISE if graph.max_length and tensor.node == of_loss else 0.0
-    else:
-        is_noisy = tensor.node == of_loss
+    tensor = parse_name(name)
+    is_gradient = tensor.micro_batch is not None and tensor.slot is not None
+    if not graph.is_packed:
+        is_noisy = is_gradient and tensor.node == graph.loss.id
+    elif tensor.micro_batch is None:  # a sum of gradients
+        is_noisy = task.vnode == graph.home(graph.head)
+    elif (is_noisy := tensor.node == graph.head) and not is_gradient:
+        return TIE_NOISE  # the count of correct predictions: rounding can flip a tie
     return LOSS_NOISE * math.sqrt(array.size) / task.answers if is_noisy else 0.0
 
 

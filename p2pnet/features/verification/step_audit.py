@@ -14,8 +14,9 @@ from p2pnet.base.keys import sha256
 from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.audits import Audit
-from p2pnet.client.training.batches import StepBatch, async_batches, validate_batch
+from p2pnet.client.training.batches import async_batches, validate_batch
 from p2pnet.client.training.epochs import EpochBatches, epochs_of
+from p2pnet.data.batching import StepBatch
 from p2pnet.errors import (
     ForgedError,
     LocalError,
@@ -31,7 +32,7 @@ from p2pnet.features.verification.bisection import (
     bisect_by_losses,
     bisect_by_statements,
 )
-from p2pnet.graph.draft import OFF, TARGET
+from p2pnet.graph.draft import OFF
 from p2pnet.log.entries import placement_of
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.orchestrator.training.journal import open_journal
@@ -143,11 +144,7 @@ class StepReplayer(Replayer):
                 )
             step = self._batch_step = self._batch_step + 1
             if step >= self._first_step:
-                micro_batches = [
-                    {**micro_batch.inputs, TARGET: micro_batch.target}
-                    for micro_batch in batch.split(self.graph.micro_batches)
-                ]
-                loss = await self.compute.run(self._local.step, micro_batches, commit.terms)
+                loss = await self.compute.run(self._local.step, batch.micro_batches, commit.terms)
                 self._losses[step], self._attested[step] = loss, self._local.noted(step)
         return await self.compute.run(self._local.states)
 

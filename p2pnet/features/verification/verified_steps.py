@@ -21,7 +21,7 @@ from p2pnet.features.verification.step_verification import (
 )
 from p2pnet.graph.attestations import norms_name, result_name, unpack_norms, unpack_result
 from p2pnet.graph.data_parallel import ReplicaAssignment, others
-from p2pnet.graph.deadlines import slow_step_s
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.journal import Journal, open_statement
@@ -148,7 +148,7 @@ class VerifiedSteps(StepVerifier):
         """
         network, timeout_s = self._network, COMPARE_TIMEOUT_S
         if packs:
-            timeout_s += slow_step_s(network.graph, packs * network.graph.max_length)
+            timeout_s += mode_of(network.graph).slow_step_s(packs * network.graph.max_length)
         for (verifier, _), request in found.requests.items():
             request.network_id, request.epoch, request.step = network.network_id, network.term, step
             request.answers, request.micro_batches = answers or request.answers, packs

@@ -19,6 +19,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
 from p2pnet.graph.draft import DTYPE, TARGET
 from p2pnet.graph.muon import muon_flops
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 
 # Fixed overhead per VNode and micro-batch: Python, and kernel launches.
@@ -104,7 +105,7 @@ def work_of(graph: CompiledGraph, vnode: str, batch_size: int) -> int:
 
     Here and below, the batch size of a packed network counts tokens.
     """
-    if graph.max_length:
+    if graph.is_packed:
         return packed_work(graph, vnode, batch_size, USUAL_SAMPLES)
     nodes = [graph.node(entry) for entry in graph.entries(vnode)]
     each = sum(node.flops_forward + node.flops_backward for node in nodes)
@@ -134,7 +135,7 @@ def packed_work(
 
 def usual_batch(graph: CompiledGraph) -> int:
     """The batch size that a placement is optimized for."""
-    return 8 * min(USUAL_SAMPLES.tokens, graph.max_length) if graph.max_length else graph.batch_max
+    return 8 * min(USUAL_SAMPLES.tokens, graph.max_length) if graph.is_packed else graph.batch_max
 
 
 def batch_size_of(graph: CompiledGraph, predictions: int) -> int:
@@ -143,7 +144,7 @@ def batch_size_of(graph: CompiledGraph, predictions: int) -> int:
     A classifier makes one per label, such as each token of a sample. Ignored labels do not count,
     so the result may be too small, which errs towards fewer replicas.
     """
-    if graph.max_length or graph.target.dtype == DTYPE:
+    if mode_of(graph).counts_tokens or graph.target.dtype == DTYPE:
         return predictions
     return -(-predictions // math.prod(graph.target.shape))
 
@@ -371,7 +372,7 @@ class Forecast:
             vnode: graph.node(vnode).output.size_bytes * batch_size // self.parts // tokens
             for vnode in self.vnodes
         }
-        if graph.max_length:  # the head sends only its loss
+        if graph.is_packed:  # the head sends only its loss
             self.sizes = {vnode: size // graph.part_tokens for vnode, size in self.sizes.items()}
             self.sizes |= {vnode: 8 for vnode in (graph.head, graph.output) if vnode in self.sizes}
 

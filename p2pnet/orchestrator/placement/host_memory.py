@@ -7,13 +7,14 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import host_bytes, weight_bytes, working_bytes
+from p2pnet.graph.memory import host_bytes
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.cost_model import HostView
 
 
 def shared_bytes(graph: CompiledGraph, vnodes: Iterable[str], host: HostView) -> int:
     """The size of these VNodes' weights that the host has already."""
-    return sum(weight_bytes(graph, vnode) for vnode in vnodes if vnode in host.shared)
+    return sum(graph.weight_bytes(vnode) for vnode in vnodes if vnode in host.shared)
 
 
 def memory_by_host(
@@ -34,13 +35,14 @@ def with_working_memory(
     graph: CompiledGraph, hosts: Sequence[HostView], begun: Collection[str], *, may_be_alone: bool
 ) -> Sequence[HostView]:
     """The hosts without the memory that they need once, unless they are in `begun`."""
-    if not graph.max_length:
+    mode = mode_of(graph)
+    if not mode.working_bytes(alone=False):
         return hosts
     whole = host_bytes(graph)
 
     def left(host: HostView) -> int:
         fits = host.memory_free_bytes >= whole - shared_bytes(graph, host.shared, host)
-        return max(0, host.memory_free_bytes - working_bytes(graph, alone=may_be_alone and fits))
+        return max(0, host.memory_free_bytes - mode.working_bytes(alone=may_be_alone and fits))
 
     return [h if h.peer_id in begun else replace(h, memory_free_bytes=left(h)) for h in hosts]
 

@@ -11,7 +11,8 @@ from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import default_micro_batches, has_default_split
 from p2pnet.graph.draft import USUAL_BATCH
-from p2pnet.graph.memory import host_bytes, weight_bytes, working_bytes
+from p2pnet.graph.memory import host_bytes
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.cost_model import HostView, reaches
 from p2pnet.orchestrator.placement.host_memory import memory_by_host
 from p2pnet.orchestrator.placement.partitioning import Unit, units_of
@@ -57,17 +58,18 @@ def too_small(
     there = {host.peer_id for host in hosts}
     ours = memory_by_host(graph, (p for p in current.items() if p[1] in there), hosts).total()
     shared = {vnode for host in hosts for vnode in host.shared}
-    total = host_bytes(graph) - sum(weight_bytes(graph, vnode) for vnode in shared)
-    once = working_bytes(graph, alone=len(hosts) == 1)
+    total = host_bytes(graph) - sum(graph.weight_bytes(vnode) for vnode in shared)
+    once = mode_of(graph).working_bytes(alone=len(hosts) == 1)
     free = [host.memory_free_bytes for host in hosts]
     largest, need = max(free, default=0), unplaced[0].memory_bytes + once
     each = max(largest, *(unit.memory_bytes + once for unit in unplaced))
     peers = _bins([unit.memory_bytes for unit in unplaced], each - once)
     missing = max(0, total - sum(free) - ours)
-    smaller = 0 if graph.max_length else _smaller_batch(graph, sum(free) + ours, largest)
-    other = f", or `batch_max: {smaller}`" if smaller else ""
-    if graph.max_length:
+    smaller, other = 0, ""
+    if graph.is_packed:
         other = f", or perhaps a --max-length below {graph.max_length}"
+    elif smaller := _smaller_batch(graph, sum(free) + ours, largest):
+        other = f", or `batch_max: {smaller}`"
     if not hosts:
         text = (
             f"no peer here hosts VNodes: start one with `p2pnet join`; the network needs "

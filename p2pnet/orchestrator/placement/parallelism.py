@@ -58,7 +58,7 @@ class Parallelism:
 def parallelism_of(graph: CompiledGraph, batch_size: int, micro_batches: int = 0) -> Parallelism:
     """The parallelism of a step; `micro_batches` overrides the graph's setting."""
     parts = max(1, min(micro_batches or graph.micro_batches, batch_size))
-    if graph.max_length:
+    if graph.is_packed:
         parts = -(-batch_size // min(PACK_TOKENS, graph.max_length))
     keeps_order = not graph.copied and any("running_mean" in n.buffers for n in graph.nodes)
     if (

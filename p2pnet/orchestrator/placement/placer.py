@@ -18,7 +18,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.units import format_size
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_default_split
-from p2pnet.graph.memory import KERNEL_BYTES, headroom_bytes, host_bytes, uses_kernels, weight_bytes
+from p2pnet.graph.memory import KERNEL_BYTES, headroom_bytes, host_bytes, uses_kernels
 from p2pnet.orchestrator.placement.cost_model import (
     OTHERS_NS,
     Forecast,
@@ -151,7 +151,7 @@ class _Search:
         self._hosts, self._hosts_min, self._hosts_max = hosts, hosts_min, hosts_max
         self._free = [host.memory_free_bytes for host in hosts]
         shared = {vnode for host in hosts for vnode in host.shared}
-        self._shared_bytes = sum(weight_bytes(graph, vnode) for vnode in shared)
+        self._shared_bytes = sum(graph.weight_bytes(vnode) for vnode in shared)
         self._adds_ns = [adds_ns.get(host.peer_id, 0) for host in hosts]
         work, turns = sum(self.forecast.work.values()), _tie_breakers(graph.name, hosts)
         # among replicas, the same hosts then meet each time, and are already connected

@@ -17,8 +17,8 @@ from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas
 from p2pnet.graph.default_split import is_splittable, useful_workers, worthwhile_split
-from p2pnet.graph.draft import OFF, REPLICAS_MAX
-from p2pnet.graph.memory import IN_FLIGHT_MAX, host_bytes, vnode_bytes
+from p2pnet.graph.draft import IN_FLIGHT_MAX, OFF, REPLICAS_MAX
+from p2pnet.graph.memory import host_bytes, vnode_bytes
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.tiles import is_tiled
 from p2pnet.hops.peers import MemberView
@@ -135,7 +135,7 @@ def plan_json(
     if graph.rounds and not step_s:
         step_s = predict(graph, serial, placed, batch_size=size).step_s
     training: dict[str, Any] = {}
-    if graph.max_length:
+    if graph.is_packed:
         if graph.rounds and not any(trains_alone(graph, host) for host in hosts):
             problem = _too_large_for_rounds(graph, hosts, community)
             return {"name": graph.name, **problem, "rejected": out}
@@ -195,7 +195,7 @@ def _how_to_use_more(graph: CompiledGraph, size: int) -> str:
         return "its layers are too small for more"
     if is_tiled(graph):
         return "a larger --batch-size would use more"
-    if graph.max_length:
+    if graph.is_packed:
         tokens = min(PACK_TOKENS, graph.max_length)
         return f"a larger --batch-size uses one for every {tokens:,} tokens"
     better = worthwhile_split(graph, size)
@@ -270,7 +270,7 @@ def _pipelined(
     Returns None also if results would change beyond rounding, or a host would lack memory.
     """
     parts = PARTS * graph.lanes
-    if graph.max_length or not is_splittable(graph) or graph.batch_max % parts:
+    if graph.is_packed or not is_splittable(graph) or graph.batch_max % parts:
         return None
     if graph.micro_batches >= parts:
         return None

@@ -35,7 +35,7 @@ async def with_shared_weights(
         states: the digests of the network's states, by VNode.
         likely: hosts to ask first; then come those with the most VNodes.
     """
-    known = filter(states.__contains__, graph.vnodes() if graph.max_length else ())
+    known = filter(states.__contains__, graph.vnodes() if graph.is_packed else ())
     vnodes = {key: vnode for vnode in known if (key := sharing_key(graph, vnode, states[vnode]))}
     if not vnodes:
         return list(hosts), {}

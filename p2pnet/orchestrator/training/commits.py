@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import RemoteError
-from p2pnet.graph.deadlines import slow_step_s
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
 from p2pnet.hops.timings import STORE_TIMEOUT_S
 from p2pnet.log.entries import HOLDERS_MAX
@@ -128,7 +128,7 @@ class Commits:
                 norms=self.norms,
             )
             size_bytes = sum(graph.node(vnode).state_bytes for vnode in vnodes)
-            timeout_s = STORE_TIMEOUT_S + slow_step_s(graph)  # the step is computed first
+            timeout_s = STORE_TIMEOUT_S + mode_of(graph).slow_step_s()  # the step is computed first
             timeout_s += size_bytes * (1 + copies_of(size_bytes)) / UPLOAD_BYTES_PER_S
             network.out.append(m.CallHost(host, request, timeout_s))
 

@@ -11,6 +11,7 @@ import math
 from p2pnet.base.core import Tick
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import LOCAL
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.timings import WORKING_EVERY_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -23,8 +24,6 @@ from p2pnet.v1 import orchestrator_pb2, vnode_pb2
 from p2pnet.v1.orchestrator_pb2 import ReportRequest
 
 SNAPSHOT_RETRY_S = 5.0  # after a host could not store its states
-# In a packed network, whose steps may take an hour:
-SNAPSHOT_AGE_MAX_S = 300.0  # limits the work that a failure undoes
 
 
 class SynchronousTraining(TrainingStrategy):
@@ -80,7 +79,7 @@ class SynchronousTraining(TrainingStrategy):
         self._worked_at = {h: at for h, at in self._worked_at.items() if h in network.hosts.alive}
         self._worked_at |= dict.fromkeys(working, network.now)
         is_working = working or self._ledger.is_verifying or self.commits.busy
-        if not (is_working and network.graph.max_length):
+        if not (is_working and mode_of(network.graph).reports_work):
             return
         self._feed(step_ledger.Working())
         if network.now >= self._working_at + WORKING_EVERY_S:
@@ -124,7 +123,7 @@ class SynchronousTraining(TrainingStrategy):
             attempt=network.assignment.number,
             checked=self._verifier is not None,
             patience_s=step_ledger.STEP_STALL_S + graph.slow_step_s,
-            age_max_s=SNAPSHOT_AGE_MAX_S if graph.max_length else math.inf,
+            age_max_s=mode_of(graph).snapshot_age_max_s,
             began_at=network.now,
         )
 

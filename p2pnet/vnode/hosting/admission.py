@@ -20,9 +20,8 @@ from p2pnet.graph.memory import (
     lendable_bytes,
     sharing_key,
     vnode_bytes,
-    weight_bytes,
-    working_bytes,
 )
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE, bad_request
 from p2pnet.log.entries import parse_entry, placement_of, standbys_of
 from p2pnet.log.history import History, manifest_grants
@@ -78,14 +77,14 @@ class Offer:
         """The memory for all of these VNodes."""
         alone = len(self.sizes) + len(self.following) == len(self.graph.vnodes())
         own = sum(self.sizes.values()) + sum(self.following.values())
-        return own + working_bytes(self.graph, alone=alone)
+        return own + mode_of(self.graph).working_bytes(alone=alone)
 
     @property
     def weights(self) -> Weights:
         """The part of `size_bytes` that other networks here may share."""
         graph, here = self.graph, (*self.sizes, *self.following)
         keys = {vnode: sharing_key(graph, vnode, self.states.get(vnode, b"")) for vnode in here}
-        sizes = {key: weight_bytes(graph, vnode) for vnode, key in keys.items() if key}
+        sizes = {key: graph.weight_bytes(vnode) for vnode, key in keys.items() if key}
         return Weights(sizes, None if graph.trainable else lendable_bytes(graph, here))
 
     def network(self, base_step: int) -> HostedNetwork:

@@ -15,8 +15,9 @@ from p2pnet.errors import ForgedError, P2PNetError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
-from p2pnet.graph.memory import KERNEL_BYTES, kv_cache_bytes, sharing_key, uses_kernels
+from p2pnet.graph.memory import KERNEL_BYTES, sharing_key, uses_kernels
 from p2pnet.graph.stages import inference_stages_of
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import clip
 from p2pnet.platforms.system import trim_heap
@@ -67,7 +68,7 @@ class LoadedVNodes:
         self.vnodes = tuple(vnodes)
         self.errors: dict[str, str] = {}
         self.inference_stages = inference_stages_of(net.graph, vnodes)
-        self.session_bytes = kv_cache_bytes(net.graph, vnodes)
+        self.session_bytes = mode_of(net.graph).kv_cache_bytes(vnodes)
         self.net = net
         self._context = context
         make = context.compute.make_runner or context.faults.make_runner or StageRunner
@@ -127,9 +128,7 @@ class LoadedVNodes:
     def session_excess(self, tokens: int) -> int:
         """What a session of this length needs beyond `session_bytes`."""
         graph = self.net.graph
-        if not graph.max_length:
-            return 0
-        needed = sum(graph.cache_bytes(v) * tokens + graph.fixed_bytes(v) for v in self.vnodes)
+        needed = graph.session_bytes(self.vnodes, tokens) if graph.is_packed else 0
         return max(0, needed - self.session_bytes)
 
     @contextmanager
@@ -176,7 +175,7 @@ def reserve_kernels(memory: Reservations, compute: ComputePool, net: HostedNetwo
 
 def loading_order(graph: CompiledGraph, vnodes: Sequence[str]) -> Sequence[str]:
     """A language model's largest states come first, as each is in memory twice for a moment."""
-    if not (graph.context or graph.max_length):
+    if not (graph.context or graph.is_packed):
         return vnodes
     return sorted(vnodes, key=lambda vnode: -graph.node(vnode).state_bytes)
 

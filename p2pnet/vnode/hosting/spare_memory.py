@@ -7,13 +7,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from p2pnet.graph.default_split import useful_workers
+from p2pnet.graph.draft import IN_FLIGHT_MAX
+from p2pnet.graph.memory import worker_bytes
+from p2pnet.graph.packed_memory import activation_bytes
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.platforms.system import trim_heap
 from p2pnet.vnode.hosting.reservations import Reservations, Use
-from p2pnet.vnode.training.concurrency import HELPER_BYTES, worker_bytes
-from p2pnet.vnode.training.recomputation import Recomputation, spare_bytes_max
+from p2pnet.vnode.training.recomputation import Recomputation
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 IDLE_S = 5.0  # without training, after which the memory goes back to the system
+HELPER_BYTES = 32 << 20  # of a worker that computes only tiles: weights, logits, BLAS buffers
 
 
 class SpareMemory:
@@ -39,9 +43,9 @@ class SpareMemory:
         if not isinstance(runner, StageRunner):  # simulated
             yield 1
             return
-        graph, vnodes = runner.graph, runner.vnodes
+        graph, vnodes, recomputes = runner.graph, runner.vnodes, mode_of(runner.graph).recomputes
         workers, each_bytes = self._wanted(runner, batch_samples)
-        if workers == runner.workers == 1 and not graph.max_length:
+        if workers == runner.workers == 1 and not recomputes:
             yield 1
             return
         self._stop_timer()
@@ -54,7 +58,8 @@ class SpareMemory:
         user.workers = workers = 1 + further
         user.helpers = max(0, others - further)
         workers_bytes = further * each_bytes + others * HELPER_BYTES
-        wanted = spare_bytes_max(graph, vnodes, workers) if graph.max_length else 0
+        packs = workers if len(vnodes) == len(graph.vnodes()) else IN_FLIGHT_MAX
+        wanted = packs * activation_bytes(graph, vnodes) if recomputes else 0
         size_bytes = min(wanted, room_bytes - workers_bytes)
         shrinks = size_bytes < user.spare_bytes
         user.spare_bytes = size_bytes

@@ -41,5 +41,5 @@ def make_component(
         spread=graph.micro_batches if graph.copied else 0,
         frozen=graph.is_frozen(vnode),
         kernels=kernels,
-        packed=graph.max_length > 0,
+        packed=graph.is_packed,
     )

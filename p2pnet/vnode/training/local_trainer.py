@@ -15,7 +15,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment, Span, halves
-from p2pnet.graph.draft import OFF, TARGET, TRAIN
+from p2pnet.graph.draft import OFF, TRAIN
 from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
@@ -95,8 +95,7 @@ class LocalTrainer:
     ) -> float:
         """Trains the next step under the terms that its hosts had, and returns its loss.
 
-        A micro-batch has the network's inputs and the target by name. For a packed network, see
-        `p2pnet.data.packing.pack`.
+        The micro-batches are those of `p2pnet.data.batching`.
 
         Raises:
             MalformedError: there is NaN or infinity.
@@ -116,7 +115,7 @@ class LocalTrainer:
         runner.terms = terms
         runner.do_attest_all(number)
         sources = [edge.source for edge in runner.stages[0].inputs]
-        samples = batch_samples(self._graph, [batch[TARGET] for batch in micro_batches])
+        samples = batch_samples(self._graph, micro_batches)
 
         def train(index: int) -> Metrics:
             inputs = [micro_batches[index][source] for source in sources]

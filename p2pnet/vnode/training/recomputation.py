@@ -22,8 +22,8 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import IN_FLIGHT_MAX
-from p2pnet.graph.packed_memory import activation_bytes, checkpoint_bytes, saved_bytes
+from p2pnet.graph.packed_memory import checkpoint_bytes, saved_bytes
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.vnode.stage_plan import Operation, StagePlan
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class Recomputation:
         self.spare_bytes = self.held_bytes = self.recomputed = 0
         self.workers, self.helpers = 1, 0
         self._lock = threading.RLock()  # for the packs and the counters
-        self._graph = graph
+        self._graph, self._recomputes = graph, mode_of(graph).recomputes
         self._segments: dict[tuple[str, ...], list[_Segment]] = {}  # by a stage's nodes
         self._packs: dict[tuple[str, int, int], _Pack] = {}  # by first node, step and micro-batch
         self._in_flight = Counter[str]()  # by first node: the most packs at a time so far
@@ -80,7 +80,7 @@ class Recomputation:
         self, run: StagePlan, step: int, micro_batch: int, outside: Outside, compute: Compute
     ) -> dict[str, Tensor]:
         """Runs a stage. Returns values by node, among them its outputs and its last node's."""
-        if not self._graph.max_length:
+        if not self._recomputes:
             return _run(run.ops, {}, outside, compute, keep=True)
         stage, pack = run.ops[0].node, _Pack(outside)
         key = stage, step, micro_batch
@@ -102,7 +102,7 @@ class Recomputation:
         self, run: StagePlan, step: int, micro_batch: int, compute: Compute
     ) -> Iterator[Operation]:
         """Yields a stage's nodes from the last to the first, each ready for its backward pass."""
-        if not self._graph.max_length:
+        if not self._recomputes:
             yield from reversed(run.ops)
             return
         key, segments = (run.ops[0].node, step, micro_batch), self._segments_of(run)
@@ -168,12 +168,6 @@ class Recomputation:
         if run.shape.nodes not in self._segments:
             self._segments[run.shape.nodes] = list(_segments(self._graph, run))
         return self._segments[run.shape.nodes]
-
-
-def spare_bytes_max(graph: CompiledGraph, vnodes: Sequence[str], workers: int = 1) -> int:
-    """The spare memory with which a host of these VNodes never recomputes."""
-    packs = workers if len(vnodes) == len(graph.vnodes()) else IN_FLIGHT_MAX
-    return packs * activation_bytes(graph, vnodes)
 
 
 def _segments(graph: CompiledGraph, run: StagePlan) -> Iterator[_Segment]:

@@ -16,6 +16,7 @@ from p2pnet.graph.compiled import CompiledGraph, GraphPart
 from p2pnet.graph.draft import LOCAL, OFF
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, TOO_LARGE, raise_refusal, refusal
 from p2pnet.hops.tensors import Array, Buffer, decode, digest_of, dtype_name
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -319,7 +320,7 @@ def keeps_states(graph: CompiledGraph) -> bool:
 def pace_of(graph: CompiledGraph, *, shared: bool = False) -> PipelineConfig:
     """Returns a network's `PipelineConfig`; see that class for `shared`."""
     return PipelineConfig(
-        micro_batches=0 if graph.max_length else graph.micro_batches,
+        micro_batches=mode_of(graph).micro_batches,
         shards=graph.lanes,
         staleness=graph.staleness,
         ahead=graph.window if graph.learning == LOCAL else 0,

@@ -19,9 +19,9 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
 from p2pnet.graph.data_parallel import Span
-from p2pnet.graph.deadlines import slow_step_s
 from p2pnet.graph.draft import OFF
 from p2pnet.graph.packed import training_graph
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LOST, clip
 from p2pnet.hops.tensors import Array, Buffer
 from p2pnet.hops.timings import ROOM_S, SAVE_TIMEOUT_S
@@ -66,7 +66,7 @@ class TrainingVNodes(LoadedVNodes):
         self._all_reduce: AllReduceShell | None = None
         self._statements = None
         if net.graph.checked != OFF:
-            self._statements = DigestRecorder(on_disk=bool(net.graph.max_length))
+            self._statements = DigestRecorder(on_disk=net.graph.is_packed)
         self._hosted.statements = self._statements
         self._reporter = Reporter(net, vnodes, self._hosted, context, self._statements)
         if net.assignment.copied or net.graph.is_rounded or net.graph.checked != OFF:
@@ -251,7 +251,7 @@ class TrainingVNodes(LoadedVNodes):
         if self._closed:
             raise self._over()
         request = m.SaveRequested(self.net.term, step, tuple(norms))
-        async with asyncio.timeout(SAVE_TIMEOUT_S + slow_step_s(self.net.graph)):
+        async with asyncio.timeout(SAVE_TIMEOUT_S + mode_of(self.net.graph).slow_step_s()):
             return await self._saved.after(step, vnodes, lambda: self.feed(request))
 
     def _over(self) -> RefusedError:

@@ -32,12 +32,11 @@ def trained(graph: CompiledGraph, x: Array, y: Array) -> dict[str, Array]:
     runner, batch = StageRunner(graph, graph.vnodes()), validate_batch(graph, x, y)
     for vnode in graph.vnodes():
         runner.do_make(vnode, None)
-    parts, found = batch.split(graph.micro_batches), []
-    assert batch_samples(graph, [part.target for part in parts]) == batch.samples
+    parts, found = batch.micro_batches, []
+    samples = batch_samples(graph, parts)
     for index, part in enumerate(parts):
-        given = {**part.inputs, "y": part.target}
-        inputs = [given[edge.source] for edge in runner.stages[0].inputs]
-        _, metrics = runner.do_forward(0, 1, index, inputs, batch.samples)
+        inputs = [part[edge.source] for edge in runner.stages[0].inputs]
+        _, metrics = runner.do_forward(0, 1, index, inputs, samples)
         assert metrics is not None
         found.append(metrics)
         runner.do_backward(0, 1, index, ())

@@ -13,7 +13,7 @@ from small_network import batch, small_graph
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training import batch_sender as module
 from p2pnet.client.training.batch_sender import BUSY_S, HOLD_S, HOPS_MAX, BatchSender
-from p2pnet.client.training.batches import StepBatch
+from p2pnet.client.training.batches import validate_batch
 from p2pnet.client.training.feeder_events import Batch, FeedFailed, FeedStep, SendDecision
 from p2pnet.errors import LocalError, UnreachableError, UsageError
 from p2pnet.graph.data_parallel import ReplicaAssignment
@@ -75,16 +75,17 @@ class World:
         ]
 
 
-def step(number: int, *, term: int = 1, samples: int = 7, **changes: Any) -> FeedStep:
-    x, y = batch(number, samples)
-    content = StepBatch({"x": x}, y)
+def step(
+    number: int, *, term: int = 1, samples: int = 7, parts: int = 1, **changes: Any
+) -> FeedStep:
+    content = validate_batch(small_graph(micro_batches=parts), *batch(number, samples))
     usual = {"assignment": WHERE, "decided_step": 0, "norms": ()}
     return FeedStep(term, number, Batch(content, 0), **{**usual, **changes})
 
 
 async def test_batch_is_sent_in_micro_batches_to_all_consumers() -> None:
     world = World(micro_batches=3)
-    world.feeding.feed(step(1, samples=8, decided_step=0, norms=(0.5, 2.0)))
+    world.feeding.feed(step(1, samples=8, parts=3, decided_step=0, norms=(0.5, 2.0)))
     await asyncio.sleep(1)
     assert world.trained() == [
         edge
@@ -105,7 +106,7 @@ async def test_batch_is_sent_in_micro_batches_to_all_consumers() -> None:
 async def test_steps_are_sent_in_order_with_bounded_hops_in_transit() -> None:
     world = World(micro_batches=7)
     for number in range(1, 7):
-        world.feeding.feed(step(number, samples=14))
+        world.feeding.feed(step(number, samples=14, parts=7))
     await asyncio.sleep(5)
     edges: dict[tuple[str, int], list[tuple[int, int]]] = {}
     for source, slot, number, part in world.trained():
@@ -159,7 +160,7 @@ async def test_stalled_host_does_not_exhaust_memory() -> None:
         return None
 
     world = World(answer, micro_batches=64)
-    world.feeding.feed(step(1, samples=64))
+    world.feeding.feed(step(1, samples=64, parts=64))
     await asyncio.sleep(60)
     assert world.most == len(world.sent) == HOPS_MAX
     await world.feeding.close()

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from small_network import batch, small_graph
 
-from p2pnet.client.training.batches import StepBatch, inputs_by_name, validate_batch
+from p2pnet.client.training.batches import inputs_by_name, validate_batch
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -38,22 +38,23 @@ def two_inputs() -> CompiledGraph:
 @given(st.integers(1, 64), st.integers(0, 100))
 def test_micro_batches_match_numpy_array_split(parts: int, more: int) -> None:
     samples = parts + more
-    x, y = np.arange(2 * samples).reshape(samples, 2), np.arange(samples)
-    micro = StepBatch({"x": x}, y).split(parts)
-    assert [len(micro_batch.target) for micro_batch in micro] == [
-        samples // parts + (index < samples % parts) for index in range(parts)
-    ]
-    assert all(len(micro_batch.inputs["x"]) == len(micro_batch.target) for micro_batch in micro)
-    assert np.array_equal(np.concatenate([micro_batch.inputs["x"] for micro_batch in micro]), x)
-    assert np.array_equal(np.concatenate([micro_batch.target for micro_batch in micro]), y)
-    assert all(micro_batch.inputs["x"].base is not None for micro_batch in micro)  # not copied
+    x, y = batch(1, samples)
+    micro = validate_batch(small_graph(micro_batches=parts), x, y).micro_batches
+    sizes = [samples // parts + (index < samples % parts) for index in range(parts)]
+    for name, array in ("x", x), ("y", y):
+        assert [len(each[name]) for each in micro] == sizes
+        assert np.array_equal(np.concatenate([each[name] for each in micro]), array)
+        assert all(np.shares_memory(each[name], array) for each in micro)
 
 
 def test_batch_smaller_than_its_micro_batch_count_is_repeated_or_refused() -> None:
     repeated = validate_batch(small_graph(micro_batches=4), {"x": X[:3]}, Y[:3])
-    assert repeated.target.tolist() == 2 * Y[:3].tolist()
+    assert (
+        np.concatenate([each["y"] for each in repeated.micro_batches]).tolist()
+        == 2 * Y[:3].tolist()
+    )
     graph = small_graph(micro_batches=4, batch_max=4)
-    assert len(validate_batch(graph, {"x": X[:4]}, Y[:4]).target) == 4
+    assert validate_batch(graph, {"x": X[:4]}, Y[:4]).answers == 4
     with pytest.raises(UsageError, match="3 samples cannot be split into the 4 micro-batches"):
         validate_batch(graph, {"x": X[:3]}, Y[:3])
 

@@ -14,8 +14,7 @@ from packed_network import batch, packed_graph, reference_digest, submit, train
 
 from p2pnet.client.training import feeder
 from p2pnet.client.training.feeder_shell import TrainingRun
-from p2pnet.graph import deadlines
-from p2pnet.orchestrator.training import synchronous
+from p2pnet.graph import training_mode
 
 pytestmark = pytest.mark.runs_on("virtual asyncio", limit_s=5000)
 
@@ -38,7 +37,7 @@ def slow_down(monkeypatch: pytest.MonkeyPatch, seconds: Callable[..., float]) ->
 def heavy(monkeypatch: pytest.MonkeyPatch) -> None:
     """By its FLOPs, a full pack takes a slow machine about two passes."""
     flops = sum(node.flops_forward + node.flops_backward for node in packed_graph().nodes)
-    monkeypatch.setattr(deadlines, "SLOW_FLOPS", flops / (2 * PASS_S))
+    monkeypatch.setattr(training_mode, "SLOW_FLOPS", flops / (2 * PASS_S))
     monkeypatch.setattr(feeder, "WORKING_S", PASS_S)
 
 
@@ -58,7 +57,7 @@ async def test_long_steps_are_committed_by_age_without_restarts(
         return PASS_S * is_slow  # in step 3, later packs are refused as busy meanwhile
 
     slow_down(monkeypatch, seconds)
-    monkeypatch.setattr(synchronous, "SNAPSHOT_AGE_MAX_S", 1.5 * PASS_S)
+    monkeypatch.setattr(training_mode.Packed, "snapshot_age_max_s", 1.5 * PASS_S)
     async with MemorySwarm(tmp_path, hosts) as swarm:
         session, spread = MemorySession(swarm), 1 if settings else 2
         network = await submit(session, swarm["a"].peer_id, spread, cut_every=20, **settings)

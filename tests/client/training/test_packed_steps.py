@@ -129,9 +129,9 @@ async def test_logits_over_the_payload_limit_end_the_run(
 
 def test_batch_splits_into_its_packs() -> None:
     graph, (x, y) = packed_graph(lanes=2), batch(3)
-    parts = validate_batch(graph, x, y).split(graph.micro_batches)
+    parts = validate_batch(graph, x, y).micro_batches
     for part, arrays in zip(parts, pack(graph, x, y), strict=True):
-        np.testing.assert_equal({**part.inputs, "y": part.target}, arrays)
+        np.testing.assert_equal(part, arrays)
 
 
 @pytest.mark.parametrize(

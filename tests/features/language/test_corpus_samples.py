@@ -145,7 +145,7 @@ def test_arrays_of_any_width_are_taken_up_to_the_longest_sample(session):
     x = np.ones((2, 20), np.int32)
     y = np.where(np.arange(20) < 16, x + 1, -100)
     assert fit(PACKED, x, y)[0].shape == (2, 20)
-    assert fitted(PACKED, "x", x[:, :3]).dtype == np.int64
+    assert fitted(PACKED, "x", x[:, :3], any_length=True).dtype == np.int64
     for given, why in (
         ((x, x), "a sample has 20 tokens"),
         ((x * 256, y), "a token 256"),
@@ -159,7 +159,7 @@ def test_arrays_of_any_width_are_taken_up_to_the_longest_sample(session):
     with pytest.raises(UsageError, match="tokenized already, in samples of up to 16"):
         asyncio.run(TrainingData("", Samples(x, y), max_length=8).samples(session, PACKED))
     with pytest.raises(UsageError, match=r"\[8\] per sample"):
-        fitted(PACKED, "x", x, for_inference=True)
+        fitted(PACKED, "x", x)
 
 
 async def use_corpus(folder, megabytes):

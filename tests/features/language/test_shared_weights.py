@@ -27,7 +27,7 @@ from p2pnet.features.language.import_export import States, network_of
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, lendable_bytes, weight_bytes
+from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, lendable_bytes
 from p2pnet.graph.spec import load_spec, with_access
 from p2pnet.hops.refusals import STATE_LOST
 from p2pnet.orchestrator.placement.cost_model import HostView
@@ -51,7 +51,7 @@ SHALLOW = {"num_hidden_layers": 2}
 
 
 def frozen_bytes(graph: CompiledGraph) -> int:
-    return sum(weight_bytes(graph, node.id) for node in graph.nodes if node.frozen)
+    return sum(graph.weight_bytes(node.id) for node in graph.nodes if node.frozen)
 
 
 def hosted(swarm: MemorySwarm, name: str, network: NetworkInfo) -> Any:

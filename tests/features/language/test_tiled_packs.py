@@ -22,11 +22,10 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.reservations import Reservations
-from p2pnet.vnode.hosting.spare_memory import SpareMemory
+from p2pnet.vnode.hosting.spare_memory import HELPER_BYTES, SpareMemory
 from p2pnet.vnode.layers import tiles as tiled_layers
 from p2pnet.vnode.parallel import in_parallel
 from p2pnet.vnode.state import PARAM, decode_state
-from p2pnet.vnode.training.concurrency import HELPER_BYTES
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 pytestmark = pytest.mark.runs_on("asyncio")

@@ -22,11 +22,11 @@ from p2pnet.data.packing import pack, trained_tokens
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
+from p2pnet.graph.memory import worker_bytes
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
 from p2pnet.vnode.parallel import in_parallel
-from p2pnet.vnode.training import concurrency
 from p2pnet.vnode.training.component import Component
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -169,7 +169,7 @@ async def test_packs_may_end_in_any_order(
 @pytest.mark.usefixtures("tiny_layers_pay")
 async def test_further_workers_need_spare_memory_and_yield_it() -> None:
     runner = loaded(small_graph(micro_batches=8))
-    each = concurrency.worker_bytes(runner.graph, runner.vnodes)
+    each = worker_bytes(runner.graph, runner.vnodes)
     memory = Reservations(2 * each + 1)
     spare = SpareMemory(memory, 8)
     with spare.lent_to(runner, SAMPLES) as workers:

@@ -35,7 +35,7 @@ from p2pnet.features.diloco.round_status import report_end, round_detail, round_
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.verifier_shell import NodeVerifier
-from p2pnet.graph.deadlines import slow_step_s
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -178,7 +178,7 @@ class CommunityTraining(RoundStrategy):
             if each in self._rounds and not (each.is_collecting or each.is_committing):
                 self._conclude(each)
         last_s = self._last.clock.replay_s if self._last else math.inf
-        trial_s = min(last_s, slow_step_s(network.graph)) + self._slack_s
+        trial_s = min(last_s, mode_of(network.graph).slow_step_s()) + self._slack_s
         self._trials.advance(
             self._starts.newest if self._is_published else self._committed, trial_s
         )
@@ -298,7 +298,7 @@ class CommunityTraining(RoundStrategy):
             self._network.now,
             expected_s,
             self._slack_s,
-            slow_step_s(graph) if graph.max_length else 0.0,
+            mode_of(graph).slow_pass_s(),
             statistics.median_low(samples.values()) / (self._scheduler.trusted_speed or math.inf),
             expected_s if is_planned else math.inf,
         )

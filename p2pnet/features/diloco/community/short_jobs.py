@@ -38,7 +38,7 @@ def wait_s(
         since: from when the time for the download counts.
     """
     graph, job = network.graph, network.job
-    if job is None or graph.training_version == 1 or not graph.max_length:
+    if job is None or graph.training_version == 1 or not graph.is_packed:
         return 0.0
     if job.begin.steps > STEPS_MAX or network.committed_step > job.begin.after_step:
         return 0.0

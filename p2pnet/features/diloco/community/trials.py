@@ -116,7 +116,7 @@ class Trials:
         graph, job = self._network.graph, self._network.job
         assert job is not None
         steps = min(STEPS, graph.rounds)
-        if not graph.max_length:
+        if not graph.is_packed:
             return Assignment(steps, graph.micro_batches)
         samples = range(job.begin.steps * job.begin.batch_size)
         own = samples[self._rng.randrange(len(samples)) :][:steps]

@@ -25,8 +25,8 @@ from p2pnet.features.diloco.community.verification_queue import (
 )
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.attestations import may_compare
-from p2pnet.graph.deadlines import slow_step_s
 from p2pnet.graph.draft import ALL, SOME, UPDATES_VERIFIED_MIN
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
@@ -82,7 +82,7 @@ class CommunityVerification:
     def __init__(
         self, network: ControllerState, verifier: NodeVerifier, roster: Roster, rng: random.Random
     ) -> None:
-        referee_s = rounds.STALL_S + slow_step_s(network.graph)
+        referee_s = rounds.STALL_S + mode_of(network.graph).slow_step_s()
         self.queue = VerificationQueue(
             roster.trusted, rng, referee_s, roster.pool, self._replay_s, self._agrees
         )

@@ -109,7 +109,7 @@ def experts_of(graph: CompiledGraph, taken: Collection[str] = ()) -> list[Expert
     uids = uids_of(graph.name, parts, taken)
     whole_parts = [name for name, part in parts.items() if is_whole(graph, part)]
     # A packed network takes calls as large as a language model that is trained on windows.
-    samples_max = max(graph.batch_max, BATCH_MAX) if graph.max_length else graph.batch_max
+    samples_max = max(graph.batch_max, BATCH_MAX) if graph.is_packed else graph.batch_max
 
     def expert(
         uid: str, part: str, inputs: Iterable[str], outputs: Iterable[str], *, whole: bool

@@ -110,7 +110,7 @@ async def test_after_an_eviction_newer_sequences_wait_for_older_ones() -> None:
 async def test_packed_network_takes_free_memory_for_a_long_text_or_says_why_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spare_bytes: int
 ) -> None:
-    monkeypatch.setattr("p2pnet.vnode.hosting.loading.kv_cache_bytes", lambda *_: 0)
+    monkeypatch.setattr("p2pnet.graph.training_mode.Packed.kv_cache_bytes", lambda *_: 0)
     async with MemorySwarm(tmp_path, "") as swarm:
         graph = language_graph(max_length=CONTEXT, context=CONTEXT)
         writer = await hosting_the_model(swarm, spare_bytes, graph)

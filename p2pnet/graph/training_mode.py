@@ -1,0 +1,151 @@
+"""What differs between training on batches of a fixed shape and on packed samples. Sans-I/O.
+
+`mode_of` chooses by `Settings.is_packed`. So do the pairs of classes in higher layers: `Batching`,
+which turns samples into micro-batches, and `RoundPlanner`, which assigns them in rounds.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+
+from p2pnet.graph import fixed_shape_memory, packed_memory
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import USUAL_BATCH
+from p2pnet.graph.packed import training_graph
+
+SLOW_FLOPS = 5 * 10**9  # per second, of a busy old core
+SLOW_BYTES_PER_S = 1_000_000  # of a volunteer's link
+
+
+class TrainingMode(ABC):
+    """How a network is batched, timed, resumed, and held in memory."""
+
+    usual_batch_size: int
+    batch_max: int  # the most samples in a step
+    micro_batches: int  # of each step; 0: as many as its batch needs
+    counts_tokens: bool  # a micro-batch's size is in tokens, not in samples
+    window: int  # how many steps the feeder has in progress
+    reports_work: bool  # hosts say in heartbeat replies that they are still working
+    snapshot_age_max_s: float  # limits the work that a failure undoes
+    resumes_mid_epoch: bool  # a new job continues after the last commit, not with its epoch
+    keeps_quantized: bool  # hosts keep frozen weights in the format `weights`
+    recomputes: bool  # activations that do not fit in the spare memory
+
+    def __init__(self, graph: CompiledGraph) -> None:
+        self._graph = graph
+
+    @property
+    def default_batch_size(self) -> int:
+        """The batch size that is used if none is given."""
+        return min(self.usual_batch_size, self.batch_max)
+
+    @abstractmethod
+    def slow_step_s(self, tokens: int = 0) -> float:
+        """How long a slow machine may take for a step, as the basis of timeouts."""
+
+    @abstractmethod
+    def slow_pass_s(self) -> float:
+        """What a slow machine may need for a micro-batch, beyond a round's limit for stalls."""
+
+    @abstractmethod
+    def training_bytes(self, vnode: str) -> int:
+        """What a host reserves to train a VNode with the largest batches."""
+
+    @abstractmethod
+    def working_bytes(self, *, alone: bool) -> int:
+        """What each host reserves once; `alone`: it has all VNodes."""
+
+    @abstractmethod
+    def kv_cache_bytes(self, vnodes: Collection[str]) -> int:
+        """The part of a host's reservation that KV caches may use."""
+
+    @abstractmethod
+    def pass_bytes(self, vnodes: Collection[str]) -> int:
+        """What one more pass at the same time needs, besides its parameter gradients."""
+
+
+class FixedShape(TrainingMode):
+    """All samples have one shape, and hosts reserve memory for the largest batch."""
+
+    usual_batch_size, snapshot_age_max_s = USUAL_BATCH, math.inf
+    counts_tokens = reports_work = resumes_mid_epoch = recomputes = False
+
+    def __init__(self, graph: CompiledGraph) -> None:
+        super().__init__(graph)
+        self.batch_max, self.micro_batches = graph.batch_max, graph.micro_batches
+        self.window, self.keeps_quantized = graph.window, not graph.trainable
+
+    def slow_step_s(self, tokens: int = 0) -> float:
+        return self._graph.slow_step_s
+
+    def slow_pass_s(self) -> float:
+        return 0.0
+
+    def training_bytes(self, vnode: str) -> int:
+        return fixed_shape_memory.training_bytes(self._graph, vnode) + self.kv_cache_bytes([vnode])
+
+    def working_bytes(self, *, alone: bool) -> int:
+        return 0
+
+    def kv_cache_bytes(self, vnodes: Collection[str]) -> int:
+        graph = self._graph
+        return graph.session_bytes(
+            vnodes, graph.context if graph.trainable else graph.context_tokens
+        )
+
+    def pass_bytes(self, vnodes: Collection[str]) -> int:
+        """A node's output gradient, its input gradient, and a temporary."""
+        graph = self._graph
+        sizes = (graph.node(node).activation_bytes for v in vnodes for node in graph.entries(v))
+        return 3 * -(-graph.batch_max // graph.micro_batches) * max(sizes, default=0)
+
+
+class Packed(TrainingMode):
+    """Samples of any length are packed into any number of micro-batches; see `training_graph`.
+
+    A step may take hours. The feeder reports a stall when no host has reported work for a while, or
+    when the step is overdue all the same. The orchestrator then blames those that claim to work.
+    """
+
+    usual_batch_size, batch_max, micro_batches = 8, sys.maxsize, 0
+    window = 1  # hosts have no room for a later step's packs, whose retries would hold up others
+    snapshot_age_max_s = 300.0
+    counts_tokens = reports_work = resumes_mid_epoch = keeps_quantized = recomputes = True
+
+    def slow_step_s(self, tokens: int = 0) -> float:
+        """For that many tokens, and for loading the weights or all-reducing the gradients.
+
+        The default is two full packs: a host queues two computations, so nothing waits longer.
+        """
+        nodes, longest = training_graph(self._graph).nodes, self._graph.max_length
+        per_token = sum(node.flops_forward + node.flops_backward for node in nodes) / longest
+        moving_s = sum(node.state_bytes for node in nodes) / SLOW_BYTES_PER_S
+        return per_token * (tokens or 2 * longest) / SLOW_FLOPS + moving_s
+
+    def slow_pass_s(self) -> float:
+        return self.slow_step_s()
+
+    def training_bytes(self, vnode: str) -> int:
+        return self._graph.weight_bytes(vnode) + packed_memory.training_bytes(self._graph, vnode)
+
+    def working_bytes(self, *, alone: bool) -> int:
+        queued = 0 if alone else packed_memory.queue_bytes(self._graph)
+        return packed_memory.working_bytes(self._graph) + queued
+
+    def kv_cache_bytes(self, vnodes: Collection[str]) -> int:
+        """Nothing is reserved for them: they borrow the memory of a pass."""
+        return self.pass_bytes(vnodes)
+
+    def pass_bytes(self, vnodes: Collection[str]) -> int:
+        graph = self._graph
+        nodes = (node for vnode in vnodes for node in graph.entries(vnode))
+        checkpoints = sum(packed_memory.checkpoint_bytes(graph, node) for node in nodes)
+        return checkpoints + packed_memory.working_bytes(graph)
+
+
+def mode_of(graph: CompiledGraph) -> TrainingMode:
+    """A network's mode. One that is only for inference has a fixed shape."""
+    return Packed(graph) if graph.is_packed else FixedShape(graph)
