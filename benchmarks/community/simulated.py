@@ -16,7 +16,7 @@ from benchmarks.community import costs
 from benchmarks.community.swarm import Setup, Swarm
 from benchmarks.community.workload import BATCH, llama
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
-from p2pnet.features.sim.scenarios.distribution import LAYERS, base_seconds
+from p2pnet.features.sim.scenarios.distribution import BLOCKS, base_seconds
 
 COMMUNITY, ONE = "community", "one machine"
 TOKENS, TOKENS_PER_S, CORES = 1024, 404.0, 8  # of a sample; of each machine
@@ -135,4 +135,4 @@ def measure_base(directory: Path, run: Run) -> Results:
     hours = {COMMUNITY: summarize([base_seconds(volunteers, layers) / 3600])}
     name = f"simulated, an 8B base reaches {volunteers} volunteers"
     line = Line(name, "hours", hours, ours=COMMUNITY, goal=Goal(value_max=2.5))
-    return Results([line], [f"extrapolated from {layers} of its {LAYERS} layers"])
+    return Results([line], [f"extrapolated from {layers} of its {BLOCKS} layers"])

@@ -36,16 +36,16 @@ from p2pnet.features.diloco.assignments import Positions
 from p2pnet.features.diloco.community import coordinator, polls, worker
 from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.features.governance import charter_actions
-from p2pnet.features.sim.community.members import FINGERPRINT, NOTICE_S
+from p2pnet.features.sim.community.members import DETECTION_S, FINGERPRINT
 from p2pnet.features.sim.community.users import MemberSession, User
-from p2pnet.features.sim.sample_networks import OWNER
+from p2pnet.features.sim.sample_networks import OWNER_KEY
 from p2pnet.features.sim.training_swarm import ErrorCollector
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import MemberView
 from p2pnet.net.origins import observed_group
-from p2pnet.net.rpc.connection_gate import CONNECTIONS_MAX as _GRPC_MAX
+from p2pnet.net.rpc.connection_gate import UNSCANNED_MAX as _GRPC_MAX
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.orchestrator import leader_takeover_shell
 from p2pnet.records.charter import Changes
@@ -71,13 +71,15 @@ _SELDOM_S = 3600.0  # no orchestrator fails, and looking for that would cost mos
 # events, and take a little longer. These are the factors.
 _COARSER: dict[ModuleType, dict[str, float]] = {
     transfers: {"CHUNK_BYTES": 8, "TRANSFER_TIMEOUT_S": 8},
-    blob_server: {"POLL_S": 8},
+    blob_server: {"LONG_POLL_S": 8},
     chunk_download: {"TICK_S": 8, "USELESS_S": 8, "BATCH_S": 8},
     chunk_picker: {"PATIENCE_FIRST_S": 8, "PATIENCE_MIN_S": 8},
-    tracker: dict.fromkeys(("WINDOW_S", "QUEUED_S", "SPREAD_S", "SPREAD_S_MAX", "CROWDED_S"), 8),
-    polls: {"RESERVE_EVERY_S": 2.5},
+    tracker: dict.fromkeys(
+        ("GRANT_WINDOW_S", "QUEUED_S", "SPREAD_S", "SPREAD_S_MAX", "CROWDED_S"), 8
+    ),
+    polls: {"RESERVE_POLL_S": 2.5},
     coordinator: {"UNBATCHED_MAX": 0, "BATCH_EVERY_S": 8},
-    worker: {"WAITS_S": 3},
+    worker: {"POLL_WAIT_S": 3},
 }
 _LINK = Speed()
 _UP, _DOWN = (round(mbit * 1e6 / 8) for mbit in (_LINK.up_mbit, _LINK.down_mbit))
@@ -165,7 +167,7 @@ class Swarm:
             gc.set_threshold(200_000)  # or collections take a quarter of the time
             stack.callback(world.power_off)
             self._found()
-            machine = world.machine(key=OWNER)
+            machine = world.machine(key=OWNER_KEY)
             Server(machine)  # knows the sizes of its calls
             user = User(machine, cast(Any, self.trusted), directory / "user")
             task = ProcessLoop(machine, self.errors).create_task(self._begin(user, directory))
@@ -212,12 +214,12 @@ class Swarm:
         ]
 
     def _found(self) -> None:
-        machine, governors = self.world.machine(), [OWNER.public_key]
+        machine, governors = self.world.machine(), [OWNER_KEY.public_key]
         community_id = service_id_of(_NAME, 1, governors, WALL_MS)
         changes = Changes(
             community=community_id, trust=(machine.peer_id,), access={"train": "owner"}
         )
-        charter = charter_actions.begin(_NAME, governors, 1, OWNER, WALL_MS, changes=changes)
+        charter = charter_actions.begin(_NAME, governors, 1, OWNER_KEY, WALL_MS, changes=changes)
         self.community = Community(community_id, open_service(charter))
         self.trusted = self._add(machine)
         for _ in range(1, self.setup.machines):
@@ -288,7 +290,7 @@ class Swarm:
         peers = [peer for peer in self._views if self.nodes[peer].machine.alive]
         leaving = self._rng.choice(peers[1:])
         self.nodes[leaving].machine.kill()
-        self.world.after(NOTICE_S, self._noticed, leaving)
+        self.world.after(DETECTION_S, self._noticed, leaving)
         self.watchers[0](self._add(self.world.machine()).peer_id, True)
         self._replace_later()
 

@@ -15,7 +15,7 @@ RETRY_MAX_S = 300.0
 ALONE_MAX_S = 30.0  # instead of RETRY_MAX_S while no other member is connected
 REACHED_MIN_S = 30.0  # for a peer that replies but is not a member (it may only route)
 WATCH_S = 30.0  # between checks of peers that need no attempt
-AT_ONCE = 16
+TRIED_AT_ONCE = 16
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class RetrySchedule:
         rng: random.Random,
         now: float,
         *,
-        at_once: int = AT_ONCE,
+        at_once: int = TRIED_AT_ONCE,
         retry_min_s: float = RETRY_MIN_S,
     ) -> None:
         self._rng = rng

@@ -19,7 +19,7 @@ from p2pnet.errors import MalformedError
 
 AHEAD_MS_MAX = (2 * 60 + 5) * 60_000
 WALL_MS_MAX = (1 << 48) - 1  # 48 bits for milliseconds and 16 for the counter, as in the paper
-COUNTER_MAX = (1 << 16) - 1
+TICKS_MAX = (1 << 16) - 1
 
 _is_timestamp = re.compile(r"[0-9a-f]{12}-[0-9a-f]{4}").fullmatch
 
@@ -61,7 +61,7 @@ class HybridClock:
         last = self._last
         if wall_ms > last.wall_ms:
             self._last = Timestamp(wall_ms, 0)
-        elif last.counter < COUNTER_MAX:
+        elif last.counter < TICKS_MAX:
             self._last = Timestamp(last.wall_ms, last.counter + 1)
         else:  # the counter is exhausted: too many events in a millisecond, or the clock went back
             self._last = Timestamp(last.wall_ms + 1, 0)

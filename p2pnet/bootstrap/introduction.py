@@ -22,11 +22,11 @@ from p2pnet.v1 import common_pb2, control_pb2
 
 MAIN = "main"  # the default name
 VALID_S_MAX = 3600
-ADDRS_MAX = 8
+INTRODUCED_ADDRS_MAX = 8
 ADDR_CHARS_MAX = 256
 KAD_PROTOCOL_CHARS_MAX = 128
-PAYLOAD_BYTES_MAX = 3 << 10
-SIGNED_BYTES_MAX = PAYLOAD_BYTES_MAX + 128
+INTRODUCTION_BYTES_MAX = 3 << 10
+ENCODED_BYTES_MAX = INTRODUCTION_BYTES_MAX + 128
 CHOSEN_MAX = 8  # introductions to try
 _CLOCK_SKEW_S = 60  # tolerated skew of wall clocks
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
@@ -108,7 +108,9 @@ def usable(addrs: Iterable[str]) -> tuple[str, ...]:
     loopback_only = min((rank for rank, _ in ranked), default=0) == _LOOPBACK
     good = [(rank, where) for rank, where in ranked if rank < _LOOPBACK or loopback_only]
     in_order = sorted(good, key=lambda item: item[0])  # stable
-    return tuple(dict.fromkeys(where for rank, where in in_order if rank < _UNUSABLE))[:ADDRS_MAX]
+    return tuple(dict.fromkeys(where for rank, where in in_order if rank < _UNUSABLE))[
+        :INTRODUCED_ADDRS_MAX
+    ]
 
 
 _PUBLIC, _PRIVATE, _LOOPBACK, _UNUSABLE = range(4)
@@ -134,18 +136,18 @@ def open_introduction(raw: bytes, name: str, wall_ms: int) -> OpenIntroduction:
         ForgedError: it is not signed by its peer, is for another swarm, or has expired.
         MalformedError: not an introduction, or a field is out of bounds.
     """
-    if len(raw) > SIGNED_BYTES_MAX:
-        raise MalformedError(f"an introduction has {len(raw)} bytes, over {SIGNED_BYTES_MAX}")
+    if len(raw) > ENCODED_BYTES_MAX:
+        raise MalformedError(f"an introduction has {len(raw)} bytes, over {ENCODED_BYTES_MAX}")
     signed = parse_message(common_pb2.Signed, raw)
     author = keys.verify(keys.INTRODUCTION, signed)
-    body = parse_canonical(control_pb2.Introduction, signed.payload, PAYLOAD_BYTES_MAX)
+    body = parse_canonical(control_pb2.Introduction, signed.payload, INTRODUCTION_BYTES_MAX)
     check_name(body.name)
     if not 0 < len(body.kad_protocol) <= KAD_PROTOCOL_CHARS_MAX:
         raise MalformedError("an introduction's DHT protocol is missing or too long")
     if not body.kad_protocol.isprintable():
         raise MalformedError("an introduction's DHT protocol is not printable")
-    if not 0 < len(body.addrs) <= ADDRS_MAX:
-        raise MalformedError(f"an introduction must have 1 to {ADDRS_MAX} addresses")
+    if not 0 < len(body.addrs) <= INTRODUCED_ADDRS_MAX:
+        raise MalformedError(f"an introduction must have 1 to {INTRODUCED_ADDRS_MAX} addresses")
     if body.peer_id != author:
         raise ForgedError(f"{keys.short(author)} signed an introduction of another peer")
     if body.name != name:

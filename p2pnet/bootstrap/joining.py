@@ -41,10 +41,10 @@ from p2pnet.records.keyspace import record_key
 MEMBERS_KEY = record_key("/p2pnet/members")
 ENOUGH_PROVIDERS = 16  # with this many live providers, others need not provide the key
 TRIES_AT_ONCE = 8
-TRY_S = 5.0
+CONNECT_S = 5.0
 RENDEZVOUS_TIMEOUT_S = 10.0
 ALONE_MIN_S = 2.0  # the first backoff between lookups while no other member is known
-ALONE_MAX_S = 60.0  # the longest backoff
+JOIN_RETRY_MAX_S = 60.0  # the longest backoff
 LOOK_EVERY_S = 600.0  # so that partitions of a swarm merge
 
 logger = logging.getLogger(__name__)
@@ -101,7 +101,7 @@ class Rendezvous:
     async def run(self) -> None:
         """Once stock peers are involved, periodically looks for members and provides the key."""
         await self._needed.wait()
-        alone = Backoff(ALONE_MIN_S, ALONE_MAX_S)
+        alone = Backoff(ALONE_MIN_S, JOIN_RETRY_MAX_S)
         while True:
             await self._find_members()
             delay_s = LOOK_EVERY_S if self._others() else alone.failed()
@@ -138,8 +138,8 @@ class Rendezvous:
     async def _try(self, peer: PeerInfo) -> None:
         try:
             if peer.peer_id not in self.network.connected():
-                await self.network.connect(peer.peer_id, peer.addrs, timeout_s=TRY_S)
-            if GOSSIP in await self.network.protocols(peer.peer_id, timeout_s=TRY_S):
+                await self.network.connect(peer.peer_id, peer.addrs, timeout_s=CONNECT_S)
+            if GOSSIP in await self.network.protocols(peer.peer_id, timeout_s=CONNECT_S):
                 await self.gossip.sync_with(peer.peer_id)
         except (RemoteError, CancelledByUs) as error:
             logger.debug("could not join through peer %s: %s", short(peer.peer_id), error)
@@ -149,10 +149,10 @@ class Rendezvous:
         return tuple(m.peer_id for m in self.gossip.members() if m.state.live and m.peer_id != ours)
 
 
-DIAL_TIMEOUT_S = 5.0
+JOIN_DIAL_TIMEOUT_S = 5.0
 TRY_TIMEOUT_S = 15.0  # for a whole attempt: connecting, syncing members, entering the DHT
 LOOK_RETRY_MIN_S = 5.0  # a lookup of introductions takes seconds of CPU
-LOOK_TIMEOUT_S = 90.0  # for looking up introductions and trying them
+INTRODUCTIONS_S = 90.0  # for looking up introductions and trying them
 NEAR_MAX = 256  # the most peers on the local network that are tried
 ENOUGH_MET = 4  # with this many connected members, former members are not tried
 RETURN_S = 5.0  # the delay before a member that has left is first tried
@@ -273,7 +273,7 @@ class Joining:
                     nursery.start_soon(self._try, near, peer_id, self._join_near)
                 for name in introduced_swarms.due(now, self._introductions_needless):
                     look_up = partial(self._join_by_introductions, lookups[name])
-                    nursery.start_soon(self._try, introduced_swarms, name, look_up, LOOK_TIMEOUT_S)
+                    nursery.start_soon(self._try, introduced_swarms, name, look_up, INTRODUCTIONS_S)
                 tries = (first, before, introduced_swarms)
                 if all(each.all_tried for each in tries):
                     self._all_tried()
@@ -319,12 +319,12 @@ class Joining:
         self.tried.set()  # one peer is enough to learn about the others
 
     async def _start_from(self, addr: str) -> None:
-        await self.rendezvous.join_through(addr, DIAL_TIMEOUT_S)
+        await self.rendezvous.join_through(addr, JOIN_DIAL_TIMEOUT_S)
 
     async def _revisit(self, peer_id: str) -> None:
         if (record := self._left.get(peer_id) or self._known.get(peer_id)) is None:
             raise UnreachableError("this peer was evicted from the list of former members")
-        await self.network.connect(peer_id, record.addrs, timeout_s=DIAL_TIMEOUT_S)
+        await self.network.connect(peer_id, record.addrs, timeout_s=JOIN_DIAL_TIMEOUT_S)
         await self.gossip.sync_with(peer_id)
         await self.dht.meet(peer_id, record.addrs)
 
@@ -332,8 +332,8 @@ class Joining:
         if peer_id not in self._near:
             raise UnreachableError("this peer was evicted from the list of local peers")
         addrs = self._near[peer_id].addrs
-        await self.network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
-        if GOSSIP not in await self.network.protocols(peer_id, timeout_s=DIAL_TIMEOUT_S):
+        await self.network.connect(peer_id, addrs, timeout_s=JOIN_DIAL_TIMEOUT_S)
+        if GOSSIP not in await self.network.protocols(peer_id, timeout_s=JOIN_DIAL_TIMEOUT_S):
             raise UnreachableError("this libp2p peer is not a member")
         await self.gossip.sync_with(peer_id)
         await self.dht.meet(peer_id, addrs)
@@ -361,8 +361,8 @@ class Joining:
         where = [parse(addr).where for addr in one.addrs]
         try:
             with trio.move_on_after(TRY_TIMEOUT_S):
-                await self.network.connect(one.peer_id, where, timeout_s=DIAL_TIMEOUT_S)
-                await self.rendezvous.join_through(one.addrs[0], DIAL_TIMEOUT_S)
+                await self.network.connect(one.peer_id, where, timeout_s=JOIN_DIAL_TIMEOUT_S)
+                await self.rendezvous.join_through(one.addrs[0], JOIN_DIAL_TIMEOUT_S)
                 met.append(one.peer_id)
                 self._note_reached(name)
         except (RemoteError, CancelledByUs) as error:

@@ -27,7 +27,7 @@ ADDRS_CHOSEN = 3  # for a new link
 SCOPES = PUBLIC, PRIVATE, LOOPBACK = "public", "private", "loopback"
 
 _VERSION = "0.2"
-_CHARS_MAX = 8192
+_LINK_CHARS_MAX = 8192
 _LINK = re.compile(
     r"(?P<body>p2pnet://(?P<id>[0-9a-f]{32})(?P<hints>/[!-~]*)?"
     r"/needs-(?P<version>[0-9.]{1,12})-or-newer)/(?P<checksum>[0-9a-f]{6})"
@@ -69,7 +69,7 @@ class Link:
 
 def is_link(text: str) -> bool:
     """Whether the text is meant as a link, though it may be damaged."""
-    return unwrapped(text[:_CHARS_MAX]).lower().startswith(SCHEME)
+    return unwrapped(text[:_LINK_CHARS_MAX]).lower().startswith(SCHEME)
 
 
 def parse_link(text: str) -> Link:
@@ -79,7 +79,7 @@ def parse_link(text: str) -> Link:
             f"a community's link begins with {SCHEME}//, and `p2pnet invite` on a member prints "
             "one; the address of a peer belongs after --bootstrap"
         )
-    rest = _DASHES.sub("-", unwrapped(text[:_CHARS_MAX]))[len(SCHEME) :]
+    rest = _DASHES.sub("-", unwrapped(text[:_LINK_CHARS_MAX]))[len(SCHEME) :]
     found = _LINK.fullmatch(SCHEME + rest.partition("](")[0])  # Markdown: [LINK](LINK)
     if found is None or _checksum(found["body"]) != found["checksum"]:
         raise MalformedError("this link is truncated or mistyped: copy all of it once more")

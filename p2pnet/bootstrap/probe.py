@@ -15,7 +15,7 @@ from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import open_network
 from p2pnet.net.multiaddr import parse
 
-TIMEOUT_S = 5.0
+IDENTIFY_TIMEOUT_S = 5.0
 _LARGE_BYTES = 12 << 10  # more than a jumbo frame
 _PING_BYTES = {576: 384, 1280: 1120}  # ping sizes by the MTU that they fit with all headers
 
@@ -61,10 +61,10 @@ async def probe(
     async def echoed(*sizes_bytes: int) -> int:
         """Counts the pings that are echoed. Uses a new connection, as a lost ping blocks it."""
         async with open_network(keypair, listen=(), credentials=credentials) as network:
-            peer_id = await network.identify(addr, timeout_s=TIMEOUT_S)
+            peer_id = await network.identify(addr, timeout_s=IDENTIFY_TIMEOUT_S)
             for count, size_bytes in enumerate(sizes_bytes):
                 try:
-                    if not await network.ping(peer_id, size_bytes, timeout_s=TIMEOUT_S):
+                    if not await network.ping(peer_id, size_bytes, timeout_s=IDENTIFY_TIMEOUT_S):
                         return count
                 except UnreachableError:  # a disconnect reveals nothing about the path
                     return 0

@@ -21,7 +21,7 @@ from p2pnet.errors import UnreachableError
 from p2pnet.net.multiaddr import can_dial, parse
 
 URLS = ("http://", "https://")
-DEADLINE_S = 15.0
+FETCH_DEADLINE_S = 15.0
 LOOKUPS_MAX = 32  # for one /dnsaddr/, whose records may name others
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ def fetch(url: str, size_bytes_max: int) -> bytes:
         body = b""
         try:
             request = urllib.request.Request(url, headers={"User-Agent": "p2pnet"})
-            with urllib.request.urlopen(request, timeout=DEADLINE_S) as response:
+            with urllib.request.urlopen(request, timeout=FETCH_DEADLINE_S) as response:
                 if url.startswith("https://") and not response.url.startswith("https://"):
                     raise UnreachableError("it redirects to a URL without HTTPS")
                 while (room := size_bytes_max - len(body)) and clock.now() < deadline:
@@ -109,7 +109,7 @@ def _entries(name: str, deadline: float) -> list[str]:
 def _within_deadline(work: Callable[[float], T], source: str) -> T:
     """Runs `work` on a daemon thread, since neither resolver nor HTTP client can be cancelled."""
     result: Future[T] = Future()
-    deadline = clock.now() + DEADLINE_S
+    deadline = clock.now() + FETCH_DEADLINE_S
 
     def run() -> None:
         try:
@@ -119,7 +119,7 @@ def _within_deadline(work: Callable[[float], T], source: str) -> T:
 
     threading.Thread(target=run, name="p2pnet-bootstrap", daemon=True).start()
     with waiting(f"the bootstrap peers of {source}"):
-        wait([result], DEADLINE_S)
+        wait([result], FETCH_DEADLINE_S)
     if not result.done() or clock.now() >= deadline:
-        raise UnreachableError(f"no complete answer within {DEADLINE_S:g} s")
+        raise UnreachableError(f"no complete answer within {FETCH_DEADLINE_S:g} s")
     return result.result()

@@ -67,7 +67,7 @@ def register(
     contents to peers. In a community the data is public, a member's limit is lower, and a governor
     decides whether the model is trained on it. JSON: the dataset.
     """
-    from p2pnet.client.training.data_sources import KEPT, TrainingData
+    from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
 
     if not name or (ref is None) == (named is None):
         raise click.UsageError("give the data and one name for it: NAME REF, or REF --name NAME")
@@ -77,7 +77,7 @@ def register(
     with common.connect() as client:
         row = client.register_data(name, found, model)
     # A file or folder of that name would take precedence.
-    stored = f"{KEPT}{row['dataset_id']}" if os.path.exists(name) else shlex.quote(name)
+    stored = f"{MEM_SCHEME}{row['dataset_id']}" if os.path.exists(name) else shlex.quote(name)
     text = (
         f"{_count(row)} ({format_size(row['size_bytes'])}) are on "
         f"{counted(len(row['keepers']), 'peer')}. Train with them: `p2pnet train NETWORK --data "

@@ -149,12 +149,12 @@ def _read(sources: tuple[str, ...]) -> Any:
 
 def _read_one(ref: str) -> Array | TrainingData:
     from p2pnet.client.training.data_sources import TrainingData
-    from p2pnet.data.arrays import SUFFIXES
+    from p2pnet.data.arrays import ARRAY_SUFFIXES
     from p2pnet.data.downloads import URLS, downloaded, name_in
     from p2pnet.data.images import has_images
 
     suffix = name_in(ref).suffix.lower()
-    is_other = suffix not in SUFFIXES and os.path.isfile(ref) and not has_images(ref)
+    is_other = suffix not in ARRAY_SUFFIXES and os.path.isfile(ref) and not has_images(ref)
     if suffix == ".npy" or is_other:
         if not ref.startswith(URLS):
             return read_npy(Path(ref))

@@ -18,9 +18,9 @@ from p2pnet.cli.options import Debug, F, option
 from p2pnet.cli.output import finite
 
 LEVELS = ("debug", "info", "warning", "error")
-TEXT, JSON = "text", "json"
+TEXT_FORMAT, JSON_FORMAT = "text", "json"
 
-_TEXT_CHARS_MAX = 16 << 10
+_LOGGED_CHARS_MAX = 16 << 10
 _WAITING_MAX = 10_000  # queued lines; further ones are dropped
 _CLOSE_S = 2.0  # time to flush the queue on close
 _FIELDS = "p2pnet_fields"  # the LogRecord attribute with an event's fields
@@ -29,7 +29,7 @@ _FIELDS = "p2pnet_fields"  # the LogRecord attribute with an event's fields
 def log_options(command: F) -> F:
     """Adds --log-level and --log-format."""
     command = option(
-        "--log-format", advanced=True, type=click.Choice((TEXT, JSON)),
+        "--log-format", advanced=True, type=click.Choice((TEXT_FORMAT, JSON_FORMAT)),
         help="Log to standard error, as text or as one JSON object per line.",
     )(command)  # fmt: skip
     return option(
@@ -45,7 +45,7 @@ def begin_log(level: str | None, form: str | None) -> Callable[[str, str], None]
         return None
     root, ours = logging.getLogger(), logging.getLogger("p2pnet")
     handler = LogWriter()
-    handler.setFormatter(JsonLines() if form == JSON else TextLines(dated))
+    handler.setFormatter(JsonLines() if form == JSON_FORMAT else TextLines(dated))
     root.handlers[:] = [handler]
     ours.setLevel((level or ("debug" if Debug.on else "info")).upper())
     return log_event
@@ -121,11 +121,13 @@ def dated(record: logging.LogRecord, text: str) -> str:
 
 
 def _text(record: logging.LogRecord) -> str:
-    return printable(record.getMessage()[:_TEXT_CHARS_MAX])
+    return printable(record.getMessage()[:_LOGGED_CHARS_MAX])
 
 
 def _traceback(formatter: logging.Formatter, record: logging.LogRecord) -> str:
-    return formatter.formatException(record.exc_info)[-_TEXT_CHARS_MAX:] if record.exc_info else ""
+    return (
+        formatter.formatException(record.exc_info)[-_LOGGED_CHARS_MAX:] if record.exc_info else ""
+    )
 
 
 class LogWriter(logging.Handler):

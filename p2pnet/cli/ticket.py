@@ -28,7 +28,7 @@ from p2pnet.errors import MalformedError, UsageError
 if TYPE_CHECKING:
     from p2pnet.log.tickets import Ticket
 
-FILE_BYTES_MAX = 1 << 16
+TICKET_FILE_BYTES_MAX = 1 << 16
 
 
 @click.group(cls=CommandGroup)
@@ -90,7 +90,7 @@ def use(file: Path, data_dir: Path, as_json: bool) -> None:
     from p2pnet.client import tickets
 
     try:
-        text = decode_text(read_whole(file, FILE_BYTES_MAX) or b"")
+        text = decode_text(read_whole(file, TICKET_FILE_BYTES_MAX) or b"")
     except MalformedError as error:
         raise UsageError(f"{file}: {error}") from None
     found = _row(tickets.keep(data_dir, text, wall_ms()))

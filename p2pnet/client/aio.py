@@ -47,9 +47,9 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncClient", "AsyncNetwork"]
 
-LIST_TIMEOUT_S = 60.0
+LIST_NETWORKS_S = 60.0
 TICKETS_EVERY_S = 2.0
-SUBMIT_TIMEOUT_S = 300.0  # several orchestrators may be tried
+SUBMIT_LIMIT_S = 300.0  # several orchestrators may be tried
 
 _GOVERNANCE = Slot[Callable[[Connected, Path], Governance]]("client extension")
 _IMPORTER = Slot[Callable[[Connected], ModelImporter]]("client extension")
@@ -165,7 +165,7 @@ class AsyncClient:
 
     async def networks(self) -> list[dict[str, Any]]:
         """Lists the networks that members host, as `p2pnet networks --json` prints them."""
-        return await with_timeout(self.session.networks(), LIST_TIMEOUT_S)
+        return await with_timeout(self.session.networks(), LIST_NETWORKS_S)
 
     async def submit(
         self,
@@ -291,12 +291,12 @@ class AsyncClient:
             if not is_same(existing, compile_with({key: getattr(existing, key) for key in OPEN})):
                 raise UsageError(f"another network is named {name!r}: use another name")
         else:
-            graph, _ = await with_timeout(choose(self.session, compile_with), SUBMIT_TIMEOUT_S)
+            graph, _ = await with_timeout(choose(self.session, compile_with), SUBMIT_LIMIT_S)
             terms = Terms(tuple(allow), hosts_max, claims_max, expires_in_s, hosts_min)
             submitting = submission.submit(
                 self.session, graph, self.owner(), states, orchestrator, terms
             )
-            network = AsyncNetwork(self, await with_timeout(submitting, SUBMIT_TIMEOUT_S))
+            network = AsyncNetwork(self, await with_timeout(submitting, SUBMIT_LIMIT_S))
         if charter:
             await self._governance.govern(network.info, charter)
         return network
@@ -343,7 +343,7 @@ class AsyncClient:
 
     async def datasets(self) -> list[dict[str, Any]]:
         """Lists the datasets that members store, as `p2pnet data list --json` prints them."""
-        rows = await with_timeout(list_rows(self.session), LIST_TIMEOUT_S)
+        rows = await with_timeout(list_rows(self.session), LIST_NETWORKS_S)
         return sorted(rows, key=lambda row: (row["name"], row["dataset_id"]))
 
     async def dataset(self, name: str) -> dict[str, Any]:
@@ -372,7 +372,7 @@ class AsyncClient:
 
     async def jobs(self) -> list[dict[str, Any]]:
         """Lists each network's latest training job, as `p2pnet jobs --json` prints them."""
-        return await with_timeout(training_jobs.all_jobs(self.session), LIST_TIMEOUT_S)
+        return await with_timeout(training_jobs.all_jobs(self.session), LIST_NETWORKS_S)
 
     async def network(self, name: str) -> AsyncNetwork:
         """Finds a network by name, by id, or by the id of the charter that released it.

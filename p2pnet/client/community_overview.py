@@ -10,7 +10,7 @@ from p2pnet.client.connection import Connection
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.v1.orchestrator_pb2 import OverviewReply, OverviewRequest
 
-TIMEOUT_S = 10.0
+OVERVIEW_TIMEOUT_S = 10.0
 UNDER_WAY = "running", "waiting"  # the states of a job that has not ended
 
 
@@ -24,14 +24,14 @@ async def ask_overview(
     """
     for peer_id in random.sample(online, len(online)):
         with suppress(P2PNetError):
-            reply = await connection.call(peer_id, request, timeout_s=TIMEOUT_S)
+            reply = await connection.call(peer_id, request, timeout_s=OVERVIEW_TIMEOUT_S)
             break
     else:
         raise UnreachableError("the trusted nodes do not answer, or run an earlier version")
     orchestrators = {job.orchestrator for job in reply.jobs if job.state in UNDER_WAY}
     for other in orchestrators.intersection(online) - {peer_id}:
         with suppress(P2PNetError):  # the first reply lacks only the details
-            theirs = await connection.call(other, OverviewRequest(), timeout_s=TIMEOUT_S)
+            theirs = await connection.call(other, OverviewRequest(), timeout_s=OVERVIEW_TIMEOUT_S)
             rows = {job.network_id: job for job in theirs.jobs if job.orchestrator == other}
             for job in reply.jobs:
                 job.CopyFrom(rows.get(job.network_id, job))

@@ -22,8 +22,8 @@ ReplyT = TypeVar("ReplyT", bound=Message)
 
 CALL_TIMEOUT_S = 120.0
 STEP_TIMEOUT_S = 3600.0  # longer than a training run waits for an orchestrator
-RETRY_S = 0.3  # doubles up to RETRY_MAX_S
-RETRY_MAX_S = 3.0
+CONNECT_RETRY_S = 0.3  # doubles up to CONNECT_RETRY_MAX_S
+CONNECT_RETRY_MAX_S = 3.0
 LOG_AFTER_S = 2.0  # longer waits are logged
 
 
@@ -50,7 +50,7 @@ class RetryBudget:
         self._what = what
         self._limit_s = limit_s
         self._began = asyncio.get_running_loop().time()
-        self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
+        self._backoff = Backoff(CONNECT_RETRY_S, CONNECT_RETRY_MAX_S)
         self._is_logged = False
 
     async def wait(self, why: Exception) -> None:

@@ -15,7 +15,7 @@ from p2pnet.base.tasks import ask_each, cancellable
 from p2pnet.base.waits import waiting
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.inspection.dataset_json import descriptor_json
-from p2pnet.client.replicated_logs import ASKED_MAX
+from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
 from p2pnet.data import token_shards
 from p2pnet.data.arrays import Samples
@@ -51,8 +51,8 @@ from p2pnet.v1 import common_pb2, data_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
-TRANSFER_TIMEOUT_S = 120.0
-LIST_TIMEOUT_S = 5.0
+UPLOAD_TIMEOUT_S = 120.0
+LIST_DATASETS_S = 5.0
 DROP_TIMEOUT_S = 15.0  # a holder first reads the networks' logs
 NAMELESS_KEPT_MS = 30 * 24 * 3600 * 1000  # and then as long as a job uses it
 CANDIDATES_SHOWN = 8
@@ -237,7 +237,7 @@ async def _send_shards(
         shards = token_shards.encode_shards(tokens, len(dataset.about.parts))
     else:
         shards = encode_shards(samples.x, samples.y, dataset.about.part_samples, samples.names)
-    put = partial(session.put_blob, network_id=dataset.dataset_id, timeout_s=TRANSFER_TIMEOUT_S)
+    put = partial(session.put_blob, network_id=dataset.dataset_id, timeout_s=UPLOAD_TIMEOUT_S)
     with waiting("the upload of the data") as wait:
         for number, digest in enumerate(dataset.about.parts):
             wait.why = f"{number} of {len(dataset.about.parts)} shards are sent"
@@ -422,7 +422,7 @@ async def download(
         why: RemoteError | None = None
         for holder in (*holders[first:], *holders[:first]):
             try:
-                return await session.get_blob(holder, digest, timeout_s=TRANSFER_TIMEOUT_S)
+                return await session.get_blob(holder, digest, timeout_s=UPLOAD_TIMEOUT_S)
             except RemoteError as error:
                 why = error
         raise UnreachableError(f"none of {len(holders)} peers sends a shard of the dataset: {why}")
@@ -433,8 +433,8 @@ async def download(
 
 
 async def kept(session: Session) -> Held:
-    """Returns all stored datasets by id, with their holders. Asks up to ASKED_MAX members."""
-    return await held_by(session, (await session.hosting())[:ASKED_MAX])
+    """Returns all stored datasets by id, with their holders. Asks up to QUERIED_MAX members."""
+    return await held_by(session, (await session.hosting())[:QUERIED_MAX])
 
 
 async def held_by(session: Session, peers: Sequence[str]) -> Held:
@@ -446,7 +446,9 @@ async def _list(
     session: Session, peers: Sequence[str], name: str = ""
 ) -> dict[str, data_pb2.ListDatasetsReply]:
     request = data_pb2.ListDatasetsRequest(name=name)
-    return await ask_each(peers, lambda peer: session.call(peer, request, timeout_s=LIST_TIMEOUT_S))
+    return await ask_each(
+        peers, lambda peer: session.call(peer, request, timeout_s=LIST_DATASETS_S)
+    )
 
 
 def _held_in(replies: Mapping[str, data_pb2.ListDatasetsReply]) -> Held:

@@ -24,7 +24,7 @@ from p2pnet.errors import LocalError, RemoteError, UnreachableError, UsageError,
 logger = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 20.0
-STOP_TIMEOUT_S = 10.0
+JOIN_THREAD_S = 10.0
 
 
 @contextmanager
@@ -147,4 +147,4 @@ def _temporary_node(
             token, stop = handle[0]
             with suppress(trio.RunFinishedError):
                 trio.from_thread.run_sync(stop.set, trio_token=token)
-            thread.join(STOP_TIMEOUT_S)
+            thread.join(JOIN_THREAD_S)

@@ -22,7 +22,7 @@ from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import Connection
 from p2pnet.client.inference.held_release import held_log
 from p2pnet.client.inference.recipients import Recipients
-from p2pnet.client.replicated_logs import ASKED_MAX, ReplicatedLog, find_logs, read_replicated_log
+from p2pnet.client.replicated_logs import QUERIED_MAX, ReplicatedLog, find_logs, read_replicated_log
 from p2pnet.client.signed_lists import find as find_lists
 from p2pnet.client.signed_lists import released
 from p2pnet.errors import (
@@ -49,7 +49,7 @@ from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, orchestrator_pb2, pno
 
 logger = logging.getLogger(__name__)
 
-LEASE_TIMEOUT_S = 3.0
+ASK_LEASE_S = 3.0
 DESCRIBE_TIMEOUT_S = 5.0
 HOSTS_ASKED = 8
 COMMUNITIES_ASKED = 4
@@ -364,7 +364,7 @@ async def list_networks(connection: Connection) -> list[dict[str, Any]]:
     """
     members = await _eligible_hosts(connection)
     members.sort(key=lambda member: (-member.capabilities.vnodes, member.peer_id))
-    asked = [member.peer_id for member in members[:ASKED_MAX]]
+    asked = [member.peer_id for member in members[:QUERIED_MAX]]
     hosts: dict[str, list[str]] = {}
     for peer_id, reply in (await ask_each(asked, partial(describe, connection))).items():
         for network_id in dict.fromkeys(row.network_id for row in reply.vnodes):
@@ -469,7 +469,7 @@ async def _lease(
     """Asks a peer whether it orchestrates a network. None if it is silent or not allowed to."""
     request = orchestrator_pb2.LeaseRequest(network_id=network.network_id)
     try:
-        reply = await connection.call(peer_id, request, timeout_s=LEASE_TIMEOUT_S)
+        reply = await connection.call(peer_id, request, timeout_s=ASK_LEASE_S)
         may = network.manifest is None or grants(open_manifest(network.manifest), peer_id)
     except RemoteError as error:
         logger.info(

@@ -20,7 +20,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.modules import Embedding, module_factory
 
-_BYTES_MAX = 2_000_000_000  # protobuf's limit for one file
+_ONNX_BYTES_MAX = 2_000_000_000  # protobuf's limit for one file
 
 
 class _NetworkModule(nn.Module):
@@ -76,7 +76,7 @@ def write_onnx(
     """
     check_onnx(graph)
     size_bytes = sum(array.nbytes for array in weights.values())
-    if size_bytes > _BYTES_MAX:
+    if size_bytes > _ONNX_BYTES_MAX:
         raise UsageError(
             f"{graph.name} has {size_bytes >> 20} MiB, too much for an ONNX file: export it as "
             ".safetensors"

@@ -10,7 +10,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, is_peer_id
 from p2pnet.base.tasks import ask_each
 from p2pnet.client.networks import NetworkInfo, access_of, check_owner
-from p2pnet.client.replicated_logs import ASKED_MAX
+from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiler import from_json
@@ -145,6 +145,6 @@ async def reclaim(session: Session, network_id: str, first: Iterable[str] = ()) 
     with suppress(TimeoutError):
         async with asyncio.timeout(RECLAIM_TIMEOUT_S):
             await ask_each(
-                [*asked][:ASKED_MAX],
+                [*asked][:QUERIED_MAX],
                 lambda peer: session.call(peer, request, timeout_s=RECLAIM_TIMEOUT_S),
             )

@@ -20,9 +20,9 @@ from p2pnet.log.stored_networks import logged_status
 from p2pnet.records.keyspace import by_distance, name_key, network_key
 from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2
 
-ASKED_MAX = 256  # the maximum number of members that one query asks
+QUERIED_MAX = 256  # the maximum number of members that one query asks
 NEAREST = 8  # the members closest to a network's name or id replicate its log
-TIMEOUT_S = 3.0
+SURVEY_TIMEOUT_S = 3.0
 NEAREST_TIMEOUT_S = 1.0  # short, because every submission of an unused name waits for these
 
 
@@ -71,14 +71,14 @@ async def find_logs(
             near += by_distance(key, asked)[:NEAREST]
         asked = dict.fromkeys(near)
 
-    timeout_s = NEAREST_TIMEOUT_S if name else TIMEOUT_S
+    timeout_s = NEAREST_TIMEOUT_S if name else SURVEY_TIMEOUT_S
 
     async def ask(peer_id: str) -> log_pb2.ListLogsReply:
         request = log_pb2.ListLogsRequest(name=name)
         return await connection.call(peer_id, request, timeout_s=timeout_s)
 
     summaries: dict[str, list[tuple[log_pb2.LogSummary, str]]] = {}
-    for source, reply in (await ask_each([*asked][:ASKED_MAX], ask)).items():
+    for source, reply in (await ask_each([*asked][:QUERIED_MAX], ask)).items():
         for log in reply.logs:
             summaries.setdefault(log.network_id, []).append((log, source))
     found: dict[str, ReplicatedLog] = {}

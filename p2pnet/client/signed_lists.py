@@ -24,7 +24,7 @@ from p2pnet.records.service import Service
 from p2pnet.v1 import control_pb2, records_pb2
 
 _HISTORY_MAX = 10_000
-NAMES_MAX = 64
+LISTS_ASKED_MAX = 64
 KEYS_MAX = 16  # the most keys that a node looks up in one request
 
 
@@ -80,7 +80,7 @@ async def released(
 async def find_names(connection: Connection, peer_ids: Sequence[str]) -> dict[str, str]:
     """Returns peers' display names by peer id. "" means that a peer has opted out of credits."""
     lists = ListStore()
-    wanted = {peer: list_id(peer) for peer in peer_ids[:NAMES_MAX]}
+    wanted = {peer: list_id(peer) for peer in peer_ids[:LISTS_ASKED_MAX]}
     places = list(wanted.values())
     for first in range(0, len(places), KEYS_MAX):
         with suppress(P2PNetError):  # these peers are then shown without names

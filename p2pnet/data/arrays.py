@@ -20,7 +20,7 @@ from p2pnet.errors import UsageError
 
 Array = np.ndarray[Any, np.dtype[Any]]
 
-SUFFIXES = (".npz", ".npy", ".safetensors", *tables.SUFFIXES)
+ARRAY_SUFFIXES = (".npz", ".npy", ".safetensors", *tables.TABLE_SUFFIXES)
 BY_ROWS = (*ROW_SUFFIXES, ".parquet")
 """Formats from which a range of samples can be read without reading the whole file."""
 _ARCHIVES = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".7z", ".rar", ".zst", ".zstd")
@@ -87,7 +87,7 @@ def read_samples(
 
 def _columns(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]:
     """Opens the arrays in a file; lazily if its format allows partial reads."""
-    if path.suffix.lower() in tables.SUFFIXES:
+    if path.suffix.lower() in tables.TABLE_SUFFIXES:
         return tables.table_in(path, file, choice)
     if choice.label or choice.columns:
         raise UsageError(
@@ -106,7 +106,7 @@ def _columns(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
             )
     if path.suffix.lower() in _ARCHIVES:
         raise UsageError(f"{path} is an archive: unpack it, and name the file or folder in it")
-    *others, last = SUFFIXES
+    *others, last = ARRAY_SUFFIXES
     raise UsageError(
         f"{path} has an unknown file type: its name must end in {', '.join(others)} or {last}; "
         f"images go into a folder for each class, and a text is text:{path}"

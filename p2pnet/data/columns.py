@@ -21,7 +21,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 ROW_SUFFIXES = (".npz", ".safetensors")
 _NPY: Any = np.lib.format  # has no types
 _LOCAL_HEADER_BYTES = 30  # of a member of a zip file, before its name
-_HEADER_BYTES_MAX = 100 << 20  # the limit of safetensors
+_SAFETENSORS_HEADER_MAX = 100 << 20  # the limit of safetensors
 _DTYPES = {"F16": "f2", "F32": "f4", "F64": "f8", "BOOL": "?"} | {
     f"{kind}{8 * size}": f"{code}{size}"
     for kind, code in (("I", "i"), ("U", "u"))
@@ -89,7 +89,7 @@ def _unpacked(file: BinaryIO, info: zipfile.ZipInfo) -> Callable[[int, int], Arr
 def _safetensors(file: BinaryIO) -> dict[str, Column]:
     file.seek(0)
     length = int.from_bytes(file.read(8), "little")
-    if length > _HEADER_BYTES_MAX:
+    if length > _SAFETENSORS_HEADER_MAX:
         raise ValueError("its header is too long")
     header = json.loads(file.read(length))
     if not isinstance(header, dict):

@@ -20,7 +20,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 TOKENS = 256
 SORTED_MAX = 1024  # tokens
 _COLD = 1e-30  # lower temperatures count as 0
-NEVER = 60.0  # tokens this far below the top logit have negligible probability
+LOGIT_GAP = 60.0  # tokens this far below the top logit have negligible probability
 
 
 def encode(text: str) -> Array:
@@ -49,15 +49,15 @@ class Decoder:
 
 
 REFERENCE = "python-reference:"
-PARTS = ("train", "test")
-TEXT = "text:"
+CORPUS_SPLITS = ("train", "test")
+TEXT_PREFIX = "text:"
 TEXT_BYTES_MAX = 1 << 30
 TRAIN_SHARE = 0.9  # of the reference, from its beginning; the rest is for testing
 
 
 def is_text(ref: str) -> bool:
     """Whether `ref` is for `open_text`."""
-    return ref.startswith((TEXT, REFERENCE))
+    return ref.startswith((TEXT_PREFIX, REFERENCE))
 
 
 def open_text(ref: str, dtype: type[np.integer[Any]] = np.int64) -> Array:
@@ -69,12 +69,12 @@ def open_text(ref: str, dtype: type[np.integer[Any]] = np.int64) -> Array:
     Raises:
         UsageError: there is no such text.
     """
-    if ref.startswith(TEXT):
-        path = Path(ref.removeprefix(TEXT)).expanduser()
+    if ref.startswith(TEXT_PREFIX):
+        path = Path(ref.removeprefix(TEXT_PREFIX)).expanduser()
         data = read_text(path, TEXT_BYTES_MAX).encode()
         return np.frombuffer(data, np.uint8).astype(dtype, copy=False)
     part = ref.removeprefix(REFERENCE)
-    if not ref.startswith(REFERENCE) or part not in PARTS:
+    if not ref.startswith(REFERENCE) or part not in CORPUS_SPLITS:
         raise UsageError(
             f"{ref!r} is not a text: use text:FILE, {REFERENCE}train or {REFERENCE}test"
         )
@@ -82,7 +82,7 @@ def open_text(ref: str, dtype: type[np.integer[Any]] = np.int64) -> Array:
 
     tokens = encode("\n".join(topics[topic] for topic in sorted(topics)))
     end = int(TRAIN_SHARE * len(tokens))
-    return (tokens[:end] if part == PARTS[0] else tokens[end:]).astype(dtype, copy=False)
+    return (tokens[:end] if part == CORPUS_SPLITS[0] else tokens[end:]).astype(dtype, copy=False)
 
 
 def samples(tokens: Array, length: int) -> tuple[Array, Array]:
@@ -139,7 +139,7 @@ def _likeliest(logits: Array, temperature: float, top_k: int, top_p: float) -> A
     if len(logits) <= SORTED_MAX:
         return np.argsort(-logits, kind="stable")[: top_k or None]
     # Sorting a large vocabulary for each token is too slow, so drop negligible tokens first.
-    found = np.flatnonzero(logits >= logits.max() - NEVER * temperature)
+    found = np.flatnonzero(logits >= logits.max() - LOGIT_GAP * temperature)
     if top_k or top_p < 1.0:
         found = found[np.argsort(-logits[found], kind="stable")[: top_k or None]]
     return found

@@ -21,7 +21,7 @@ import numpy as np
 
 from p2pnet.base.text import counted
 from p2pnet.data import hub, images
-from p2pnet.data.arrays import BY_ROWS, SUFFIXES, Samples, read_samples
+from p2pnet.data.arrays import ARRAY_SUFFIXES, BY_ROWS, Samples, read_samples
 from p2pnet.data.column_selection import Selection
 from p2pnet.data.downloads import PINNED, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
@@ -87,7 +87,7 @@ def read_reference(named: Reference, *, needs_labels: bool = True) -> Samples:
     if len(named.files) > 1 or is_pattern(place):
         if named.sha256:
             raise UsageError(f"{named.place}: a SHA-256 can only pin a single file")
-        files = list(map(str, named.files.values())) or files_of(place, SUFFIXES)
+        files = list(map(str, named.files.values())) or files_of(place, ARRAY_SUFFIXES)
         found = _read_files(place, files, choice)
         found = found._replace(x=found.x[rows or slice(None)], y=found.y[rows or slice(None)])
     else:
@@ -159,7 +159,7 @@ def is_local(ref: str) -> bool:
     has_options = place != rows_of(ref)[0]  # which a stored dataset does not take
     if is_pattern(place) or named.split or named.config or (has_options and hub.is_name(place)):
         return True
-    is_named_so = Path(place).suffix.lower() in (*SUFFIXES, *images.SUFFIXES)
+    is_named_so = Path(place).suffix.lower() in (*ARRAY_SUFFIXES, *images.IMAGE_SUFFIXES)
     is_json = plain_suffix(Path(place)) in JSON_SUFFIXES
     return is_named_so or is_json or os.path.exists(Path(place).expanduser())
 

@@ -35,8 +35,8 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 PREFIX = "hf://datasets/"
-LISTED_MAX = 200_000
-WAIT_MAX_S = 300  # the hub counts requests in windows of five minutes
+HUB_FILES_MAX = 200_000
+RATE_LIMIT_WAIT_S = 300  # the hub counts requests in windows of five minutes
 _REPO = r"(\w[\w.-]*/\w[\w.-]*)"
 _REVISION = r"(refs/convert/[\w-]+|refs/pr/\d+|[^/#]+)"
 _NAME = re.compile(rf"{_REPO}(?:@{_REVISION})?", re.ASCII)
@@ -162,7 +162,7 @@ def patient(request: Callable[P, T]) -> Callable[P, T]:
             try:
                 return request(*args, **options)
             except _UnreachableError as error:
-                if (wait_s := error.wait_s) is None or wait_s > WAIT_MAX_S:
+                if (wait_s := error.wait_s) is None or wait_s > RATE_LIMIT_WAIT_S:
                     raise
             log.warning("the Hugging Face hub limits your requests: trying again in %d s", wait_s)
             for _ in range(int(wait_s)):
@@ -226,12 +226,12 @@ def _list_files(repo: str, revision: str, folder: str, known: Listing | None) ->
             repo, folder or None, recursive=True, revision=about.sha, repo_type="dataset"
         )
         with suppress(errors.RemoteEntryNotFoundError):  # there is no such folder
-            for entry in islice((it for it in tree if isinstance(it, RepoFile)), LISTED_MAX + 1):
+            for entry in islice((it for it in tree if isinstance(it, RepoFile)), HUB_FILES_MAX + 1):
                 check_cancelled()
                 sizes[entry.path] = entry.size
-    if len(sizes) > LISTED_MAX:
+    if len(sizes) > HUB_FILES_MAX:
         raise UsageError(
-            f"{repo} has over {LISTED_MAX:,} files: name some, as in '{PREFIX}{repo}/FOLDER/*'"
+            f"{repo} has over {HUB_FILES_MAX:,} files: name some, as in '{PREFIX}{repo}/FOLDER/*'"
         )
     return Listing(str(about.sha), sizes)
 

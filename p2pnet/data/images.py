@@ -21,10 +21,10 @@ from p2pnet.errors import UsageError
 Array = np.ndarray[Any, np.dtype[Any]]
 
 _HEIF = (".heic", ".heif")
-SUFFIXES = (
+IMAGE_SUFFIXES = (
     ".png", ".jpg", ".jpeg", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".avif", *_HEIF
 )  # fmt: skip
-BYTES_MAX = 16 << 30
+IMAGES_BYTES_MAX = 16 << 30
 PIXELS_MAX = 100_000_000  # of one image
 _SHOWN = 8  # unreadable files named in an error
 _SPLITS = {"train", "training", "test", "testing", "val", "valid", "validation", "dev", "eval"}
@@ -36,9 +36,11 @@ def has_images(place: str) -> bool:
     """Whether `place` is an image, a pattern for images, or a folder whose data are images."""
     path = Path(place).expanduser()
     if not os.path.isdir(path):  # unlike Path.is_dir, this accepts overlong names
-        return path.suffix.lower() in SUFFIXES
+        return path.suffix.lower() in IMAGE_SUFFIXES
     beside = {entry.suffix.lower() for entry in path.iterdir() if entry.is_file()}
-    has_own_images = not beside.isdisjoint(SUFFIXES) and beside.isdisjoint(arrays.SUFFIXES)
+    has_own_images = not beside.isdisjoint(IMAGE_SUFFIXES) and beside.isdisjoint(
+        arrays.ARRAY_SUFFIXES
+    )
     return has_own_images or any(map(_images, _folders(path)))
 
 
@@ -59,7 +61,9 @@ class ImageFolder:
         self.folder = Path(place).expanduser()
         self.classes: tuple[str, ...] = ()
         if not needs_labels:
-            files = _images(self.folder) if self.folder.is_dir() else files_of(place, SUFFIXES)
+            files = (
+                _images(self.folder) if self.folder.is_dir() else files_of(place, IMAGE_SUFFIXES)
+            )
             self.files = [Path(file) for file in files]
             self.labels: Array = np.empty((len(self.files), 0), np.int64)
             return
@@ -109,7 +113,7 @@ class ImageFolder:
         size = (wanted[2], wanted[1]) if wanted else self._opened(self.files[0]).size
         channels = wanted[0] if wanted else 3
         shape = (len(self.files), channels, size[1], size[0])
-        if 4 * np.prod(shape, dtype=np.int64) > BYTES_MAX:
+        if 4 * np.prod(shape, dtype=np.int64) > IMAGES_BYTES_MAX:
             raise UsageError(f"{self.folder} has more images than fit into memory: split it")
         x, others, broken = np.empty(shape, np.float32), set(), []
         for place, file in enumerate(self.files):
@@ -188,5 +192,5 @@ def _folders(path: Path) -> list[Path]:
 
 def _images(folder: Path) -> list[Path]:
     """Returns the images in a folder and its subfolders, sorted by path."""
-    found = (path for path in folder.rglob("*") if path.suffix.lower() in SUFFIXES)
+    found = (path for path in folder.rglob("*") if path.suffix.lower() in IMAGE_SUFFIXES)
     return sorted(path for path in found if path.name[0] != ".")

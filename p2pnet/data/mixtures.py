@@ -20,7 +20,7 @@ from p2pnet.data.token_samples import IGNORED, concatenate, samples_of
 from p2pnet.errors import UsageError
 
 WEIGHT_MAX = 1000
-SAMPLES_MAX = 1 << 28
+MIXED_MAX = 1 << 28
 _WEIGHT = re.compile(r"(.+?)([#&])weight=([^#&\[]*)(&?)([^/]*)", re.DOTALL)
 
 
@@ -59,8 +59,8 @@ def mix(
     Raises:
         UsageError: the mixture is too large, or its parts have different forms.
     """
-    if sum(weight * len(y) for _, weight, (_, y) in parts) > SAMPLES_MAX:
-        raise UsageError(f"a mixture has up to {SAMPLES_MAX:,} samples: use smaller weights")
+    if sum(weight * len(y) for _, weight, (_, y) in parts) > MIXED_MAX:
+        raise UsageError(f"a mixture has up to {MIXED_MAX:,} samples: use smaller weights")
     rows = [weighted_rows(len(y), weight) for _, weight, (_, y) in parts]
     order = sample_order(sum(map(len, rows)), 0, 0)
     tokenized = [samples_of(*pair) for *_, pair in parts]

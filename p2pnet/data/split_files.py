@@ -86,7 +86,7 @@ def _on_hub(named: Reference, location: hub.Location, held_out: bool) -> Referen
 
 
 def _in_folder(named: Reference, folder: str, held_out: bool, is_corpus: bool) -> Reference:
-    everything = list(islice(_walk(folder), hub.LISTED_MAX))
+    everything = list(islice(_walk(folder), hub.HUB_FILES_MAX))
     names = splits.data_files(everything)
     card = _read_card(Path(folder, CARD)) if CARD in everything else ""
     config, found = _declared(named, card, names)
@@ -98,7 +98,7 @@ def _in_folder(named: Reference, folder: str, held_out: bool, is_corpus: bool) -
                 read = [name for name in names if is_corpus or "/" not in name]
                 _warn_of_held_out(named.place, "*", read)
             return named
-    if len(everything) == hub.LISTED_MAX:
+    if len(everything) == hub.HUB_FILES_MAX:
         raise UsageError(f"{folder} has too many files: name a folder in it, or a pattern")
     found = found or splits.splits_in(".", names)
     split, chosen = _choose(named, config, found, held_out)

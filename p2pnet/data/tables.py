@@ -38,7 +38,7 @@ Rows = list[tuple[int, list[str]]]
 """Each row's line number and cells."""
 
 SHEETS = (".xlsx", ".xlsm", ".xls", ".ods")
-SUFFIXES = (".csv", ".tsv", ".parquet", *SHEETS)
+TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", *SHEETS)
 TEXT_BYTES_MAX = 1 << 30
 _TITLE_LINES_MAX = 10
 _BETWEEN_THOUSANDS = re.compile(r"(?<=\d)[\s'’](?=\d{3}(\D|$))")

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 import numpy as np
 
 from p2pnet.data.arrays import Array, Samples
-from p2pnet.data.corpora import TEXT, TEXT_BYTES_MAX, open_text
+from p2pnet.data.corpora import TEXT_BYTES_MAX, TEXT_PREFIX, open_text
 from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.datasets import JSON_SUFFIXES
 from p2pnet.data.downloads import URLS, downloaded, name_in
@@ -24,9 +24,9 @@ def corpus_bytes(corpus: Corpus) -> Samples:
         if plain_suffix(name_in(corpus.place)) in JSON_SUFFIXES:
             log.warning(
                 "%s is read as plain text, with its JSON syntax: to read its records, leave out %s",
-                corpus.place, TEXT,
+                corpus.place, TEXT_PREFIX,
             )  # fmt: skip
-        return Samples(*text_samples(f"{TEXT}{corpus.place}"))
+        return Samples(*text_samples(f"{TEXT_PREFIX}{corpus.place}"))
     text = bytearray()
     for document in corpus.documents():
         for piece in document:
@@ -48,7 +48,7 @@ def text_samples(ref: str) -> tuple[Array, Array]:
 
     `text:` may also be followed by a URL.
     """
-    url = ref.removeprefix(TEXT)
+    url = ref.removeprefix(TEXT_PREFIX)
     with downloaded(url) if url.startswith(URLS) else nullcontext() as path:
-        tokens = open_text(f"{TEXT}{path}" if path else ref, np.uint8)
+        tokens = open_text(f"{TEXT_PREFIX}{path}" if path else ref, np.uint8)
     return tokens[:-1], tokens[1:]

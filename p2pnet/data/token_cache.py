@@ -27,18 +27,18 @@ from p2pnet.base.tasks import cancellable, check_cancelled
 from p2pnet.base.units import format_size
 from p2pnet.base.waits import waiting
 from p2pnet.data.token_samples import Array, TokenFile, TokenWriter
-from p2pnet.data.token_shards import BYTES_MAX, too_large
+from p2pnet.data.token_shards import TOKENS_BYTES_MAX, too_large
 from p2pnet.errors import MalformedError, ResourceError
 from p2pnet.platforms import files
 
 log = logging.getLogger(__name__)
 
-KEPT_BYTES_MAX = 16 << 30  # of entries but the newest; less if less is free on the disk
-ENTRIES_MAX = 64
+TOKEN_CACHE_BYTES_MAX = 16 << 30  # of entries but the newest; less if less is free on the disk
+CACHED_ENTRIES_MAX = 64
 REPORT_S, REPORT_MAX_S = 2.0, 30.0
 FORECAST_BYTES = 16 << 20  # enough tokens to extrapolate from
 FORECAST_MARGIN = 1.25
-_POLL_S = 0.2
+_LOCK_POLL_S = 0.2
 _build = cache(installed_build)  # a process keeps its code if p2pnet is upgraded
 
 
@@ -81,9 +81,9 @@ class CacheWriter(TokenWriter):
 
     def _check_size(self, expected_bytes: float) -> None:
         at_least = max(self.size_bytes, expected_bytes / FORECAST_MARGIN)
-        if at_least > min(BYTES_MAX, self._free_bytes):
+        if at_least > min(TOKENS_BYTES_MAX, self._free_bytes):
             what = f"the tokens of {self._what} will take about {format_size(int(expected_bytes))}"
-            if at_least > BYTES_MAX:
+            if at_least > TOKENS_BYTES_MAX:
                 raise too_large(what)
             raise ResourceError(
                 f"{what}, but {self._folder} has {format_size(self._free_bytes)} free: make room, "
@@ -137,7 +137,7 @@ def _entry(path: Path, write: Callable[[IO[bytes]], TokenFile], what: str) -> To
             if (file := open_locked(partial)) is not None:
                 wait.end()
                 return _write(path, file, write)
-            time.sleep(_POLL_S)
+            time.sleep(_LOCK_POLL_S)
             check_cancelled()
     return found
 
@@ -187,8 +187,8 @@ def _evict(folder: Path) -> None:
             elif path.name.startswith(".") and len(path.name) == 65 and (file := open_locked(path)):
                 _discard(file)
     kept_bytes = sum(size for _, size, _ in entries)
-    room_bytes = min(KEPT_BYTES_MAX, (shutil.disk_usage(folder).free + kept_bytes) // 2)
+    room_bytes = min(TOKEN_CACHE_BYTES_MAX, (shutil.disk_usage(folder).free + kept_bytes) // 2)
     for number, (_, size, path) in enumerate(sorted(entries, reverse=True), 1):
-        if (room_bytes := room_bytes - size) < 0 or number >= ENTRIES_MAX:
+        if (room_bytes := room_bytes - size) < 0 or number >= CACHED_ENTRIES_MAX:
             with suppress(PermissionError):  # Windows keeps an entry that a run has open
                 path.unlink(missing_ok=True)

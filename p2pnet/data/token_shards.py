@@ -28,8 +28,8 @@ from p2pnet.v1 import records_pb2
 
 FORMAT = 1
 SHARD_BYTES = 512 << 10  # a fraction of a second on a home link; more if there were too many
-BYTES_MAX = 15 << 30  # leaves room for shards of unequal size
-LENGTH_MAX = (1 << 16) - 1
+TOKENS_BYTES_MAX = 15 << 30  # leaves room for shards of unequal size
+SAMPLE_LENGTH_MAX = (1 << 16) - 1
 # Earlier releases parse this as a safetensors header, and quote it in their error.
 _NOTICE = b'{"x":"these tokenized samples need a newer p2pnet"}'
 _MAGIC = len(_NOTICE).to_bytes(8, "little") + _NOTICE
@@ -73,23 +73,24 @@ def token_info(about: records_pb2.Dataset) -> TokenInfo:
 
 
 def too_large(what: str) -> UsageError:
-    """The error for tokenized data beyond BYTES_MAX."""
+    """The error for tokenized data beyond TOKENS_BYTES_MAX."""
     return UsageError(
-        f"{what}, but a dataset has up to {BYTES_MAX >> 30} GiB (8 billion tokens, or half as many "
-        "with a vocabulary above 65,536): name fewer files, and train on the others in another run"
+        f"{what}, but a dataset has up to {TOKENS_BYTES_MAX >> 30} GiB (8 billion tokens, or half "
+        "as many with a vocabulary above 65,536): name fewer files, and train on the others in "
+        "another run"
     )
 
 
 def describe(samples: TokenSamples, tokenizer: str, source: str) -> dict[str, Any]:
     """Returns the fields of a `Dataset` that follow from the samples. Raises UsageError."""
     tokens, trained, longest = samples.totals
-    if not len(samples) or longest > LENGTH_MAX:
-        raise UsageError(f"a dataset needs samples, each of up to {LENGTH_MAX} tokens")
+    if not len(samples) or longest > SAMPLE_LENGTH_MAX:
+        raise UsageError(f"a dataset needs samples, each of up to {SAMPLE_LENGTH_MAX} tokens")
     about_bytes = tokens * token_dtype(samples.top).itemsize
     wanted = min(PARTS_MAX, -(-about_bytes // SHARD_BYTES))
     part_samples = -(-len(samples) // wanted)
     digests, size_bytes = [], 0
-    if about_bytes <= BYTES_MAX:
+    if about_bytes <= TOKENS_BYTES_MAX:
         for shard in encode_shards(samples, -(-len(samples) // part_samples)):
             if len(shard) > PART_BYTES_MAX:
                 break

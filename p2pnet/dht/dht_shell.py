@@ -38,7 +38,7 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
-from p2pnet.records.record import PAYLOAD_BYTES_MAX, OpenRecord, Validator
+from p2pnet.records.record import RECORD_PAYLOAD_BYTES_MAX, OpenRecord, Validator
 from p2pnet.records.sequence_numbers import SequenceNumbers
 from p2pnet.v1 import common_pb2, records_pb2
 
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 T = TypeVar("T")
 
-TIMEOUT_S = 10.0
-_GRACE_S = 2.0
+DHT_TIMEOUT_S = 10.0
+_CORE_GRACE_S = 2.0
 
 _log = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ class Dht:
 
     # Operations
 
-    async def find_peer(self, peer_id: str, timeout_s: float = TIMEOUT_S) -> PeerInfo | None:
+    async def find_peer(self, peer_id: str, timeout_s: float = DHT_TIMEOUT_S) -> PeerInfo | None:
         """Finds a peer's addresses; None if no peer knows them.
 
         Raises:
@@ -136,7 +136,7 @@ class Dht:
         return (await self._operate(ev.FindNode, peer_id, timeout_s, ev.Nodes)).target
 
     async def get(
-        self, key: bytes, timeout_s: float = TIMEOUT_S, *, quorum: int = QUORUM
+        self, key: bytes, timeout_s: float = DHT_TIMEOUT_S, *, quorum: int = QUORUM
     ) -> list[OpenRecord]:
         """Reads the verified records under a key: the newest of each author, newest first.
 
@@ -152,7 +152,7 @@ class Dht:
             _log.warning("%s", NewerError("a record in the DHT"))
         return list(result.records)
 
-    async def put(self, record: common_pb2.Signed, timeout_s: float = TIMEOUT_S) -> int:
+    async def put(self, record: common_pb2.Signed, timeout_s: float = DHT_TIMEOUT_S) -> int:
         """Stores a record; returns how many peers stored it, including this node.
 
         Raises:
@@ -172,7 +172,7 @@ class Dht:
         self._feed(ev.Keep(self._register_renewal(key, make)))
 
     async def publish(
-        self, key: bytes, make: Callable[[], common_pb2.Signed], timeout_s: float = TIMEOUT_S
+        self, key: bytes, make: Callable[[], common_pb2.Signed], timeout_s: float = DHT_TIMEOUT_S
     ) -> int:
         """Like `keep`, but waits for the first put and returns how many peers stored the record.
 
@@ -202,7 +202,7 @@ class Dht:
         self._makers.pop(key, None)
         self._feed(ev.Unkeep(key))
 
-    async def provide(self, key: bytes, timeout_s: float = TIMEOUT_S) -> int:
+    async def provide(self, key: bytes, timeout_s: float = DHT_TIMEOUT_S) -> int:
         """Periodically announces to the peers closest to a key that this node provides it.
 
         Returns how many peers got the first announcement, including this node. Raises
@@ -211,7 +211,7 @@ class Dht:
         _check_key(key)
         return (await self._operate(ev.Provide, key, timeout_s, ev.Stored)).holders
 
-    async def providers(self, key: bytes, timeout_s: float = TIMEOUT_S) -> list[PeerInfo]:
+    async def providers(self, key: bytes, timeout_s: float = DHT_TIMEOUT_S) -> list[PeerInfo]:
         """The peers that claim to provide a key: unsigned hints, at most 32.
 
         Raises:
@@ -324,7 +324,7 @@ class Dht:
         waiting = self._waiting[op_id] = _PendingOperation()
         try:
             self._feed(make(op_id, subject, timeout_s))
-            with trio.move_on_after(timeout_s + _GRACE_S):
+            with trio.move_on_after(timeout_s + _CORE_GRACE_S):
                 await waiting.done.wait()
         finally:
             del self._waiting[op_id]
@@ -385,7 +385,7 @@ class Dht:
     def _open(self, signed: common_pb2.Signed, *, is_ours: bool = False) -> OpenRecord:
         """Validates one of our own records. Raises LocalError if peers would refuse it."""
         try:
-            record = parse_canonical(records_pb2.Record, signed.payload, PAYLOAD_BYTES_MAX)
+            record = parse_canonical(records_pb2.Record, signed.payload, RECORD_PAYLOAD_BYTES_MAX)
             return self.validate(signed, record.key, self._wall_ms(), is_ours=is_ours)
         except RemoteError as error:
             raise LocalError(f"peers would refuse this record: {error}") from error

@@ -29,7 +29,7 @@ from p2pnet.records.keyspace import peer_position, position
 
 ALPHA = 5  # parallel requests of a wide lookup
 PATHS = 8
-REQUESTS_MAX = 128
+LOOKUP_REQUESTS_MAX = 128
 # A lookup that has fewer replies than this and no peer left to query waits for overdue ones.
 QUORUM = 3
 GROUP_NEAREST_MAX = 2  # peers per IP group among those closest to a key
@@ -97,7 +97,7 @@ class Lookup:
 
     def __post_init__(self) -> None:
         self.target = position(self.key)
-        self._requests_left = REQUESTS_MAX
+        self._requests_left = LOOKUP_REQUESTS_MAX
         self._candidates: dict[str, _Candidate] = {}
         self._groups: dict[str, None] = {}
         self._order: list[tuple[int, str]] = []
@@ -274,7 +274,7 @@ class Lookup:
     @property
     def requests(self) -> int:
         """How many requests were sent."""
-        return REQUESTS_MAX - self._requests_left
+        return LOOKUP_REQUESTS_MAX - self._requests_left
 
     # Internals
 

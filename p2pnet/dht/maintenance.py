@@ -27,7 +27,7 @@ REFRESH_SMALL_S_MAX = 600.0  # while it is small and stays the same
 # The first interval after joining; it doubles each time. Peers that join at the same time do not
 # know each other yet.
 REFRESH_FIRST_S = 2.0
-RETRY_S = 5.0
+RENEW_RETRY_S = 5.0
 _EXPIRE_S = 10.0
 _REPROVIDE_S = 600.0  # frequent because of churn, and because older nodes forget after 30 minutes
 _REPUBLISH_S_MIN = 20.0
@@ -115,7 +115,7 @@ class MaintenanceSchedule:
         """Schedules an early retry after no peer has stored the record."""
         renew_at = self._renewals.get(key)
         if renew_at is not None:
-            self._renewals.set(key, min(renew_at, now + RETRY_S))
+            self._renewals.set(key, min(renew_at, now + RENEW_RETRY_S))
 
     def placed(self, key: bytes, now: float) -> None:
         """Schedules a read-back after the record was stored."""
@@ -141,7 +141,7 @@ class MaintenanceSchedule:
         """The keys whose records need a new signature. They are due again soon if none arrives."""
         due = self._renewals.due(now)
         for key in due:
-            self._renewals.set(key, now + RETRY_S)
+            self._renewals.set(key, now + RENEW_RETRY_S)
         return due
 
     def provide(self, key: bytes, now: float) -> None:

@@ -10,7 +10,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.dht.extra_holders import ExtraHolders
 from p2pnet.dht.routing_table import UNKNOWN_GROUP, K, RoundTrips, RoutingTable
 from p2pnet.dht.store import ProviderStore, RecordStore
-from p2pnet.dht.wire import ADDRS_MAX, PEERS_MAX, Kind, Message
+from p2pnet.dht.wire import ADDRS_MAX, SENT_PEERS_MAX, Kind, Message
 from p2pnet.errors import MalformedError
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
@@ -199,9 +199,9 @@ class LocalState:
             held = self.extra.complete(key, self.store.get(key, now))
             value = serialise_set(held) if held else None
         elif kind is Kind.GET_PROVIDERS:
-            providers = tuple(self.providers.get(key, now)[:PEERS_MAX])
+            providers = tuple(self.providers.get(key, now)[:SENT_PEERS_MAX])
         # A peer that has found the record only needs the other holders.
-        count = REPLICAS if value is not None else PEERS_MAX
+        count = REPLICAS if value is not None else SENT_PEERS_MAX
         return Message(kind, key, value, self._closer(peer_id, key, count), providers)
 
     def _closer(self, peer_id: str, key: bytes, count: int) -> tuple[PeerInfo, ...]:

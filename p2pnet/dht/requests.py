@@ -13,7 +13,7 @@ from p2pnet.dht.routing_table import TIMEOUT_S_MAX
 from p2pnet.dht.wire import Kind
 from p2pnet.net.network import PeerInfo
 
-_GRACE_S = 1.0  # how late the shell may report a failure
+_SHELL_GRACE_S = 1.0  # how late the shell may report a failure
 # a peer's timeouts grow by their base value for each this many pending requests
 _REQUESTS_PER_TIMEOUT = 8
 
@@ -83,7 +83,7 @@ class Requests:
             timeout_s=timeout_s,
             slow_at=None if last else now + busy * hedge_s,
             overdue_at=None if last else now + busy * trips.patience_s(peer.peer_id),
-            given_up_at=now + timeout_s + _GRACE_S,
+            given_up_at=now + timeout_s + _SHELL_GRACE_S,
         )
         self._pending_by_peer[peer.peer_id] += 1
         if last:

@@ -299,7 +299,7 @@ PATIENCE_S_MAX = 1.0  # RFC 6298's first timeout
 TIMEOUT_S_MIN = 2.0
 TIMEOUT_S_MAX = 8.0
 _TIMEOUT_PATIENCES = 4
-_PEERS_MAX = 1024
+_ESTIMATES_MAX = 1024
 # The swarm-wide estimate is used for unknown peers only after this many samples. Unknown peers take
 # longer, because they must be dialled first.
 _SAMPLES_MIN = 8
@@ -340,7 +340,7 @@ class RoundTrips:
     def sample(self, peer_id: str, round_trip_s: float, *, is_busy: bool = False) -> None:
         """Adds the duration of an answered request. `is_busy`: many others are still pending."""
         estimate = _updated(self._peers.get(peer_id), round_trip_s, is_busy=is_busy)
-        keep_latest(self._peers, peer_id, estimate, _PEERS_MAX)
+        keep_latest(self._peers, peer_id, estimate, _ESTIMATES_MAX)
         self._swarm = _updated(self._swarm, round_trip_s, is_busy=is_busy)
         self._samples += 1
 

@@ -15,11 +15,11 @@ from p2pnet.base.keys import PEER_ID_CHARS_MAX, peer_id_bytes
 from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.dht.store import (
     ADDR_CHARS_MAX,
-    ADDRS_MAX,
-    HINTS_MAX,
     MARKS_MAX,
+    PROVIDER_ADDRS_MAX,
     PROVIDER_LIFE_S,
     RECORDS_MAX,
+    STORED_HINTS_MAX,
     TOTAL_BYTES_MAX,
     Hint,
     Tombstone,
@@ -31,9 +31,9 @@ from p2pnet.records.record import COUNTER_MAX, OpenRecord, Validator
 from p2pnet.v1 import common_pb2
 from p2pnet.v1 import kept_pb2 as pb
 
-KIND = b"dht"
+STORE_KIND = b"dht"
 VERSION = 1
-FILE_BYTES_MAX = TOTAL_BYTES_MAX + (16 << 20)
+STORE_FILE_BYTES_MAX = TOTAL_BYTES_MAX + (16 << 20)
 HINT_BYTES_MAX = 8 << 20
 _SOURCE_CHARS_MAX = 64
 
@@ -76,8 +76,8 @@ def serialise(
             subject=mark.subject,
         )
     room_bytes = HINT_BYTES_MAX
-    for hint in reversed(held.hints[-HINTS_MAX:]):  # latest first
-        addrs = [a for a in hint.provider.addrs if len(a) <= ADDR_CHARS_MAX][:ADDRS_MAX]
+    for hint in reversed(held.hints[-STORED_HINTS_MAX:]):  # latest first
+        addrs = [a for a in hint.provider.addrs if len(a) <= ADDR_CHARS_MAX][:PROVIDER_ADDRS_MAX]
         room_bytes -= 256 + sum(map(len, addrs))
         if room_bytes < 0:
             break
@@ -88,7 +88,7 @@ def serialise(
             age_ms=_ceil_ms(hint.age_s),
             source=hint.source,
         )
-    return seal(KIND, VERSION, out.SerializeToString())
+    return seal(STORE_KIND, VERSION, out.SerializeToString())
 
 
 def parse(
@@ -106,7 +106,7 @@ def parse(
     Raises:
         LocalError: the file is of another kind or damaged.
     """
-    kept = unseal_message(pb.KeptStore, KIND, VERSION, data, FILE_BYTES_MAX)
+    kept = unseal_message(pb.KeptStore, STORE_KIND, VERSION, data, STORE_FILE_BYTES_MAX)
     return _parts(kept, wall_ms, validate, records_at_once)
 
 
@@ -115,7 +115,7 @@ def _parts(
 ) -> Iterator[StoreSnapshot]:
     down_s = max(0, wall_ms() - kept.saved_at_ms) / 1000
     marks = [mark for mark in (_mark(m, down_s) for m in kept.marks[:MARKS_MAX]) if mark]
-    hints = [hint for hint in (_hint(h, down_s) for h in kept.hints[:HINTS_MAX]) if hint]
+    hints = [hint for hint in (_hint(h, down_s) for h in kept.hints[:STORED_HINTS_MAX]) if hint]
     dropped: Counter[str] = Counter()
     dropped["a bad mark"] = len(kept.marks) - len(marks)
     dropped["a bad or an old hint"] = len(kept.hints) - len(hints)
@@ -165,7 +165,7 @@ def _hint(kept: pb.KeptHint, down_s: float) -> Hint | None:
     too_long = any(len(addr) > ADDR_CHARS_MAX for addr in kept.addrs)
     if not _is_valid(kept, kept.provider) or age_s >= PROVIDER_LIFE_S or too_long:
         return None
-    provider = PeerInfo(kept.provider, tuple(kept.addrs[:ADDRS_MAX]))
+    provider = PeerInfo(kept.provider, tuple(kept.addrs[:PROVIDER_ADDRS_MAX]))
     return Hint(kept.key, provider, age_s, kept.source)
 
 

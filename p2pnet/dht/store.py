@@ -22,12 +22,12 @@ from p2pnet.records.record import AUTHORS_MAX, OpenRecord, merge
 
 # Provider hints: unsigned announcements
 
-HINTS_MAX = 16384
+STORED_HINTS_MAX = 16384
 PROVIDERS_MAX = 32  # per key
 PROVIDED_MAX = 2048  # per peer
 # As in the libp2p specification: other implementations announce theirs every 22 hours.
 PROVIDER_LIFE_S = 48 * 3600.0
-ADDRS_MAX = 4  # per provider
+PROVIDER_ADDRS_MAX = 4  # per provider
 ADDR_CHARS_MAX = 256
 
 
@@ -49,7 +49,7 @@ class ProviderStore:
     loses one; a peer over its quota loses its own oldest hint.
     """
 
-    hints_max: int = HINTS_MAX
+    hints_max: int = STORED_HINTS_MAX
     provided_max: int = PROVIDED_MAX
     life_s: float = PROVIDER_LIFE_S
 
@@ -72,7 +72,7 @@ class ProviderStore:
             return
         peer_id = provider.peer_id
         short = [addr for addr in provider.addrs if len(addr) <= ADDR_CHARS_MAX]
-        provider = PeerInfo(peer_id, tuple(short[:ADDRS_MAX]))
+        provider = PeerInfo(peer_id, tuple(short[:PROVIDER_ADDRS_MAX]))
         source = self._by_key.get(key, {}).get(peer_id, source)
         self.remove(key, peer_id)
         of_key = self._by_key.get(key, {})

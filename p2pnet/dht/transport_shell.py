@@ -96,8 +96,8 @@ class Transport:
     def _send_batched(self, peer_id: str, requests: list[ev.SendRequest]) -> None:
         requests = [request for request in requests if self.core.requests.get(request.rpc_id)]
         if len(requests) > 1:
-            self._queues[peer_id] = requests[wire.BATCH_MAX :]
-            self.spawn(self._request_batch, requests[: wire.BATCH_MAX])
+            self._queues[peer_id] = requests[wire.BATCHED_MAX :]
+            self.spawn(self._request_batch, requests[: wire.BATCHED_MAX])
         elif requests:
             self.spawn(self._request, requests[0])
 

@@ -22,10 +22,10 @@ KAD_PROTOCOL = "/p2pnet/kad/1.0.0"
 # Announced by peers that store records; other libp2p peers in the same DHT only route.
 RECORD_PROTOCOL = "/p2pnet/record/1"
 KEY_BYTES_MAX = 80  # as in go-libp2p; our keys have 34 bytes
-PEERS_MAX = 20  # in lists that we send
+SENT_PEERS_MAX = 20  # in lists that we send
 ADDRS_MAX = 16
 VALUE_BYTES_MAX = 256 << 10
-BATCH_MAX = 32  # messages in a batch
+BATCHED_MAX = 32  # messages in a batch
 BATCH_ENTRY_BYTES = 8  # framing overhead of each
 # A public go-libp2p peer can have more addresses than we keep (transports times relays), so only an
 # unreasonably long list makes a message invalid.
@@ -73,7 +73,7 @@ def reply_with_us(message: Message, us: PeerInfo) -> Message:
     closer = message.closer
     if message.kind is Kind.FIND_NODE and message.key == peer_id_bytes(us.peer_id):
         # go-libp2p only adds a peer to its table if the peer returns itself when it is looked up.
-        closer = (us, *closer[: PEERS_MAX - 1])
+        closer = (us, *closer[: SENT_PEERS_MAX - 1])
     return _with_us(message, us, closer)
 
 
@@ -97,8 +97,8 @@ def serialise(message: Message) -> bytes:
             raise MalformedError(f"a value has {len(message.value)} bytes, over {VALUE_BYTES_MAX}")
         out.record.key = message.key
         out.record.value = message.value
-    out.closer_peers.extend(map(_peer_to_wire, message.closer[:PEERS_MAX]))
-    out.provider_peers.extend(map(_peer_to_wire, message.providers[:PEERS_MAX]))
+    out.closer_peers.extend(map(_peer_to_wire, message.closer[:SENT_PEERS_MAX]))
+    out.provider_peers.extend(map(_peer_to_wire, message.providers[:SENT_PEERS_MAX]))
     return out.SerializeToString()
 
 
@@ -133,7 +133,7 @@ def parse(data: bytes) -> Message:
 
 
 def serialise_batch(messages: Sequence[Message]) -> bytes:
-    """Serialises up to `BATCH_MAX` requests to a record holder as one message."""
+    """Serialises up to `BATCHED_MAX` requests to a record holder as one message."""
     return join_batch([serialise(message) for message in messages])
 
 
@@ -151,8 +151,8 @@ def parse_batch(data: bytes) -> list[bytes]:
     if len(data) > _MESSAGE_BYTES_MAX:
         raise MalformedError(f"a batch of {len(data)} bytes is too long")
     messages = list(parse_message(pb.KadBatch, data).messages)
-    if not 0 < len(messages) <= BATCH_MAX:
-        raise MalformedError(f"a batch has {len(messages)} messages, not 1 to {BATCH_MAX}")
+    if not 0 < len(messages) <= BATCHED_MAX:
+        raise MalformedError(f"a batch has {len(messages)} messages, not 1 to {BATCHED_MAX}")
     return messages
 
 

@@ -18,8 +18,8 @@ from p2pnet.gossip.vivaldi import Coordinate
 # this many superseding records in one run cannot all come from earlier runs
 _DUPLICATE_THRESHOLD = 3
 _COORDINATE_ERROR_MAX = 0.5  # a coordinate with a larger error is useless to others
-_PAUSE_S = 5.0  # the minimum pause between refutations of ineligible accusers; doubles
-_PAUSE_S_MAX = 600.0
+_REFUTE_PAUSE_S = 5.0  # the minimum pause between refutations of ineligible accusers; doubles
+_REFUTE_PAUSE_S_MAX = 600.0
 _SLOWER, _SLOWER_MAX = 4, 256  # factors by which the pause between coordinate changes grows
 _MOVED_S = 0.005  # a coordinate change is gossiped if it exceeds both this
 _MOVED_SHARE = 0.25  # and this fraction of the distance from the origin
@@ -37,7 +37,7 @@ class LocalMember(Sender):
         self._superseded = 0
         self._answer_at = -math.inf
         self._refuted_at = -math.inf
-        self._ineligible_pause_s = _PAUSE_S
+        self._ineligible_pause_s = _REFUTE_PAUSE_S
         self._coordinate: Coordinate | None = None
         self._coordinate_at: float | None = None  # when our record may next get a new coordinate
         self._slower = 1
@@ -109,8 +109,8 @@ class LocalMember(Sender):
         self._superseded += 1
         copied: list[Effect] = []
         if self._superseded >= _DUPLICATE_THRESHOLD:
-            pause_s = _PAUSE_S * 2.0 ** min(self._superseded - _DUPLICATE_THRESHOLD, 10)
-            self._answer_at = now + min(pause_s, _PAUSE_S_MAX)
+            pause_s = _REFUTE_PAUSE_S * 2.0 ** min(self._superseded - _DUPLICATE_THRESHOLD, 10)
+            self._answer_at = now + min(pause_s, _REFUTE_PAUSE_S_MAX)
             copied = [DuplicateIdentity(record.addrs)]
         self._incarnation, self._sequence = record.incarnation + 1, 0
         return [*self._spread(now), *copied]
@@ -136,7 +136,9 @@ class LocalMember(Sender):
         if not counts:
             # Double the pause each time, or one attacker could make all members spread refutations.
             quiet = now - self._refuted_at > 2 * self._ineligible_pause_s
-            pause_s = _PAUSE_S if quiet else min(2 * self._ineligible_pause_s, _PAUSE_S_MAX)
+            pause_s = (
+                _REFUTE_PAUSE_S if quiet else min(2 * self._ineligible_pause_s, _REFUTE_PAUSE_S_MAX)
+            )
         wait_s = pause_s
         if convicted and not counts:
             wait_s = min(pause_s, self._table.judge.window_s() / 2)

@@ -128,15 +128,15 @@ def _span(points: Sequence[Point], low: bytes, high: bytes, backwards: bool) -> 
 # member that left or failed goes only to nodes that consider it live, so a member that one node has
 # forgotten does not return from another.
 
-DEPTH_MAX = 12  # 4,096 buckets
-DIGEST_BYTES = 8
-EMPTY = bytes(DIGEST_BYTES)
+RING_DEPTH_MAX = 12  # 4,096 buckets
+RING_DIGEST_BYTES = 8
+EMPTY = bytes(RING_DIGEST_BYTES)
 _MEMBERS_PER_BUCKET = 8
 
 
 def depth_for(members: int) -> int:
     """The depth for a ring of this many members: it has 2**depth buckets."""
-    return min(DEPTH_MAX, (members // _MEMBERS_PER_BUCKET).bit_length())
+    return min(RING_DEPTH_MAX, (members // _MEMBERS_PER_BUCKET).bit_length())
 
 
 class Digests:
@@ -155,7 +155,7 @@ class Digests:
 
     def changed(self, peer_id: str) -> None:
         """Invalidates the digests of a member that changed."""
-        node = _node(DEPTH_MAX, bucket(peer_id, DEPTH_MAX))
+        node = _node(RING_DEPTH_MAX, bucket(peer_id, RING_DEPTH_MAX))
         while node:
             self._cache.pop(node, None)
             if self._base is not None:
@@ -181,13 +181,13 @@ class Digests:
 
     def check_of(self, peer_id: str) -> None:
         """Like `check`, for only the deepest bucket of one member."""
-        index = bucket(peer_id, DEPTH_MAX)
-        cached = self._cache.get(_node(DEPTH_MAX, index))
-        assert cached is None or cached == self._compute(DEPTH_MAX, index)
+        index = bucket(peer_id, RING_DEPTH_MAX)
+        cached = self._cache.get(_node(RING_DEPTH_MAX, index))
+        assert cached is None or cached == self._compute(RING_DEPTH_MAX, index)
 
     def _compute(self, depth: int, index: int) -> bytes:
         content = self._content(depth, index)
-        return sha256(content)[:DIGEST_BYTES] if content else EMPTY
+        return sha256(content)[:RING_DIGEST_BYTES] if content else EMPTY
 
 
 def _node(depth: int, index: int) -> int:

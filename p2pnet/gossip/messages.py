@@ -11,7 +11,7 @@ from itertools import chain
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import MalformedError
 from p2pnet.gossip.gossip_events import GossipConfig, State
-from p2pnet.gossip.member_ring import DEPTH_MAX, DIGEST_BYTES, Entry, depth_for
+from p2pnet.gossip.member_ring import RING_DEPTH_MAX, RING_DIGEST_BYTES, Entry, depth_for
 from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation, Versions, read_versions
 from p2pnet.gossip.vivaldi import Coordinate, read_coordinate, write_coordinate
@@ -20,7 +20,7 @@ from p2pnet.v1 import common_pb2
 from p2pnet.v1 import gossip_pb2 as pb
 from p2pnet.v1.gossip_pb2 import SyncResult
 
-MESSAGE_BYTES_MAX = 256 << 10
+GOSSIP_BYTES_MAX = 256 << 10
 STATEMENTS_MAX = 1024
 NO_MESSAGE = "it sent no valid gossip message"
 DETAIL_CHARS_MAX = 256
@@ -63,14 +63,14 @@ class Message:
 
 def read_message(data: bytes) -> Message:
     """Parses a message; raises MalformedError if it is invalid or beyond its limits."""
-    if len(data) > MESSAGE_BYTES_MAX:
+    if len(data) > GOSSIP_BYTES_MAX:
         raise MalformedError(f"a gossip message of {len(data)} bytes is too long")
     if not data:  # also sent by a peer that is starting or stopping
         raise MalformedError(NO_MESSAGE)
     message = parse_message(pb.GossipMessage, data)
     if len(message.adverts) + len(message.accusations) > STATEMENTS_MAX:
         raise MalformedError("a gossip message has too many statements")
-    if len(message.result.told) > 1 << DEPTH_MAX:
+    if len(message.result.told) > 1 << RING_DEPTH_MAX:
         raise MalformedError("a sync has more buckets than a ring")
     return Message(
         kind=message.kind,
@@ -95,17 +95,19 @@ def read_request(data: bytes) -> Message:
 
 
 def _read_summary(message: pb.Summary) -> Summary:
-    count = len(message.digests) // DIGEST_BYTES
-    buckets = 1 << min(message.depth, DEPTH_MAX)
+    count = len(message.digests) // RING_DIGEST_BYTES
+    buckets = 1 << min(message.depth, RING_DEPTH_MAX)
     if (
-        message.depth > DEPTH_MAX
-        or count * DIGEST_BYTES != len(message.digests)
+        message.depth > RING_DEPTH_MAX
+        or count * RING_DIGEST_BYTES != len(message.digests)
         or count > buckets
         or message.first >= buckets
     ):
         raise MalformedError("a summary has invalid buckets")
     data = message.digests
-    digests = tuple(data[at : at + DIGEST_BYTES] for at in range(0, len(data), DIGEST_BYTES))
+    digests = tuple(
+        data[at : at + RING_DIGEST_BYTES] for at in range(0, len(data), RING_DIGEST_BYTES)
+    )
     return Summary(message.depth, message.first, digests)
 
 

@@ -17,11 +17,11 @@ from p2pnet.gossip.statements import MEMBER_RECORD_BYTES_MAX, MemberRecord, open
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.v1 import kept_pb2 as pb
 
-KIND = b"peer"
+PEERS_KIND = b"peer"
 VERSION = 1
 KNOWN_MAX = 256
 GONE_MS = 30 * 24 * 3600 * 1000  # how long a member that left or failed is remembered
-FILE_BYTES_MAX = KNOWN_MAX * (MEMBER_RECORD_BYTES_MAX + 256)
+PEERS_FILE_BYTES_MAX = KNOWN_MAX * (MEMBER_RECORD_BYTES_MAX + 256)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ def serialise(peers: Sequence[KnownMember]) -> bytes:
     out = pb.KeptPeers()
     for peer in peers[:KNOWN_MAX]:
         out.peers.add(heard_at_ms=peer.heard_at_ms).advert.CopyFrom(peer.member_record.signed)
-    return seal(KIND, VERSION, out.SerializeToString())
+    return seal(PEERS_KIND, VERSION, out.SerializeToString())
 
 
 def parse(data: bytes) -> tuple[list[KnownMember], int]:
@@ -87,7 +87,7 @@ def parse(data: bytes) -> tuple[list[KnownMember], int]:
     Raises:
         LocalError: the file is of another kind or damaged.
     """
-    kept = unseal_message(pb.KeptPeers, KIND, VERSION, data, FILE_BYTES_MAX)
+    kept = unseal_message(pb.KeptPeers, PEERS_KIND, VERSION, data, PEERS_FILE_BYTES_MAX)
     found: dict[str, KnownMember] = {}
     for peer in kept.peers[:KNOWN_MAX]:
         try:

@@ -24,7 +24,7 @@ from p2pnet.v1 import gossip_pb2 as pb
 DEVICES_MAX = 16
 DEVICE_CHARS_MAX = 128
 ARCH_CHARS_MAX = 32
-FINGERPRINT_CHARS_MAX = 32
+OWN_FINGERPRINT_CHARS_MAX = 32
 NEIGHBOURS_MAX = 8
 NEIGHBOUR_CHARS_MAX = 32
 SERVING_MAX = 16
@@ -140,7 +140,7 @@ def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capab
     for text in (message.reach, *message.relays):
         check_text("reach", text, keys.PEER_ID_CHARS_MAX)
     check_text("arch", message.arch, ARCH_CHARS_MAX)
-    check_text("fingerprint", message.fingerprint, FINGERPRINT_CHARS_MAX)
+    check_text("fingerprint", message.fingerprint, OWN_FINGERPRINT_CHARS_MAX)
     for neighbour in message.neighbours:
         check_text("neighbour", neighbour, NEIGHBOUR_CHARS_MAX)
     for device in (message.device, *message.devices):

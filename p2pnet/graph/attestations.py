@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from p2pnet.errors import MalformedError
 from p2pnet.graph.data_parallel import Span
 
-DIGEST_BYTES = 16  # a truncated SHA-256
+SHORT_DIGEST_BYTES = 16  # a truncated SHA-256
 # the part of a fingerprint that covers optimizer steps (`p2pnet.vnode.fingerprint`)
 STEPS_CHARS = 8
 PACKS_MAX = 256  # in a verified step, so that an attestation fits into one message

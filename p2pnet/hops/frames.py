@@ -24,7 +24,7 @@ CHUNK_BYTES = 512 << 10  # measured: docs/performance.md
 EXCHANGES_MAX = 256  # concurrent requests per peer
 PAYLOAD_BYTES_MAX = 256 << 20
 QUOTA_BYTES = 320 << 20  # received from one peer and not yet released; above one payload
-WAITING_MAX = 2 * EXCHANGES_MAX  # messages queued for a peer
+OUTBOX_MAX = 2 * EXCHANGES_MAX  # messages queued for a peer
 # A payload may have PARTS_FREE parts, plus one per PART_BYTES_MIN received bytes. A part this small
 # has a memory overhead of half its size.
 PARTS_FREE = 64
@@ -50,11 +50,11 @@ _FIELD_OF: dict[type[Message], str] = {
     type(getattr(vnode_pb2.HopFrame(), field.name)): field.name
     for field in vnode_pb2.HopFrame.DESCRIPTOR.oneofs_by_name["head"].fields
 }
-NOTHING = memoryview(b"")
+NO_PAYLOAD = memoryview(b"")
 _ID = b"\x08"  # field 1, a varint
 _DATA = b"\x7a"  # field 15, with its length
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
-_VARINT_BYTES_MAX = 10
+_UINT64_BYTES_MAX = 10
 
 
 def request_head(request: Request) -> vnode_pb2.HopFrame:
@@ -94,7 +94,7 @@ def read_frame(raw: bytes) -> tuple[vnode_pb2.HopFrame, memoryview]:
     if at > HEAD_BYTES_MAX or size > DATA_BYTES_MAX:
         raise MalformedError(f"a hop frame is too large: {at} bytes of header, {size} of data")
     frame = sanitized(parse_message(vnode_pb2.HopFrame, raw[:at]))
-    return frame, memoryview(raw)[len(raw) - size :] if size else NOTHING
+    return frame, memoryview(raw)[len(raw) - size :] if size else NO_PAYLOAD
 
 
 def _find_data(raw: bytes) -> tuple[int, int]:
@@ -128,7 +128,7 @@ def _read_varint(raw: bytes, at: int) -> tuple[int, int]:
     if at < len(raw) and (byte := raw[at]) < 0x80:  # the usual case, in a third of the time
         return byte, at + 1
     value = shift = 0
-    for byte in raw[at : at + _VARINT_BYTES_MAX]:
+    for byte in raw[at : at + _UINT64_BYTES_MAX]:
         value |= (byte & 0x7F) << shift
         shift += 7
         if byte < 0x80:
@@ -158,7 +158,7 @@ class Outbox:
     @property
     def is_full(self) -> bool:
         """Whether the peer triggers replies faster than it reads them."""
-        return len(self._turns) > WAITING_MAX
+        return len(self._turns) > OUTBOX_MAX
 
     def put(self, head: vnode_pb2.HopFrame, payload: memoryview) -> None:
         """Queues a message and sets its size in `head`; `payload` is a flat view of bytes."""
@@ -199,7 +199,7 @@ class Outbox:
     def give_up(self, id: int) -> None:
         """Like `drop`, but also notifies the receiver."""
         if self.drop(id):
-            self._rest[id] = NOTHING  # sends a frame without header and data
+            self._rest[id] = NO_PAYLOAD  # sends a frame without header and data
             self._turns.append(id)
 
 

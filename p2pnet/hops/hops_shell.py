@@ -40,7 +40,7 @@ OPEN_S = 15.0
 STREAM_S = 3600.0  # a stream's maximum age; no new requests in the last quarter
 UNSENT_BYTES_MAX = 64 << 20  # per stream; beyond it callers wait
 
-STREAMS_MAX = 8  # per caller
+CALLER_STREAMS_MAX = 8  # per caller
 ALL_EXCHANGES_MAX = 4096  # of all callers together
 ALL_BYTES_MAX = 1 << 30  # received and not yet released, of all callers together
 GROUP_SHARE = 0.75  # of those two limits, for a community's callers in one IP group
@@ -353,7 +353,7 @@ class HopsServer:
         self, requests: RawRequests, caller: Caller, write: Callable[[bytes], Awaitable[None]]
     ) -> None:
         room, unknown, streams = self._callers.get(caller.peer_id) or (*self._quotas(caller), 0)
-        if streams >= STREAMS_MAX:
+        if streams >= CALLER_STREAMS_MAX:
             raise RefusedError(
                 f"you have {streams} streams open already, the most allowed; close one first"
             )

@@ -17,7 +17,7 @@ from p2pnet.errors import MalformedError, RefusedError
 from p2pnet.hops.frames import (
     CHUNK_BYTES,
     EXCHANGES_MAX,
-    NOTHING,
+    NO_PAYLOAD,
     PAYLOAD_BYTES_MAX,
     QUOTA_BYTES,
     Assembly,
@@ -83,7 +83,7 @@ class Requester:
         until = now + timeout_s
         self._open[self._last] = reply_bytes_max, until
         self.until = min(self.until, until)
-        self.outbox.put(head, NOTHING if payload is None else payload)
+        self.outbox.put(head, NO_PAYLOAD if payload is None else payload)
         return self._last
 
     def late(self, now: float) -> list[int]:
@@ -232,7 +232,7 @@ class Responder:
         entry = self._leave(id)
         if entry is not None and not entry.unwanted:
             head = vnode_pb2.HopFrame(id=id, reply=reply, hlc=hlc)
-            self.outbox.put(head, NOTHING if payload is None else payload)
+            self.outbox.put(head, NO_PAYLOAD if payload is None else payload)
 
     def end(self, id: int) -> None:
         """Notes that a handler has ended without a reply."""
@@ -332,7 +332,7 @@ class Responder:
 
     def _reply(self, id: int, code: common_pb2.RefusalCode, detail: str) -> None:
         reply = vnode_pb2.HopReply(refusal=refusal(code, detail))
-        self.outbox.put(vnode_pb2.HopFrame(id=id, reply=reply), NOTHING)
+        self.outbox.put(vnode_pb2.HopFrame(id=id, reply=reply), NO_PAYLOAD)
 
     def _drain(self, id: int, data: memoryview) -> None:
         left = self._refused.get(id, 0) - len(data)

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 
-APART_S = 0.5  # the minimum interval between a network's traces
+TRACE_EVERY_S = 0.5  # the minimum interval between a network's traces
 _REMEMBERED = 256  # how many sampling decisions, and networks, are remembered
 _ID_BYTES = 8
 
@@ -101,18 +101,18 @@ class _Sampler:
     def __init__(self) -> None:
         self._chosen: dict[int, bool] = {}
         self._came_at = -math.inf
-        self._gap_s = 2 * APART_S
+        self._gap_s = 2 * TRACE_EVERY_S
 
     def chooses(self, number: int, now: float) -> bool:
         """Whether this number is sampled; repeated calls give the same result."""
         if number not in self._chosen:
-            gap_s = min(now - self._came_at, 2 * APART_S)
+            gap_s = min(now - self._came_at, 2 * TRACE_EVERY_S)
             # Adapt quickly to a rising rate and slowly to a falling one, to err towards fewer
             # traces.
             share = 2 if gap_s < self._gap_s else 8
             self._gap_s += (gap_s - self._gap_s) / share
             self._came_at = now
-            every = 1 << max(0, math.ceil(math.log2(APART_S / max(self._gap_s, 1e-6))))
+            every = 1 << max(0, math.ceil(math.log2(TRACE_EVERY_S / max(self._gap_s, 1e-6))))
             keep_latest(self._chosen, number, number % every == 0, _REMEMBERED)
         return self._chosen[number]
 

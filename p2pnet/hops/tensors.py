@@ -44,7 +44,7 @@ import zstandard
 
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.graph.attestations import DIGEST_BYTES
+from p2pnet.graph.attestations import SHORT_DIGEST_BYTES
 from p2pnet.hops.frames import Buffer as Buffer
 from p2pnet.v1 import common_pb2 as pb
 
@@ -267,8 +267,8 @@ def decompressed(payload: Buffer, size_bytes: int) -> bytearray:
     return buffer
 
 
-DIMS_MAX = 16
-BYTES_MAX = 1 << 30
+TENSOR_DIMS_MAX = 16
+TENSOR_BYTES_MAX = 1 << 30
 
 _PROBE_BYTES = 64 << 10
 _PROBE_BYTES_MIN = 1024
@@ -310,8 +310,8 @@ def encode(
         dtype = _BY_NAME.get(dtype_name or array.dtype.name)
         if dtype is None or _DTYPES[dtype].name != array.dtype.name:
             raise ValueError(f"tensors of {dtype_name or array.dtype.name} cannot be sent")
-    if array.ndim > DIMS_MAX:
-        raise ValueError(f"a tensor has at most {DIMS_MAX} dimensions, not {array.ndim}")
+    if array.ndim > TENSOR_DIMS_MAX:
+        raise ValueError(f"a tensor has at most {TENSOR_DIMS_MAX} dimensions, not {array.ndim}")
     values = flat(array)
     if codec == AUTO:
         codec = ZSTD if probe(values)[1] < _ZSTD_RATIO_MAX else RAW
@@ -320,7 +320,9 @@ def encode(
     return pb.Tensor(dtype=dtype, shape=array.shape, codec=codec), pack(values, codec)
 
 
-def decode(tensor: pb.Tensor, payload: Buffer | None, *, bytes_max: int = BYTES_MAX) -> Array:
+def decode(
+    tensor: pb.Tensor, payload: Buffer | None, *, bytes_max: int = TENSOR_BYTES_MAX
+) -> Array:
     """Decodes a message and its payload to a row-major array.
 
     From RAW it is a view on the payload, writable if that is; otherwise it has its own memory.
@@ -368,7 +370,7 @@ def decode_all(tensors: Sequence[pb.Tensor], payload: Buffer | None) -> list[Arr
     return arrays
 
 
-def raw_size(tensor: pb.Tensor, bytes_max: int = BYTES_MAX) -> int:
+def raw_size(tensor: pb.Tensor, bytes_max: int = TENSOR_BYTES_MAX) -> int:
     """The size in bytes of a message's array, without decoding it.
 
     Raises:
@@ -377,8 +379,8 @@ def raw_size(tensor: pb.Tensor, bytes_max: int = BYTES_MAX) -> int:
     dtype = _DTYPES.get(tensor.dtype)
     if dtype is None:
         raise MalformedError(f"a tensor has the unknown dtype {int(tensor.dtype)}")
-    if len(tensor.shape) > DIMS_MAX:
-        raise MalformedError(f"a tensor has {len(tensor.shape)} dimensions, over {DIMS_MAX}")
+    if len(tensor.shape) > TENSOR_DIMS_MAX:
+        raise MalformedError(f"a tensor has {len(tensor.shape)} dimensions, over {TENSOR_DIMS_MAX}")
     size_bytes = dtype.itemsize
     for length in tensor.shape:
         # Each length is checked alone: a zero in the shape would hide the others in the product,
@@ -420,7 +422,7 @@ def digest_of(array: Array) -> bytes:
 
 def short_digest(array: Array) -> bytes:
     """The truncated digest of a tensor that hosts put in their attestations."""
-    return digest_of(array)[:DIGEST_BYTES]
+    return digest_of(array)[:SHORT_DIGEST_BYTES]
 
 
 # Choosing between raw and zstd
@@ -431,7 +433,7 @@ EDGES_MAX = 4096
 SAMPLE_EVERY = 64  # tensors per edge
 MEASURED_BYTES_MIN = 64 << 10  # smaller tensors are useless for measuring bandwidth
 QUICK_BYTES_MAX = 4 << 10  # up to this size a message measures the round-trip time
-GAIN_MIN = 0.9  # compress only if it takes less than this share of the raw time
+TIME_SHARE_MAX = 0.9  # compress only if it takes less than this share of the raw time
 UNPACKS_FASTER = 3.0  # decompression speed / compression speed, per zstd's figures at level 1
 WEIGHT = 0.25  # of a new sample in the moving average
 ELAPSED_S_MIN = 50e-6
@@ -493,7 +495,7 @@ class CodecChooser:
             return False
         raw_s = 1 / max(self._rates[peer_id])  # per byte
         packed_s = (1 + 1 / UNPACKS_FASTER) / self._pack_rate + left * raw_s
-        return packed_s < GAIN_MIN * raw_s
+        return packed_s < TIME_SHARE_MAX * raw_s
 
 
 def _moving_average(old: float, new: float) -> float:
@@ -510,7 +512,7 @@ def pack_inline(array: Array) -> pb.Tensor:
     return tensor
 
 
-def unpack_inline(tensor: pb.Tensor, *, bytes_max: int = BYTES_MAX) -> Array:
+def unpack_inline(tensor: pb.Tensor, *, bytes_max: int = TENSOR_BYTES_MAX) -> Array:
     """Decodes such a message; the array shares its memory. Raises MalformedError."""
     head = pb.Tensor(dtype=tensor.dtype, shape=tensor.shape, codec=tensor.codec)
     return decode(head, tensor.payload, bytes_max=bytes_max)

@@ -16,8 +16,8 @@ from p2pnet.log.network_log import Log, LogOnPeers
 from p2pnet.log.stores import LogInStore, open_store
 from p2pnet.v1 import common_pb2
 
-LOGS_MAX = 32
-BYTES_MAX = 256 << 20  # of the entries of all logs in one cache
+CACHED_LOGS_MAX = 32
+LOG_CACHE_BYTES_MAX = 256 << 20  # of the entries of all logs in one cache
 HINTS_MAX = 16
 
 
@@ -46,7 +46,7 @@ class LogCache:
     A log is never evicted during a read. Callers set their own deadlines.
     """
 
-    def __init__(self, swarm: Peers, logs_max: int = LOGS_MAX) -> None:
+    def __init__(self, swarm: Peers, logs_max: int = CACHED_LOGS_MAX) -> None:
         self._swarm = swarm
         self._logs_max = logs_max
         self._logs: dict[str, Log] = {}  # least recently used first
@@ -84,7 +84,7 @@ class LogCache:
         """Drops idle logs that are not needed or exceed the limits, except network `spare`'s."""
         count, size_bytes = 0, 0
         for network_id, log in reversed(list(self._logs.items())):
-            fits = count < self._logs_max and size_bytes + log.size_bytes <= BYTES_MAX
+            fits = count < self._logs_max and size_bytes + log.size_bytes <= LOG_CACHE_BYTES_MAX
             if log.is_busy or network_id == spare or (fits and is_needed(network_id)):
                 count, size_bytes = count + 1, size_bytes + log.size_bytes
             else:

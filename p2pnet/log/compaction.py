@@ -22,7 +22,7 @@ from p2pnet.log.jobs import SCORES_KEPT, Job, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2
 
 ENTRIES_MAX = 1000  # since the last checkpoint; a reader verifies about this many per second
-BYTES_MAX = 4 << 20  # of those entries
+TAIL_BYTES_MAX = 4 << 20  # of those entries
 CHECKPOINT_BYTES_MAX = ENTRY_BYTES_MAX // 2  # with its cycles; all versions must agree on this
 # Replicas store it with the proofs of its reconfigurations, which may be as large, in 8 MiB.
 WRITTEN_BYTES_MAX = ENTRY_BYTES_MAX * 7 // 8

@@ -312,7 +312,7 @@ class History:
         if self._needs_second:
             return True
         size_bytes = self.size_bytes - self.entries[0].ByteSize() if self.entries else 0
-        return len(self.entries) > compaction.ENTRIES_MAX or size_bytes > compaction.BYTES_MAX
+        return len(self.entries) > compaction.ENTRIES_MAX or size_bytes > compaction.TAIL_BYTES_MAX
 
     def lacks_entries_before(self, entry: log_pb2.LogEntry) -> bool:
         """Whether `entry` is a checkpoint that covers entries which this history lacks."""

@@ -25,7 +25,7 @@ BY_PROGRAM = "fed by a program"  # placeholder end state of an open run: no node
 STEPS_MAX = 2**53
 KEPT_MAX = 16  # commits that a job may retain
 SCORES_KEPT = 1000
-_BYTES_MAX = 32 << 10  # with the descriptors of two datasets
+_JOB_BYTES_MAX = 32 << 10  # with the descriptors of two datasets
 _FIRST_FIELDS = {"JobTerms": 5, "JobBegin": 11}  # highest field numbers in the first release
 
 
@@ -208,7 +208,7 @@ def open_job(signed: common_pb2.Signed, network_id: str) -> tuple[str, log_pb2.J
         MalformedError: not a job statement.
         ForgedError: the signature is invalid, or it is for another network.
     """
-    terms = parse_canonical(log_pb2.JobTerms, signed.payload, _BYTES_MAX)
+    terms = parse_canonical(log_pb2.JobTerms, signed.payload, _JOB_BYTES_MAX)
     signer = keys.verify(keys.JOB, signed)
     if terms.network_id != network_id:
         raise ForgedError(f"a job is for network {terms.network_id[:64]!r}")

@@ -74,7 +74,7 @@ class LogInStore(Log):
 # Entry n is `log/<network id>/<n as 8 digits>.entry`, a serialized Signed. It is created only if it
 # does not exist, which acts as a compare-and-set. Methods block: call them in a worker thread.
 
-TRIES = 3
+STORE_TRIES = 3
 _READ_AT_ONCE = 8
 _NAME = re.compile(r"(\d{8})\.entry")
 
@@ -128,7 +128,7 @@ class StoredLogs:
             raise LocalError(
                 f"cannot write slot {slot} of the log in {where}: the one before is empty"
             )
-        for _ in range(TRIES):
+        for _ in range(STORE_TRIES):
             if self._backend.create(key, signed.SerializeToString(deterministic=True)):
                 if slot > 1 and self._backend.size(before) is None:
                     self._backend.delete(key)  # the slot was just compacted away

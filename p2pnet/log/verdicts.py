@@ -15,7 +15,7 @@ from p2pnet.v1.log_pb2 import Verdict
 QUARANTINE_STEPS = 1000  # quarantine of a faulty host; quadruples with each further verdict
 REMEMBERED_STEPS = 100_000  # how long an ended quarantine still lengthens the next one
 QUARANTINE_MS = 30 * 86_400_000
-BYTES_MAX = 1 << 20  # of the verdicts in a checkpoint, besides the newest
+VERDICTS_BYTES_MAX = 1 << 20  # of the verdicts in a checkpoint, besides the newest
 
 
 def lift_of(verdict: Verdict) -> Verdict:
@@ -51,7 +51,7 @@ def unexpired(verdicts: Sequence[Verdict], step: int, now_ms: int) -> tuple[Verd
     """The verdicts that a checkpoint or a successor keeps; the newest, if there are too many."""
     found = unlifted(verdicts)
     sizes = accumulate(each.ByteSize() for each in reversed(found[:-1]))
-    found = found[-1 - sum(size <= BYTES_MAX for size in sizes) :]
+    found = found[-1 - sum(size <= VERDICTS_BYTES_MAX for size in sizes) :]
     until = quarantine_ends(found)
 
     def matters(verdict: Verdict) -> bool:

@@ -17,7 +17,7 @@ Admits = Callable[[str], bool]  # whether a peer id may connect
 Refuses = Callable[[str, Sequence[bytes]], str]
 
 _STRIPPED = " \t\r\n\u00a0\"',[]"  # whitespace, and the punctuation of JSON and YAML lists
-FILE_BYTES_MAX = 8 << 20  # 100,000 members with comments
+ALLOWLIST_BYTES_MAX = 8 << 20  # 100,000 members with comments
 
 
 def admit_all(peer_id: str) -> bool:
@@ -57,13 +57,13 @@ class Allowlist:
     def _read(self) -> frozenset[str]:
         try:
             with self._path.open("rb") as file:
-                text = decode_text(file.read(FILE_BYTES_MAX + 1))
+                text = decode_text(file.read(ALLOWLIST_BYTES_MAX + 1))
         except OSError as error:
             raise UsageError(f"cannot read the members in {self._path}: {error.strerror}") from None
         except MalformedError as error:
             raise UsageError(f"{self._path}: {error}") from None
-        if len(text) > FILE_BYTES_MAX:
-            raise UsageError(f"{self._path} is larger than {FILE_BYTES_MAX >> 20} MiB")
+        if len(text) > ALLOWLIST_BYTES_MAX:
+            raise UsageError(f"{self._path} is larger than {ALLOWLIST_BYTES_MAX >> 20} MiB")
         peers = set()
         for number, line in enumerate(text.splitlines(), start=1):
             entry = line.partition("#")[0].strip(_STRIPPED)

@@ -23,8 +23,8 @@ from p2pnet.net.network import PeerInfo
 if TYPE_CHECKING:
     from zeroconf import ServiceListener, Zeroconf
 
-SERVICE = "_p2p._udp.local."
-ADDRS_MAX = 8  # per peer
+SERVICE_TYPE = "_p2p._udp.local."
+MDNS_ADDRS_MAX = 8  # per peer
 ASK_MS = 1000.0
 _KEY = b"dnsaddr"
 
@@ -48,7 +48,7 @@ def local_addrs(addrs: Iterable[str]) -> tuple[str, ...]:
 
 def to_text(peer_id: str, addrs: Sequence[str]) -> bytes:
     """Encodes a peer's TXT record as length-prefixed strings."""
-    texts = [_KEY + f"={addr}/p2p/{peer_id}".encode() for addr in addrs[:ADDRS_MAX]]
+    texts = [_KEY + f"={addr}/p2p/{peer_id}".encode() for addr in addrs[:MDNS_ADDRS_MAX]]
     return b"".join(bytes([len(text)]) + text for text in texts)
 
 
@@ -64,7 +64,7 @@ def from_text(text: bytes) -> PeerInfo:
         key, _, value = text[:size].partition(b"=")
         text = text[size:]
         # py-libp2p numbers its keys: dnsaddr2, ...
-        if key.startswith(_KEY) and len(found) < ADDRS_MAX:
+        if key.startswith(_KEY) and len(found) < MDNS_ADDRS_MAX:
             try:
                 end = parse(value.decode(errors="replace"))
             except MalformedError:  # another transport
@@ -168,11 +168,11 @@ async def open_lan(
         hosts = [parse(addr).host for addr in addrs]
         zeroconf = Zeroconf(interfaces=hosts, use_asyncio=False)
         try:
-            ServiceBrowser(zeroconf, SERVICE, cast("ServiceListener", _Listener(report)))
+            ServiceBrowser(zeroconf, SERVICE_TYPE, cast("ServiceListener", _Listener(report)))
             name = secrets.token_hex(16)  # random, so it reveals nothing and cannot collide
             port = parse(addrs[0]).port
             info = ServiceInfo(
-                SERVICE, f"{name}.{SERVICE}", port, properties=to_text(peer_id, addrs),
+                SERVICE_TYPE, f"{name}.{SERVICE_TYPE}", port, properties=to_text(peer_id, addrs),
                 server=f"{name}.local.", parsed_addresses=hosts,
             )  # fmt: skip
             zeroconf.register_service(info, cooperating_responders=True)

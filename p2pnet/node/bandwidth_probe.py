@@ -32,9 +32,9 @@ logger = logging.getLogger(__name__)
 SIZES = (64 << 10, 256 << 10, 1 << 20, 4 << 20)  # message sizes in bytes
 LONG_S = 0.25  # a transfer this long gives a usable measurement
 NEAR_S = 0.01  # a shorter round trip means the same site; placement uses the same threshold
-CALL_S = 20.0
+PROBE_CALL_S = 20.0
 AT_FIRST = 3  # initial probes, seconds apart, in case other peers probe at the same time
-SOON_S, POLL_S, LATER_S = 2.0, 30.0, 3600.0
+PROBE_SOON_S, TARGET_POLL_S, LATER_S = 2.0, 30.0, 3600.0
 TRAFFIC_SHARE_MAX = 0.02
 TRIM_AFTER_S = 0.5
 _WINDOW = 4
@@ -103,7 +103,7 @@ class BandwidthProbe:
         config, gossip, record, rng = node.config, node.gossip, node.record, node.rng
         estimate = BandwidthEstimate(config.up_bytes_per_s, config.down_bytes_per_s)
         me = node.keypair.peer_id
-        targets, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
+        targets, pause_s, again_at = ProbeTargets(rng), PROBE_SOON_S, 0.0
         again_at_bytes = 0.0
         while True:
             await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)
@@ -118,13 +118,13 @@ class BandwidthProbe:
             now = trio.current_time()
             is_due = now >= again_at and sum(traffic.totals()) >= again_at_bytes
             peer_id = targets.peer(round_trips_s, is_due)
-            pause_s = SOON_S if peer_id else POLL_S
+            pause_s = PROBE_SOON_S if peer_id else TARGET_POLL_S
             if not peer_id:
                 continue
             again_at = now + rng.uniform(0.5, 1.5) * LATER_S
             try:
                 found = await node.bridge.to_asyncio(
-                    self._measure, peer_id, timeout_s=len(SIZES) * CALL_S
+                    self._measure, peer_id, timeout_s=len(SIZES) * PROBE_CALL_S
                 )
             except (P2PNetError, TimeoutError) as error:
                 logger.info("the bandwidth to a peer could not be measured: %s", error)
@@ -160,7 +160,7 @@ class BandwidthProbe:
         data = random.randbytes(min(size, SIZES[0])) * max(1, size // SIZES[0])
         request = line_pb2.EchoRequest(data=data, back=back)
         began = time.perf_counter()
-        await self._node.peers.call(peer_id, request, timeout_s=CALL_S)
+        await self._node.peers.call(peer_id, request, timeout_s=PROBE_CALL_S)
         self._trim_soon()
         return time.perf_counter() - began
 

@@ -23,7 +23,7 @@ from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential, revocat
 
 logger = logging.getLogger(__name__)
 
-PEERS_MAX = 10_000
+EXPIRIES_MAX = 10_000
 WARNED_MAX = 1000
 REVOCATIONS_EVERY_S = 5.0
 _DAY_MS = 86_400_000
@@ -124,7 +124,7 @@ class ClosedSwarm:
             if authority in self._authorities:
                 found[authority] = max(until_ms, found.get(authority, 0))
         if found:
-            keep_latest(self._expiries, peer_id, found, PEERS_MAX)
+            keep_latest(self._expiries, peer_id, found, EXPIRIES_MAX)
 
     def _why_not(self, peer_id: str, *, has_other: bool = False) -> str:
         if any(members.admits(peer_id) for members in self._lists):

@@ -22,7 +22,7 @@ CALM_SHARE, CALM_S = 0.5, 60.0
 BY_OWNER = "its owner has paused it"
 ON_BATTERY = "it is on battery"
 METERED = "its connection is metered"
-BUSY = "it is busy with other programs"
+OTHER_WORK = "it is busy with other programs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +180,7 @@ class Contribution:
             reasons.append(f"it contributes only at {self._hours}")
         if not self._dedicated:
             self._update_busy(machine.busy, now)
-            own = {ON_BATTERY: machine.on_battery, METERED: machine.metered, BUSY: self._busy}
+            own = {ON_BATTERY: machine.on_battery, METERED: machine.metered, OTHER_WORK: self._busy}
             # If no other host could take over, continuing at the lowest priority does less harm
             # than stalling a network.
             reasons += [

@@ -33,7 +33,7 @@ from p2pnet.v1.control_pb2 import FiguresReply
 POLL_EVERY_S = 5.0
 # How long VNodes may keep computing while they are moved. After `p2pnet pause` the machine's owner
 # gets the CPU back within a second.
-PATIENCE_S, PATIENCE_AT_ONCE_S = 10.0, 0.8
+LOAD_PATIENCE_S, PATIENCE_AT_ONCE_S = 10.0, 0.8
 
 logger = logging.getLogger(__name__)
 
@@ -143,7 +143,7 @@ class ContributionShell:
         if isinstance(effect, Pause):
             self._announce(hosting=False)
             self._node.events.emit("paused", reason=effect.why)
-            work = self._drain(PATIENCE_AT_ONCE_S if effect.at_once else PATIENCE_S)
+            work = self._drain(PATIENCE_AT_ONCE_S if effect.at_once else LOAD_PATIENCE_S)
         else:
             self._node.events.emit("resumed")
             work = self._resume_hosting()

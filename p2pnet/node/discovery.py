@@ -42,7 +42,7 @@ REREAD_FIRST_S, REREAD_LONGEST_S = 10.0, 600.0
 PROBES_MAX = 4
 SETTLE_S_MAX = 10.0  # how long a query waits for the first attempt to join
 DHT_TIMEOUT_S, QUERY_TIMEOUT_S = 10.0, 25.0  # per attempt, and in total
-TRIES, RETRY_S = 3, 1.0
+DISCOVER_TRIES, DISCOVER_RETRY_S = 3, 1.0
 
 #: Finds bootstrap peers in another system, given the DHT's protocol id.
 LOOKUPS: Slot[Callable[[HivemindSource, str, random.Random], Awaitable[list[OpenIntroduction]]]] = (
@@ -141,11 +141,11 @@ class Discovery:
         """Runs a DHT operation for the user, with retries. Times out before the user's call."""
         with trio.move_on_after(QUERY_TIMEOUT_S):
             await self.settle()
-            for _ in range(TRIES - 1):
+            for _ in range(DISCOVER_TRIES - 1):
                 try:
                     return await operation()
                 except UnreachableError:  # the swarm is busy, or has just lost many peers
-                    await trio.sleep(RETRY_S)
+                    await trio.sleep(DISCOVER_RETRY_S)
                     self.joining.refresh()
             return await operation()
         raise UnreachableError("the DHT did not answer in time: try again in a moment")

@@ -28,7 +28,7 @@ from p2pnet.platforms.files import replace
 
 logger = logging.getLogger(__name__)
 
-FILE_BYTES_MAX = 2 << 20  # for each of the two files
+EVENTS_FILE_BYTES_MAX = 2 << 20  # for each of the two files
 _WAITING_MAX = 10_000  # lines; further ones are dropped
 _CLOSE_S = 2.0  # to write the last lines
 
@@ -40,7 +40,7 @@ class EventFile:
     separate thread writes it, because disks can be slow. A write error only loses events.
     """
 
-    def __init__(self, path: Path, bytes_max: int = FILE_BYTES_MAX) -> None:
+    def __init__(self, path: Path, bytes_max: int = EVENTS_FILE_BYTES_MAX) -> None:
         self._path = path
         self._old = path.with_name(path.name + ".1")
         self._bytes_max = bytes_max
@@ -94,12 +94,12 @@ def read_lines(path: Path) -> list[str]:
     lines: list[str] = []
     for file in (path.with_name(path.name + ".1"), path):
         with contextlib.suppress(OSError), file.open("rb") as opened:
-            lines += opened.read(FILE_BYTES_MAX).decode(errors="replace").splitlines()
+            lines += opened.read(EVENTS_FILE_BYTES_MAX).decode(errors="replace").splitlines()
     return lines
 
 
 FOLLOWERS_MAX = 16
-KEPT_MAX = 10_000
+EVENTS_KEPT_MAX = 10_000
 FREQUENT_KEPT_MAX = 2_000
 EVENT_BYTES_MAX = 16 << 10
 NETWORKS_MAX = 256  # networks whose last step is remembered
@@ -141,7 +141,7 @@ class EventBus:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._followers: list[asyncio.Queue[StoredEvent]] = []
         self._lock = threading.Lock()
-        self._kept: deque[StoredEvent] = deque(maxlen=KEPT_MAX)
+        self._kept: deque[StoredEvent] = deque(maxlen=EVENTS_KEPT_MAX)
         self._frequent: deque[StoredEvent] = deque(maxlen=FREQUENT_KEPT_MAX)
         self._counts: Counter[str] = Counter()
         self._decided: dict[str, str] = {}  # by network id
@@ -263,7 +263,7 @@ class EventBus:
 def _parsed(lines: Sequence[str]) -> list[StoredEvent]:
     """Parses the valid lines; a crash or a full disk may have left broken ones."""
     found = []
-    for line in lines[-KEPT_MAX:]:
+    for line in lines[-EVENTS_KEPT_MAX:]:
         try:
             event = json.loads(line)
             at = parse_timestamp(event["at"])

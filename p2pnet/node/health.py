@@ -17,7 +17,7 @@ from p2pnet.errors import P2PNetError
 
 logger = logging.getLogger(__name__)
 
-CHECK_EVERY_S, CHECK_EVERY_S_MAX = 10.0, 60.0  # at first, and after some minutes
+HEALTH_EVERY_S, HEALTH_EVERY_S_MAX = 10.0, 60.0  # at first, and after some minutes
 ERROR_CHARS_MAX = 300
 
 
@@ -57,7 +57,7 @@ class Health:
 
     async def _watch(self, stamp: object) -> None:
         for checks in itertools.count():
-            await asyncio.sleep(min(CHECK_EVERY_S * (1 + checks // 6), CHECK_EVERY_S_MAX))
+            await asyncio.sleep(min(HEALTH_EVERY_S * (1 + checks // 6), HEALTH_EVERY_S_MAX))
             before, stamp = stamp, await asyncio.to_thread(source_code.installed_stamp)
             if stamp == before:
                 continue

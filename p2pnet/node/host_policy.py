@@ -18,7 +18,7 @@ from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
 
-LIST_TIMEOUT_S = 10.0
+FIND_LIST_S = 10.0
 
 
 class HostPolicy:
@@ -66,7 +66,7 @@ def load_policy(service: str, community_id: str = "") -> MakePolicy:
 async def refresh_list(dht: NodeDht, list_id: str) -> Sequence[OpenRecord]:
     """Looks up the signed lists under an id, and republishes them if too few peers do."""
     try:
-        found = await dht.get(service_key(list_id), LIST_TIMEOUT_S)
+        found = await dht.get(service_key(list_id), FIND_LIST_S)
     except P2PNetError as error:
         logger.info("the lookup of list %s failed: %s", list_id, error)
         return ()

@@ -27,7 +27,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import finished_files, read_whole, write_whole
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal, unusable
-from p2pnet.dht.dht_shell import TIMEOUT_S, Dht
+from p2pnet.dht.dht_shell import DHT_TIMEOUT_S, Dht
 from p2pnet.dht.extra_holders import ExtraHolders
 from p2pnet.dht.lookup import QUORUM
 from p2pnet.dht.snapshot import StoreSnapshot
@@ -49,20 +49,20 @@ from p2pnet.v1 import common_pb2, records_pb2
 
 # Nodes that know a list republish it in the DHT, but only as many nodes as needed. The others check
 # often enough to notice that a publisher has left before its record expires.
-COPIES_MIN = 4
-COPIES_MAX = 12
+LIST_REPLICAS_MIN = 4
+LIST_REPLICAS_MAX = 12
 KEPT_TTL_S = 3600  # for the records of a republished list
 PUBLISHED_TTL_S = 24 * 3600  # for those of its original publisher
 ANSWER_TTL_S = 60  # for those that answer a read in a community; too short to count as copies
 CHECK_S = 300.0  # plus up to 50 % jitter
 PAST_CHECKS = 12  # this many times less often: a charter's historical lists, and all in a community
-SCANNED_PER_S = 1000  # members, in search of a community's hosts
+SEARCHED_PER_S = 1000  # members, in search of a community's hosts
 _SAVE_S = 2.0
 _ANSWERS_MAX = 256
 
 _KIND = b"serv"
 _VERSION = 1
-_FILE_BYTES_MAX = SIGNED_BYTES_MAX + HEAD_BYTES
+_LIST_BYTES_MAX = SIGNED_BYTES_MAX + HEAD_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +112,7 @@ class NodeDht(Dht):
         self.spawn(self.lists.run)
 
     async def get(
-        self, key: bytes, timeout_s: float = TIMEOUT_S, *, quorum: int = QUORUM
+        self, key: bytes, timeout_s: float = DHT_TIMEOUT_S, *, quorum: int = QUORUM
     ) -> list[OpenRecord]:
         """Like `Dht.get`, but adds the lists that this node knows and the DHT has lost."""
         found: list[OpenRecord] = []
@@ -158,7 +158,7 @@ class NodeDht(Dht):
             hosts = [p for p, each in offers.items() if each.community == most and each.vnodes]
             hosts.sort(key=lambda peer: -offers[peer].vnodes)
             self._visited = hosts[:TRUSTED_MAX] if most else ()
-            self._visited_until = self._time() + len(offers) / SCANNED_PER_S
+            self._visited_until = self._time() + len(offers) / SEARCHED_PER_S
         return self._visited
 
     def _is_by_trusted_node(self, record: OpenRecord) -> bool:
@@ -309,7 +309,7 @@ class ListStoreShell:
             self._republished[list_id] = known.payload
             key = service_key(list_id)
             make = partial(self.sign, key, known, PUBLISHED_TTL_S)
-            await self._dht.publish(key, make, TIMEOUT_S)
+            await self._dht.publish(key, make, DHT_TIMEOUT_S)
 
     async def _check(self, service_id: str) -> None:
         key = service_key(service_id)
@@ -317,7 +317,7 @@ class ListStoreShell:
             self.renew(service_id, ())
             return
         try:
-            found = await Dht.get(self._dht, key, TIMEOUT_S)  # without the lists stored here
+            found = await Dht.get(self._dht, key, DHT_TIMEOUT_S)  # without the lists stored here
         except P2PNetError as error:
             logger.info("the lookup of service %s failed: %s", service_id, error)
             found = []
@@ -346,10 +346,10 @@ class ListStoreShell:
         if self._is_answered(service_id):
             return
         copies, kept = others.count(rarest.payload), self._republished.get(service_id)
-        if copies < COPIES_MIN and kept != rarest.payload:
+        if copies < LIST_REPLICAS_MIN and kept != rarest.payload:
             self._dht.keep(key, lambda: self.sign(key, rarest, KEPT_TTL_S))
             self._republished[service_id] = rarest.payload
-        elif copies > COPIES_MAX and kept is not None:
+        elif copies > LIST_REPLICAS_MAX and kept is not None:
             self._stop_republishing(service_id)
 
     def _stop_republishing(self, service_id: str) -> None:
@@ -388,7 +388,7 @@ class ListStoreShell:
 
 def read_list(file: Path) -> Service:
     """Reads and verifies a list that a node has saved; raises LocalError or RemoteError."""
-    data = read_whole(file, _FILE_BYTES_MAX) or b""
+    data = read_whole(file, _LIST_BYTES_MAX) or b""
     return proposals.open_list_or_proposal(parse_signed(unseal(_KIND, _VERSION, data)))
 
 

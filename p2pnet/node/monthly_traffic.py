@@ -25,7 +25,7 @@ from p2pnet.v1.control_pb2 import Traffic
 logger = logging.getLogger(__name__)
 
 UNSAVED_BYTES_MAX = 1 << 20
-RATE_S = 60.0  # rates are averaged over this time
+RATE_WINDOW_S = 60.0  # rates are averaged over this time
 _FILE_BYTES_MAX = 4096
 _CLOCK_SET_YEAR = 2025  # a machine without a hardware clock boots in an earlier year
 
@@ -87,7 +87,7 @@ class MonthlyTraffic:
             self._month, self._month_bytes = self._today().replace(day=1), 0
         self._month_bytes += sent + received - sum(self._samples[-1][1:])
         self._samples.append((now, sent, received))
-        while self._samples[1][0] <= now - RATE_S:
+        while self._samples[1][0] <= now - RATE_WINDOW_S:
             self._samples.popleft()
         saved_month, saved_bytes = self._saved
         is_due = self._month != saved_month or self._month_bytes >= saved_bytes + UNSAVED_BYTES_MAX

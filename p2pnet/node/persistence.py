@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 # A starting node learns a lot within seconds, so it saves often at first.
 SAVE_EVERY_S_MIN = 2.0
 SAVE_EVERY_S = 30.0
-QUIET_S = 1.0  # wait for related changes, to write them together
+DEBOUNCE_S = 1.0  # wait for related changes, to write them together
 # Writing a full store every 30 s would wear out a flash disk.
 SAVED_BYTES_PER_S_MAX = 128 << 10
 PEERS_EVERY_S = 3600.0  # even without changes, to update when members were last seen
@@ -116,7 +116,7 @@ class _WriteSchedule:
             return False
         if self._first_at is None:
             self._first_at = now
-        quiet = now >= self._seen_at + QUIET_S or now >= self._first_at + self.pause_s
+        quiet = now >= self._seen_at + DEBOUNCE_S or now >= self._first_at + self.pause_s
         return quiet and now >= self._written_at + self.pause_s
 
     def written(self, changes: int, now: float, size_bytes: int, *, done: bool) -> None:
@@ -177,7 +177,9 @@ class SavedState:
     async def read_members(self) -> list[KnownMember]:
         """The members of the last run, best first."""
         try:
-            data = await trio.to_thread.run_sync(read_whole, self._peers_file, known.FILE_BYTES_MAX)
+            data = await trio.to_thread.run_sync(
+                read_whole, self._peers_file, known.PEERS_FILE_BYTES_MAX
+            )
             if data is None:
                 return []
             found, dropped = await trio.to_thread.run_sync(known.parse, data)
@@ -220,7 +222,7 @@ class SavedState:
         task_status.started()
 
     def _parts(self) -> Iterator[snapshot.StoreSnapshot]:
-        data = read_whole(self._records_file, snapshot.FILE_BYTES_MAX)
+        data = read_whole(self._records_file, snapshot.STORE_FILE_BYTES_MAX)
         if data is None:
             return iter(())
         return snapshot.parse(
@@ -232,7 +234,7 @@ class SavedState:
     async def run(self) -> None:
         """Saves changes periodically, until cancelled."""
         while True:
-            await trio.sleep(QUIET_S)
+            await trio.sleep(DEBOUNCE_S)
             now = self._now()
             if now >= self._member_records_at + PEERS_EVERY_S:
                 self._member_changes += 1

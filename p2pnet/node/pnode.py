@@ -62,7 +62,7 @@ MAINTENANCE_EVERY_S = 1.0
 ADDRS_EVERY = 3  # rounds of maintenance, since listing the interfaces takes a millisecond
 GOODBYE_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 5.0
-GRACE_S = 0.5
+SHUTDOWN_GRACE_S = 0.5
 START_TIMEOUT_S = 20.0
 
 
@@ -337,6 +337,6 @@ class PNode:
                 logger.warning("gRPC did not stop cleanly: %s", error)
 
     async def _close_grpc(self) -> None:
-        await self._peer_server.stop(GRACE_S)
-        await self._control_server.stop(GRACE_S)
+        await self._peer_server.stop(SHUTDOWN_GRACE_S)
+        await self._control_server.stop(SHUTDOWN_GRACE_S)
         await self._node.dialer.close()

@@ -17,7 +17,7 @@ from p2pnet.platforms import system
 from p2pnet.records.community import Community
 
 _SUPPLIES = Path("/sys/class/power_supply")
-_ASK_S = 2
+_BUSCTL_S = 2
 _ASK_AGAIN_S = 60.0
 
 NICENESS_MAX = 19  # the lowest priority
@@ -111,7 +111,7 @@ class _MeteredCheck:
 
     _METERED = ("u 1", "u 3")  # "yes" and "guessed yes"
     _ASK = (
-        *("busctl", "--system", "--auto-start=no", f"--timeout={_ASK_S}", "get-property"),
+        *("busctl", "--system", "--auto-start=no", f"--timeout={_BUSCTL_S}", "get-property"),
         *("org.freedesktop.NetworkManager", "/org/freedesktop/NetworkManager"),
         *("org.freedesktop.NetworkManager", "Metered"),
     )
@@ -127,7 +127,7 @@ class _MeteredCheck:
         try:
             done = subprocess.run(
                 self._ASK, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL, timeout=2 * _ASK_S, check=True,
+                stderr=subprocess.DEVNULL, timeout=2 * _BUSCTL_S, check=True,
             )  # fmt: skip
         except (OSError, subprocess.SubprocessError):
             if self._metered:  # NetworkManager may just be restarting

@@ -22,7 +22,7 @@ IDLE_AFTER_S = 60.0
 # Refusals that show that a host knows a different claim; the log decides which is valid. This
 # differs from the classification for callers in `hops.refusals`: a full host has the same claim.
 CLAIM_CONFLICTS = STALE_TERM, UNKNOWN_TERM, CLOSED
-HOSTS_MAX = 1024
+REPORTS_MAX = 1024
 
 
 class Heartbeats:
@@ -113,7 +113,7 @@ class Heartbeats:
         network.hosts.answered(host)
         if reply.working:
             network.working[host] = None
-        keep_latest(self._traffic, host, (network.now, reply.traffic[:EDGES_MAX]), HOSTS_MAX)
+        keep_latest(self._traffic, host, (network.now, reply.traffic[:EDGES_MAX]), REPORTS_MAX)
         rows = {row.vnode: row for row in reply.vnodes if not row.error}
         vnodes = self._vnodes_of(host)
         if lost := [vnode for vnode in vnodes if vnode not in rows]:

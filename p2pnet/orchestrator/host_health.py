@@ -12,7 +12,7 @@ HEARTBEATS_MISSED_MAX = 2
 EXCLUSION_S = 15.0  # a failed host gets no VNodes for this long; doubles with each failure
 EXCLUSION_MAX_S = 900.0
 FAILURES_KEPT = 10_000
-GONE_MAX = 10_000
+GONE_HOSTS_MAX = 10_000
 RELEASE_TIMEOUT_S = 1.5
 BLAMES = 2
 BLAMED_MAX = 1_000
@@ -81,7 +81,7 @@ class HostHealth:
     def gone(self, peer_id: str) -> None:
         """Records that a peer has left or failed."""
         self.alive.pop(peer_id, None)
-        keep_latest(self._gone, peer_id, None, GONE_MAX)
+        keep_latest(self._gone, peer_id, None, GONE_HOSTS_MAX)
 
     def joined(self, peer_id: str, member: MemberView | None = None) -> None:
         """Records that a peer has joined or rejoined."""

@@ -26,20 +26,20 @@ from p2pnet.records.keyspace import network_key, peer_position, position
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2
 
-ASK_EVERY_S = 2.0
+LEASE_POLL_S = 2.0
 LEASE_TIMEOUT_S = 1.5
 ASKERS = 3  # only this many top-ranked candidates poll the orchestrator
 SILENT_MAX = 3  # consecutive unanswered lease requests
 DENIED_MAX = 2  # consecutive refused lease requests
 TURN_S = 1.5  # delay per rank
-TRY_S = 20.0  # how long a takeover may take before it is retried
+TAKEOVER_S = 20.0  # how long a takeover may take before it is retried
 # A claim may arrive before the news that its author has joined. That is less likely if the author
 # has just left: then the claim is probably its last one, which reached this node late.
 UNSEEN_GRACE_S = 10.0
 DEPARTED_GRACE_S = 3.0
 DEPARTED_S = 60.0  # how long a peer counts as having just left
 DEPARTED_MAX = 1024
-NETWORKS_MAX = 1024
+WATCHED_LOGS_MAX = 1024
 _GONE = "is gone"
 UNRANKED = 16  # the rank of a node that is not a candidate
 
@@ -168,7 +168,7 @@ class LeaderTakeover:
         return watched.since + (DEPARTED_GRACE_S if has_just_left else UNSEEN_GRACE_S)
 
     def check(self) -> None:
-        assert len(self._networks) <= NETWORKS_MAX
+        assert len(self._networks) <= WATCHED_LOGS_MAX
         assert self._me in self._alive
         assert all(self._wakes_at <= at for at in map(self._deadline_of, self._networks.values()))
 
@@ -186,11 +186,11 @@ class LeaderTakeover:
 
     def _network_known(self, known: KnownNetwork, now: float) -> None:
         watched = self._networks.get(known.network_id)
-        if watched is None and len(self._networks) >= NETWORKS_MAX:
+        if watched is None and len(self._networks) >= WATCHED_LOGS_MAX:
             return
         if watched is None or (known.term > watched.known.term and not watched.known.closed):
             # The orchestrator may still be allocating, so poll it later.
-            self._networks[known.network_id] = _Watched(known, now, ask_at=now + ASK_EVERY_S)
+            self._networks[known.network_id] = _Watched(known, now, ask_at=now + LEASE_POLL_S)
         elif known.closed or (
             known.term == watched.known.term and known.log_replicas and not watched.known.closed
         ):
@@ -203,7 +203,7 @@ class LeaderTakeover:
         if watched is None or watched.known.orchestrator != event.call.host:
             return network_id
         watched.asking = False
-        watched.ask_at = now + ASK_EVERY_S
+        watched.ask_at = now + LEASE_POLL_S
         if isinstance(event, HostReplied):
             watched.silent = watched.denied = 0
             watched.lapsed_at = None
@@ -244,7 +244,7 @@ class LeaderTakeover:
             self._lapse(watched, _GONE, now)
         if watched.lapsed_at is not None:
             if now >= max(self._turn(watched), watched.trying_until):
-                watched.trying_until, known = now + TRY_S, watched.known
+                watched.trying_until, known = now + TAKEOVER_S, watched.known
                 effects.append(TakeOver(known.network_id, known.term, watched.reason))
         elif not watched.asking and now >= watched.ask_at and self._asks(watched):
             watched.asking = True

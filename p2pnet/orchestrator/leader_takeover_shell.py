@@ -118,7 +118,7 @@ class LeaderTakeoverShell:
                 logger.warning("cannot list the logs in %s: %s", self._state_url, error)
                 found = []
             active = [network_id for network_id in found if network_id not in closed]
-            for network_id in active[: leader_takeover.NETWORKS_MAX]:
+            for network_id in active[: leader_takeover.WATCHED_LOGS_MAX]:
                 log = self._stored.setdefault(network_id, LogInStore(store, network_id))
                 try:
                     network = leader_takeover.of_history(await log.history())
@@ -134,7 +134,7 @@ class LeaderTakeoverShell:
 
     def _warn_once(self, network_id: str, error: P2PNetError) -> None:
         if self._warned.get(network_id) != str(error):
-            keep_latest(self._warned, network_id, str(error), leader_takeover.NETWORKS_MAX)
+            keep_latest(self._warned, network_id, str(error), leader_takeover.WATCHED_LOGS_MAX)
             logger.warning("cannot read the log of network %s: %s", network_id, error)
 
     def _network_seen(self, network: leader_takeover.KnownNetwork) -> None:

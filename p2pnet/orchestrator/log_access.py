@@ -14,7 +14,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, log_pb2
 
-PATIENCE_S = 60.0  # how long the orchestrator's lease lasts while appends fail
+APPEND_PATIENCE_S = 60.0  # how long the orchestrator's lease lasts while appends fail
 
 
 class Entry(Enum):
@@ -44,8 +44,8 @@ class LogAccess:
         return self._appending is not None
 
     def holds(self, now: float) -> bool:
-        """Whether appends succeed, or have been failing for less than `PATIENCE_S`."""
-        return self._waits_since is None or now < self._waits_since + PATIENCE_S
+        """Whether appends succeed, or have been failing for less than `APPEND_PATIENCE_S`."""
+        return self._waits_since is None or now < self._waits_since + APPEND_PATIENCE_S
 
     def taken_after(self, term: int) -> bool:
         """Whether another orchestrator has claimed the network after that term."""
@@ -68,7 +68,7 @@ class LogAccess:
         has_failed = first_slot == history.next_slot - len(history.entries)
         has_grown = (
             len(history.entries) >= length + compaction.ENTRIES_MAX // 2
-            or history.size_bytes >= size_bytes + compaction.BYTES_MAX // 2
+            or history.size_bytes >= size_bytes + compaction.TAIL_BYTES_MAX // 2
         )
         if has_failed and not has_grown:
             return None

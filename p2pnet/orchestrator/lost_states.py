@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-TRIES = 2
-APART_S = 30.0  # long enough for the failure detector to notice offline holders
+LOAD_TRIES = 2
+CONFIRM_LOSS_S = 30.0  # long enough for the failure detector to notice offline holders
 
 
 @dataclass(slots=True)
@@ -35,14 +35,14 @@ class LostStates:
 
     def certain(self, step: int, now: float) -> bool:
         """Whether the states of the commit at `step` count as lost."""
-        confirmed = step == self._step and len(self._terms) >= TRIES
-        return confirmed and now >= self._first_at + APART_S
+        confirmed = step == self._step and len(self._terms) >= LOAD_TRIES
+        return confirmed and now >= self._first_at + CONFIRM_LOSS_S
 
     def wait_s(self, step: int, now: float) -> float:
         """The wait before the next attempt; 0 if there is no report or the loss is certain."""
         if step != self._step or self.certain(step, now):
             return 0.0
-        return max(0.0, self._first_at + APART_S - now)
+        return max(0.0, self._first_at + CONFIRM_LOSS_S - now)
 
     def forget(self) -> None:
         """Drops all reports."""

@@ -22,7 +22,7 @@ from p2pnet.orchestrator.requests import PendingRequests
 from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.v1 import pnode_pb2
 
-TRIES = 3
+MOVE_TRIES = 3
 LOG_REPLICA_GONE_S = 30.0
 # How long new peers must stay before an idle network adds them as log replicas.
 MORE_LOG_REPLICAS_S = 300.0
@@ -163,7 +163,7 @@ class Migrations:
         move.tries, move.waiting, move.replicas = move.tries + 1, {}, {}
         if move.purpose is m.Purpose.IMPROVE:
             self._move = None
-        elif move.tries < TRIES:
+        elif move.tries < MOVE_TRIES:
             self._recovery.make_plan(move.purpose)
         else:
             self._move = None

@@ -77,7 +77,7 @@ NETWORKS_MAX = 256
 JOBS_EVERY_S = 0.2
 CLEAN_EVERY_S = 3600.0
 FORMER_MAX = 256
-LOGS_MAX = 8
+OPEN_LOGS_MAX = 8
 SUCCESSORS_ASKED = 4
 RESIGN_TIMEOUT_S = 6.0
 SUCCEED_TIMEOUT_S = 6.0
@@ -111,7 +111,7 @@ class Orchestrator:
         self._verifier: Verifier | None = None  # created for the first verified network
         self._networks: dict[str, ControllerShell] = {}
         self._has_networks = asyncio.Event()
-        self._logs = LogCache(swarm, LOGS_MAX)  # opened for takeovers, finished or not
+        self._logs = LogCache(swarm, OPEN_LOGS_MAX)  # opened for takeovers, finished or not
         self._former: dict[str, m.Stopped] = {}
         self._draining = False
         self._stored = StoredNetworks(

@@ -20,7 +20,7 @@ from p2pnet.records.community import Community
 from p2pnet.v1 import log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
-FRESH_S = 2.0  # while no log grows, the summary is computed at most this often
+SUMMARY_FRESH_S = 2.0  # while no log grows, the summary is computed at most this often
 JOBS_MAX = 16
 # By training version: the bytes that a round moves for each trained parameter, down and up
 # (docs/rounds.md), and about how many times the trained weights are on a volunteer's disk.
@@ -55,7 +55,7 @@ class Overview:
         keyed = {(log.network_id, log.next_slot): log for log in logs}
         if has_grown := keyed.keys() != self._by_log.keys():
             self._count_credits(keyed)
-        if has_grown or now >= self._made_at + FRESH_S:
+        if has_grown or now >= self._made_at + SUMMARY_FRESH_S:
             self._made_at, self._common = now, self._summarize(community, logs)
         reply = pb.OverviewReply(own=self._credits.get(request.peer_id), total=self._total)
         reply.MergeFrom(self._common)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import asyncio
 
-CLOSE_S = 20.0  # longer than Windows waits for a process whose console was closed
+CONSOLE_CLOSE_S = 20.0  # longer than Windows waits for a process whose console was closed
 
 if sys.platform == "win32":
     #: Arguments of `Popen` with which Ctrl-C does not reach the child.
@@ -28,7 +28,7 @@ if sys.platform == "win32":
         def handle(event: int) -> bool:
             if event == win32con.CTRL_CLOSE_EVENT:
                 signal.raise_signal(signal.SIGBREAK)
-                time.sleep(CLOSE_S)  # the process is killed as soon as this returns
+                time.sleep(CONSOLE_CLOSE_S)  # the process is killed as soon as this returns
             return False
 
         win32api.SetConsoleCtrlHandler(handle, True)

@@ -15,7 +15,7 @@ from p2pnet.errors import SpecError
 
 TRAIN, INFER, EXPORT = USES = ("train", "infer", "export")
 ANYONE, OWNER = "anyone", "owner"
-PEERS_MAX = 64
+NAMED_PEERS_MAX = 64
 AUTHORITIES_MAX = 8
 REVOKED_MAX = 128
 TICKET_MS_MAX = 365 * 86400 * 1000  # the longest validity of a ticket
@@ -47,8 +47,10 @@ class Access:
         """Raises SpecError if a list is malformed or too long."""
         for use, who in self._by_use():
             peers = [] if who in (ANYONE, OWNER) else who.split(" ")
-            if len(peers) > PEERS_MAX:
-                raise SpecError(f"access: {use} names {len(peers)} peers, more than {PEERS_MAX}")
+            if len(peers) > NAMED_PEERS_MAX:
+                raise SpecError(
+                    f"access: {use} names {len(peers)} peers, more than {NAMED_PEERS_MAX}"
+                )
             for peer_id in peers:
                 if not keys.is_peer_id(peer_id):
                     raise _unknown(use, peer_id)

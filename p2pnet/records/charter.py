@@ -34,7 +34,7 @@ from p2pnet.v1.records_pb2 import (
     ServiceManifest,
 )
 
-PAYLOAD_BYTES_MAX = 12 << 10  # with the signatures of 32 governors it fits into a DHT record
+CHARTER_BYTES_MAX = 12 << 10  # with the signatures of 32 governors it fits into a DHT record
 DATASETS_MAX = 16
 COMMUNITY_DATASETS_MAX = 160  # with their weights they take 7 KiB
 WEIGHT_MAX = 1000
@@ -42,7 +42,7 @@ WHY_CHARS_MAX = 200
 CREDITS_MAX = 64  # hosts whose credits a fork carries over
 LAPSE_MS_MAX = 90 * 86400 * 1000
 LAPSE_MS = 14 * 86400 * 1000
-VERSION_MAX = 2**53  # milliseconds
+CHARTER_VERSION_MAX = 2**53  # milliseconds
 CHECKS = ("all", "auto")
 VERIFIERS_MAX = 3
 MEMBER_DATA_BYTES = 64 << 20
@@ -55,9 +55,9 @@ def check(manifest: ServiceManifest) -> None:
     """Raises MalformedError if a charter-specific field of the manifest is invalid."""
     charter = manifest.charter
     is_first = is_first_list(manifest)
-    if manifest.ByteSize() > PAYLOAD_BYTES_MAX:
-        raise MalformedError(f"a charter has at most {PAYLOAD_BYTES_MAX >> 10} KiB")
-    if manifest.version != manifest.issued_at_ms or manifest.version >= VERSION_MAX:
+    if manifest.ByteSize() > CHARTER_BYTES_MAX:
+        raise MalformedError(f"a charter has at most {CHARTER_BYTES_MAX >> 10} KiB")
+    if manifest.version != manifest.issued_at_ms or manifest.version >= CHARTER_VERSION_MAX:
         raise MalformedError("a charter's version is not the time when it was proposed")
     if not 1 <= charter.begun_at_ms <= manifest.version:
         raise MalformedError("a charter has an invalid start time for its governors")
@@ -223,7 +223,7 @@ class Changes:
     new_generation: bool = False
 
 
-NOTHING = Changes()
+NO_CHANGES = Changes()
 
 
 def next_manifest(

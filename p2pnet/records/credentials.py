@@ -30,8 +30,8 @@ from p2pnet.records.service import REVOKED, open_service, service_id_of
 from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
 
 CREDENTIALS_MAX = 4  # per host
-BYTES_MAX = 512
-FILE_BYTES_MAX = 4 << 10
+CREDENTIAL_BYTES_MAX = 512
+CREDENTIAL_FILE_BYTES_MAX = 4 << 10
 
 
 def issue(authority: KeyPair, peer_id: str, issued_at_ms: int, valid_ms: int) -> common_pb2.Signed:
@@ -52,7 +52,7 @@ def open_credential(data: bytes, peer_id: str) -> tuple[str, int]:
         ForgedError: the signature is invalid, or the credential belongs to another host.
     """
     signed = parse_message(common_pb2.Signed, data)
-    credential = parse_canonical(gossip_pb2.Credential, signed.payload, BYTES_MAX)
+    credential = parse_canonical(gossip_pb2.Credential, signed.payload, CREDENTIAL_BYTES_MAX)
     authority = keys.verify(keys.CREDENTIAL, signed)
     if credential.peer_id != peer_id:
         raise ForgedError(f"a credential is {credential.peer_id}'s, not {peer_id}'s")
@@ -75,7 +75,7 @@ def authorities_of(credentials: Sequence[bytes], peer_id: str, now_ms: int) -> t
 def read_credential(path: Path) -> bytes:
     """Reads a credential from a file, as `p2pnet trust issue` prints it; raises UsageError."""
     try:
-        text = decode_text(read_whole(path, FILE_BYTES_MAX) or b"")
+        text = decode_text(read_whole(path, CREDENTIAL_FILE_BYTES_MAX) or b"")
         data = base64.b64decode("".join(text.split()), validate=True)
         signed = parse_message(common_pb2.Signed, data)
         open_credential(data, parse_message(gossip_pb2.Credential, signed.payload).peer_id)

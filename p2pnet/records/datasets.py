@@ -18,7 +18,7 @@ from p2pnet.v1 import common_pb2, records_pb2
 
 PARTS_MAX = 256  # their digests take 8 KiB of a record's 16
 PART_BYTES_MAX = 64 << 20
-PAYLOAD_BYTES_MAX = 14 << 10
+DESCRIPTOR_BYTES_MAX = 14 << 10
 SOURCE_CHARS_MAX = 512
 DIMS_MAX = 8
 SAMPLES_MAX = 2**48
@@ -47,7 +47,9 @@ class OpenDataset:
 def sign_dataset(owner: KeyPair, about: records_pb2.Dataset) -> OpenDataset:
     """Sets a descriptor's owner and signs it; raises MalformedError if a value is out of range."""
     about.owner, about.source = owner.public_key, about.source[:SOURCE_CHARS_MAX]
-    return open_dataset(owner.sign(keys.DATASET, about.SerializeToString(deterministic=True)))
+    return open_dataset(
+        owner.sign(keys.DATASET_DESCRIPTOR, about.SerializeToString(deterministic=True))
+    )
 
 
 def open_dataset(signed: common_pb2.Signed) -> OpenDataset:
@@ -57,8 +59,8 @@ def open_dataset(signed: common_pb2.Signed) -> OpenDataset:
         ForgedError: it is not signed by its owner.
         MalformedError: it cannot be parsed, or a value is out of range.
     """
-    about = parse_canonical(records_pb2.Dataset, signed.payload, PAYLOAD_BYTES_MAX)
-    keys.verify(keys.DATASET, signed)
+    about = parse_canonical(records_pb2.Dataset, signed.payload, DESCRIPTOR_BYTES_MAX)
+    keys.verify(keys.DATASET_DESCRIPTOR, signed)
     if about.owner != signed.public_key:
         raise ForgedError("a dataset is not signed by its owner")
     if about.name:

@@ -24,10 +24,10 @@ from p2pnet.errors import RemoteError
 from p2pnet.records import proposals
 from p2pnet.records.credentials import revocations_id
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.record import PAYLOAD_BYTES_MAX as RECORD_BYTES_MAX
+from p2pnet.records.record import RECORD_PAYLOAD_BYTES_MAX as RECORD_BYTES_MAX
 from p2pnet.records.record import SERVICE, OpenRecord
 from p2pnet.records.service import (
-    PAYLOAD_BYTES_MAX,
+    LIST_BODY_BYTES_MAX,
     REVOKED,
     Service,
     ServiceTracker,
@@ -175,7 +175,7 @@ class ListStore:
         The list is charged to `source`, as in `FairTable`. "" means that this node looked the
         service up itself, and never evicts it. Raises like `open_service`.
         """
-        manifest = parse_canonical(records_pb2.ServiceManifest, signed.payload, PAYLOAD_BYTES_MAX)
+        manifest = parse_canonical(records_pb2.ServiceManifest, signed.payload, LIST_BODY_BYTES_MAX)
         copies = (stored for stored in self.of(id_in(manifest)) if stored.payload == signed.payload)
         known = next(copies, None) or proposals.open_list_or_proposal(signed)
         if self.is_of_community(known):

@@ -18,7 +18,7 @@ from p2pnet.v1 import common_pb2, orchestrator_pb2
 
 CHALLENGE_BYTES = 16
 INDIRECT = f"{VIA}relays"  # the group of all callers that are relayed, called back or hole-punched
-_BYTES_MAX = 256
+_PAYLOAD_BYTES_MAX = 256
 
 
 def group_of_caller(peer_id: str, observed: str) -> str:
@@ -57,7 +57,7 @@ def open_observed_address(
         MalformedError, ForgedError: it is invalid, old, or about another peer.
     """
     signer = keys.verify(keys.OBSERVED_ADDRESS, signed)
-    body = parse_canonical(orchestrator_pb2.Sighting, signed.payload, _BYTES_MAX)
+    body = parse_canonical(orchestrator_pb2.Sighting, signed.payload, _PAYLOAD_BYTES_MAX)
     if signer not in trusted or (body.peer_id, body.challenge) != (peer_id, challenge):
         raise ForgedError("no trusted node has confirmed its address")
     return body.ip_group

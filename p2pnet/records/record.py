@@ -20,12 +20,12 @@ from p2pnet.records.keyspace import network_key
 from p2pnet.v1 import common_pb2, records_pb2
 
 BODY_BYTES_MAX = 16 << 10
-PAYLOAD_BYTES_MAX = BODY_BYTES_MAX + 256
+RECORD_PAYLOAD_BYTES_MAX = BODY_BYTES_MAX + 256
 SET_BYTES_MAX = 256 << 10
 AUTHORS_MAX = 32  # per key
 TTL_S_MAX = 24 * 3600
 REPLAY_MS = 2 * 3600 * 1000  # tolerated skew of wall clocks
-VNODE_CHARS_MAX = 128
+KEY_PART_CHARS_MAX = 128
 _SET_VERSION = 1
 COUNTER_MAX = (1 << 63) - 1
 

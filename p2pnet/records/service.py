@@ -28,7 +28,7 @@ from p2pnet.v1 import common_pb2, records_pb2
 GOVERNORS_MAX = 16
 NETWORKS_MAX = 256
 OWNERS_MAX = 64
-PAYLOAD_BYTES_MAX = 14 << 10
+LIST_BODY_BYTES_MAX = 14 << 10
 SIGNED_BYTES_MAX = 16 << 10
 VERSION_MAX = (1 << 63) - 1
 REVOKED = "revoked"  # the name of an authority's revocation list; see `credentials`
@@ -101,7 +101,9 @@ def service_id_of(
     fixed = records_pb2.ServiceManifest(name=name, threshold=threshold, governors=sorted(governors))
     if begun_at_ms:
         fixed.charter.begun_at_ms = begun_at_ms
-    digest = keys.sha256(keys.SERVICE + b"\0" + fixed.SerializeToString(deterministic=True))
+    digest = keys.sha256(
+        keys.SERVICE_MANIFEST + b"\0" + fixed.SerializeToString(deterministic=True)
+    )
     return digest[:16].hex()
 
 
@@ -137,7 +139,7 @@ def make_payload(
 
 def sign(payload: bytes, keypair: keys.KeyPair) -> records_pb2.Signature:
     """Signs a list's payload as a governor."""
-    signed = keypair.sign(keys.SERVICE, payload)
+    signed = keypair.sign(keys.SERVICE_MANIFEST, payload)
     return records_pb2.Signature(public_key=signed.public_key, signature=signed.signature)
 
 
@@ -179,7 +181,7 @@ def open_draft(signed: records_pb2.SignedService) -> Service:
         ForgedError: a signature is invalid, or not by a governor.
         MalformedError: not a list, or a field is out of range.
     """
-    manifest = parse_canonical(records_pb2.ServiceManifest, signed.payload, PAYLOAD_BYTES_MAX)
+    manifest = parse_canonical(records_pb2.ServiceManifest, signed.payload, LIST_BODY_BYTES_MAX)
     check_manifest(manifest)
     charter = manifest.charter if manifest.HasField("charter") else None
     governors = {*manifest.governors, *manifest.charter.before.keys}
@@ -247,7 +249,7 @@ def _verify(domain: bytes, data: bytes, by: records_pb2.Signature | records_pb2.
 
 def _check_signature(payload: bytes, signature: records_pb2.Signature) -> None:
     try:
-        _verify(keys.SERVICE, payload, signature)
+        _verify(keys.SERVICE_MANIFEST, payload, signature)
     except ForgedError:
         raise ForgedError(
             f"the signature of {keys.peer_id_of(signature.public_key)} does not match this list: "

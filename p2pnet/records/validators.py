@@ -23,12 +23,12 @@ from p2pnet.records.record import (
     BODY_BYTES_MAX,
     COUNTER_MAX,
     DATASET,
+    KEY_PART_CHARS_MAX,
     NETWORK,
-    PAYLOAD_BYTES_MAX,
+    RECORD_PAYLOAD_BYTES_MAX,
     REPLAY_MS,
     SERVICE,
     TTL_S_MAX,
-    VNODE_CHARS_MAX,
     Content,
     OpenRecord,
 )
@@ -52,7 +52,7 @@ def open_record(
         ForgedError: the signature, grant or key is invalid, or the record is a replay.
         MalformedError: not a record, or a field is out of range.
     """
-    record = parse_canonical(records_pb2.Record, signed.payload, PAYLOAD_BYTES_MAX)
+    record = parse_canonical(records_pb2.Record, signed.payload, RECORD_PAYLOAD_BYTES_MAX)
     if not 1 <= record.ttl_s <= TTL_S_MAX:
         raise MalformedError(f"a record has an invalid TTL of {record.ttl_s} s")
     if len(record.body) > BODY_BYTES_MAX:
@@ -94,7 +94,7 @@ def _open_allocation(record: records_pb2.Record, author: str) -> records_pb2.All
     accepted = parse_canonical(common_pb2.Signed, record.body, BODY_BYTES_MAX)
     allocation = parse_canonical(records_pb2.Allocation, accepted.payload, BODY_BYTES_MAX)
     host = keys.verify(keys.ACCEPTANCE, accepted)
-    check_name("VNode", allocation.vnode, VNODE_CHARS_MAX)
+    check_name("VNode", allocation.vnode, KEY_PART_CHARS_MAX)
     _check_texts("addresses", allocation.addrs, _ADDRS_MAX)
     _check_texts("replicas", allocation.standbys, _STANDBYS_MAX)
     if allocation.host in allocation.standbys:
@@ -120,7 +120,7 @@ def _open_network(record: records_pb2.Record, author: str) -> records_pb2.Networ
     network = parse_canonical(records_pb2.NetworkRecord, record.body, BODY_BYTES_MAX)
     check_name("network", network.name)
     for vnode in network.vnodes:
-        check_name("VNode", vnode, VNODE_CHARS_MAX)
+        check_name("VNode", vnode, KEY_PART_CHARS_MAX)
     _check_texts("state URLs", [network.state_url], 1)
     _check_texts("log replicas", network.keepers, _LOG_REPLICAS_MAX)
     if network.orchestrator != author:

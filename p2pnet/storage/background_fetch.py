@@ -26,12 +26,12 @@ from p2pnet.v1 import common_pb2, data_pb2
 
 logger = logging.getLogger(__name__)
 
-NETWORKS_MAX = 64
+FETCHING_MAX = 64
 STATES_MAX = 10_000
-FILE_BYTES_MAX = 4 << 20
-HOLDERS_MAX = 8
+PROMISE_BYTES_MAX = 4 << 20
+NAMED_HOLDERS_MAX = 8
 ASK_TIMEOUT_S = 10.0
-RETRY_S, RETRY_MAX_S = 2.0, 600.0
+FETCH_RETRY_S, FETCH_RETRY_MAX_S = 2.0, 600.0
 TRIES_MAX = 200  # about a day, at the longest backoff
 _KIND, _VERSION = b"prom", 1
 
@@ -60,9 +60,9 @@ class BackgroundFetcher:
         """Resumes the fetches that were pending before a restart."""
         for path in finished_files(self._directory):
             try:
-                data = read_whole(path, FILE_BYTES_MAX) or b""
+                data = read_whole(path, PROMISE_BYTES_MAX) or b""
                 message = data_pb2.KeepStatesRequest
-                self._fetch_later(unseal_message(message, _KIND, _VERSION, data, FILE_BYTES_MAX))
+                self._fetch_later(unseal_message(message, _KIND, _VERSION, data, PROMISE_BYTES_MAX))
             except LocalError as error:
                 logger.warning("ignoring the list of states to fetch in %s: %s", path, error)
 
@@ -88,13 +88,13 @@ class BackgroundFetcher:
     def _why_refused(self, request: data_pb2.KeepStatesRequest) -> str:
         if not self._enabled:
             return "this peer contributes no storage"
-        if request.network_id not in self._fetching and len(self._fetching) >= NETWORKS_MAX:
+        if request.network_id not in self._fetching and len(self._fetching) >= FETCHING_MAX:
             return "this peer fetches states of too many networks: try again later"
         states = request.states
-        too_many = len(states) > STATES_MAX or request.ByteSize() > FILE_BYTES_MAX - HEAD_BYTES
+        too_many = len(states) > STATES_MAX or request.ByteSize() > PROMISE_BYTES_MAX - HEAD_BYTES
         if too_many or any(ref.size_bytes > BLOB_BYTES_MAX for ref in states):
             return "the states are too many or too large"
-        if any(len(ref.digest) != 32 or len(ref.holders) > HOLDERS_MAX for ref in states):
+        if any(len(ref.digest) != 32 or len(ref.holders) > NAMED_HOLDERS_MAX for ref in states):
             return "a state is not named by its SHA-256 and at most 8 holders"
         return ""
 
@@ -107,7 +107,7 @@ class BackgroundFetcher:
             del self._fetching[network_id]
 
     async def _fulfil(self, request: data_pb2.KeepStatesRequest) -> None:
-        backoff, network_id = Backoff(RETRY_S, RETRY_MAX_S), request.network_id
+        backoff, network_id = Backoff(FETCH_RETRY_S, FETCH_RETRY_MAX_S), request.network_id
         for _ in range(TRIES_MAX):
             try:
                 for ref in request.states:
@@ -128,7 +128,7 @@ class BackgroundFetcher:
             common_pb2.BlobRef(
                 digest=ref.digest,
                 size_bytes=ref.size_bytes,
-                holders=[me, *ref.holders][:HOLDERS_MAX],
+                holders=[me, *ref.holders][:NAMED_HOLDERS_MAX],
             )
             for ref in request.states
         ]

@@ -26,7 +26,7 @@ from p2pnet.errors import LocalError, P2PNetError, RefusedError
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.hops.refusals import BUSY, NO_ACCESS
-from p2pnet.log.cache import LOGS_MAX, LogCache
+from p2pnet.log.cache import CACHED_LOGS_MAX, LogCache
 from p2pnet.log.history import History, open_manifest_of
 from p2pnet.log.permissions import Permissions
 from p2pnet.log.trusted_nodes import trusted_nodes
@@ -39,12 +39,12 @@ from p2pnet.v1 import common_pb2, kept_pb2
 
 logger = logging.getLogger(__name__)
 
-NETWORKS_MAX = 16  # that share one state
-FRESH_S = 5.0  # how long the result of reading a log is reused
+SHARING_MAX = 16  # that share one state
+RIGHTS_FRESH_S = 5.0  # how long the result of reading a log is reused
 LEARNS_S = 0.5  # replicas may learn of a claim this much later than its hosts
-READ_TIMEOUT_S = 10.0
-LOOKUP_TIMEOUT_S = 3.0
-FILE_BYTES_MAX = 1 << 20
+READ_RIGHTS_S = 10.0
+QUICK_LOOKUP_S = 3.0
+ACCESS_FILE_BYTES_MAX = 1 << 20
 _KIND, _VERSION = b"grd", 1
 
 
@@ -114,7 +114,7 @@ class BlobAccess:
             ResourceError: the restriction cannot be saved.
         """
         manifests = dict(self._manifests.get(digest, {}))
-        keep_latest(manifests, network_id_of(manifest), manifest, NETWORKS_MAX)
+        keep_latest(manifests, network_id_of(manifest), manifest, SHARING_MAX)
         if self._directory is not None:
             kept = kept_pb2.KeptGuard(manifests=manifests.values())
             data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
@@ -150,7 +150,7 @@ class BlobAccess:
     ) -> None:
         if may_continue(self._swarm.community(), manifest, caller):
             return None
-        rights = await self._read(network_id, manifest, self._swarm.now() - FRESH_S)
+        rights = await self._read(network_id, manifest, self._swarm.now() - RIGHTS_FRESH_S)
         with suppress(RefusedError):
             return rights.authorize(caller, digest)
         await asyncio.sleep(LEARNS_S)
@@ -159,9 +159,9 @@ class BlobAccess:
     async def _read(self, network_id: str, manifest: common_pb2.Signed, since: float) -> _Rights:
         """The rights as of that time or later; raises RefusedError (BUSY) if they are unknown."""
         rights = self._rights.get(network_id) or _Rights()
-        keep_latest(self._rights, network_id, rights, LOGS_MAX)
+        keep_latest(self._rights, network_id, rights, CACHED_LOGS_MAX)
         try:
-            async with asyncio.timeout(READ_TIMEOUT_S), rights.lock:
+            async with asyncio.timeout(READ_RIGHTS_S), rights.lock:
                 if rights.read_at < since:
                     await self._refresh(rights, network_id, manifest)
         except (P2PNetError, TimeoutError) as error:
@@ -187,7 +187,7 @@ class BlobAccess:
         """Looks up the log's current replicas in the DHT, since the first ones may be gone."""
         key = network_key(network_id)
         try:
-            found = await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S)
+            found = await self._swarm.find_records(key, timeout_s=QUICK_LOOKUP_S)
         except P2PNetError:
             return ()
         record = network_record_in(found)
@@ -205,8 +205,8 @@ def may_continue(community: Community | None, manifest: common_pb2.Signed, calle
 def _load(path: Path) -> dict[str, common_pb2.Signed]:
     """Loads a file written by `BlobAccess.put`. If it is damaged, nobody gets that state."""
     try:
-        data = read_whole(path, FILE_BYTES_MAX) or b""
-        kept = unseal_message(kept_pb2.KeptGuard, _KIND, _VERSION, data, FILE_BYTES_MAX)
+        data = read_whole(path, ACCESS_FILE_BYTES_MAX) or b""
+        kept = unseal_message(kept_pb2.KeptGuard, _KIND, _VERSION, data, ACCESS_FILE_BYTES_MAX)
     except LocalError as error:
         logger.warning("cannot read the access restrictions of a state from %s: %s", path, error)
         return {}

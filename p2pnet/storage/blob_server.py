@@ -23,7 +23,7 @@ from p2pnet.storage.tracker import BLOBS_MAX, Key, Tracker, Urgency
 from p2pnet.v1.vnode_pb2 import BlobChunk, BlobGetRequest, ChunksRequest, TrackReply, TrackRequest
 
 UPLOADS_MAX = 64  # of a volunteer; RECEIVERS_MAX for each blob
-POLL_S, POLL_S_MAX = 1.0, 20.0  # how long a request waits for news
+LONG_POLL_S, POLL_S_MAX = 1.0, 20.0  # how long a request waits for news
 POLLS_PER_S = 100  # with many downloaders they wait longer, so that they ask about this often
 
 
@@ -106,7 +106,7 @@ class BlobServer:
 
     async def _wait_for_any(self, digest: bytes, wanted: bytes) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(2 * POLL_S):
+            async with asyncio.timeout(2 * LONG_POLL_S):
                 while not (have := self._have(digest)) & from_bitmap(wanted, have.bit_length()):
                     download = self.downloads.get(digest)
                     await (download.changed if download else asyncio.Event()).wait()
@@ -174,7 +174,7 @@ class BlobServer:
         self._tracker.wait(key, wanted, urgency)
         self._grant()
         try:
-            timeout_s = min(POLL_S_MAX, max(POLL_S, len(self._polls) / POLLS_PER_S))
+            timeout_s = min(POLL_S_MAX, max(LONG_POLL_S, len(self._polls) / POLLS_PER_S))
             await asyncio.wait([granted], timeout=timeout_s)
         finally:
             if self._polls.get(key) is granted:

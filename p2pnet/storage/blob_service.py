@@ -63,7 +63,7 @@ logger = logging.getLogger(__name__)
 BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
 WARN_EVERY_S = 600.0
 SHARED_MAX = 64
-OWNERS_MAX = 4096  # whose last use is remembered
+USES_KEPT_MAX = 4096  # whose last use is remembered
 UNCHANGED_HOLDERS = 3  # for a state that successive commits reference
 
 # (network id, caller, its claim): raises RefusedError if it does not orchestrate that network.
@@ -350,7 +350,7 @@ class BlobService:
         }
 
     def _use(self, owner: str) -> None:
-        keep_latest(self._used_at, owner, self._swarm.now(), OWNERS_MAX)
+        keep_latest(self._used_at, owner, self._swarm.now(), USES_KEPT_MAX)
 
     @property
     def bytes_max(self) -> int:

@@ -39,12 +39,12 @@ TRACKERS_MAX, TRACK_TRIES = 5, 3
 TRACK_TIMEOUT_S = 60.0  # the first answer needs a pass over the blob
 TICK_S = 0.5
 ROUTE_S = 2.5  # to find a direct route to a member behind NAT
-SETTLE_S = 2.0  # to hear what the first sources have
+FIRST_OFFERS_S = 2.0  # to hear what the first sources have
 USELESS_S = 5.0  # a source that has had nothing new for this long makes way for another
 BUSY_CHUNKS = 24  # that its sources have yet to send
 SLOW = 8  # below this many times SLOWEST_BYTES_S, trusted nodes help with any chunk
-BATCH_S, BATCH_MAX = 1.0, 64  # a request is for as many chunks as take about this long
-AVOID_S, AVOID_FORGER_S = 300.0, 3600.0
+BATCH_S, CHUNKS_ASKED_MAX = 1.0, 64  # a request is for as many chunks as take about this long
+AVOID_SOURCE_S, AVOID_FORGER_S = 300.0, 3600.0
 
 
 class Swarm(Protocol):
@@ -179,7 +179,7 @@ class ChunkDownload:
         self._trackers = [other for other in self._trackers if other != tracker]
         self._idle.pop(tracker, None)
         if isinstance(error, UnreachableError):
-            self._history.avoid(tracker, clock.now() + AVOID_S)
+            self._history.avoid(tracker, clock.now() + AVOID_SOURCE_S)
 
     async def _track(self, tracker: str) -> None:
         """Asks a trusted holder for chunks that no source has, and fetches those that it grants."""
@@ -210,14 +210,14 @@ class ChunkDownload:
 
     def _wanted(self) -> int:
         """The chunks that no source has; all that are not on their way, if the sources are slow."""
-        running_s = (now := clock.now()) - self._began - SETTLE_S
-        is_slow = sum(self.received.values()) < SLOW * transfers.SLOWEST_BYTES_S * running_s
+        running_s = (now := clock.now()) - self._began - FIRST_OFFERS_S
+        is_slow = sum(self.received.values()) < SLOW * transfers.BLOB_BYTES_PER_S_MIN * running_s
         return self._picker.unrequested(now) if is_slow else self._picker.unavailable(now)
 
     def _urgency(self, wanted: int) -> Urgency:
         if not (self._sources or self._candidates):
             return Urgency.ANY
-        if clock.now() < self._began + SETTLE_S:
+        if clock.now() < self._began + FIRST_OFFERS_S:
             return Urgency.NEW
         if (self._picker.missing & ~wanted).bit_count() > BUSY_CHUNKS:
             return Urgency.NEW  # the others may have spread by the time it has these
@@ -236,7 +236,7 @@ class ChunkDownload:
                 break
             for peer_id in [peer for peer in self._connected if self._picker.is_stalled(peer, now)]:
                 logger.info("peer %s sends chunks too slowly", short(peer_id))
-                self._history.avoid(peer_id, clock.now() + AVOID_S)
+                self._history.avoid(peer_id, clock.now() + AVOID_SOURCE_S)
                 self._sources[peer_id].cancel()
             while self._candidates and len(self._sources) < SOURCES + len(self._reciprocated):
                 self._start(self._next_candidate())
@@ -287,7 +287,7 @@ class ChunkDownload:
                 if not isinstance(error, UnreachableError):
                     self._drop_tracker(peer_id, error)
             elif not isinstance(error, RefusedError) or not error.code:  # else it is only busy
-                for_s = AVOID_FORGER_S if isinstance(error, ForgedError) else AVOID_S
+                for_s = AVOID_FORGER_S if isinstance(error, ForgedError) else AVOID_SOURCE_S
                 self._history.avoid(peer_id, clock.now() + for_s)
         finally:
             del self._sources[peer_id]
@@ -311,7 +311,7 @@ class ChunkDownload:
         assert self.file is not None
         picker, count = self._picker, len(self.file.digests)
         is_trusted, began = peer_id in self._trusted, clock.now()
-        batch, useful_at = BATCH_MAX // 8 if is_trusted else 1, began
+        batch, useful_at = CHUNKS_ASKED_MAX // 8 if is_trusted else 1, began
         request = ChunksRequest(
             digest=self._digest,
             network_id=self._network_id,
@@ -341,7 +341,7 @@ class ChunkDownload:
                         picker.offer(peer_id, offered)
                     if chunks:
                         fits = chunks.bit_count() * BATCH_S / max(clock.now() - now, 1e-3)
-                        batch = max(1, min(BATCH_MAX, 2 * batch, round(fits)))
+                        batch = max(1, min(CHUNKS_ASKED_MAX, 2 * batch, round(fits)))
                     elif not offered & wanted:  # usually the source has waited that long already
                         await asyncio.sleep(now + TICK_S - clock.now())
                     request = ChunksRequest()

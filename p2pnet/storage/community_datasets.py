@@ -39,9 +39,9 @@ from p2pnet.v1.data_pb2 import DatasetStatus
 logger = logging.getLogger(__name__)
 
 UPLOAD_IDLE_S = 600.0  # an unfinished upload is deleted this long after its last shard
-LIST_TIMEOUT_S = 20.0
+SYNC_TIMEOUT_S = 20.0
 TOMBSTONES_MAX = 1024  # of members' datasets
-FILE_BYTES_MAX = 4 << 20
+DATASETS_FILE_BYTES_MAX = 4 << 20
 _KIND, _VERSION = b"dsts", 1
 
 
@@ -430,7 +430,7 @@ class CommunityDatasets(DatasetService):
         alive = dict.fromkeys(member.peer_id for member in self._swarm.members() if member.alive)
         peers = [peer for peer in community.trusted if peer != me and peer in alive]
         return await ask_each(
-            peers, lambda peer: self._swarm.call(peer, request, timeout_s=LIST_TIMEOUT_S)
+            peers, lambda peer: self._swarm.call(peer, request, timeout_s=SYNC_TIMEOUT_S)
         )
 
     async def _synchronize(self, community: Community) -> None:
@@ -493,9 +493,11 @@ def _is_governor(community: Community, caller: Caller) -> bool:
 
 def _load(file: Path) -> dict[str, DatasetStatus]:
     try:
-        if (data := read_whole(file, FILE_BYTES_MAX)) is None:
+        if (data := read_whole(file, DATASETS_FILE_BYTES_MAX)) is None:
             return {}
-        saved = unseal_message(data_pb2.DatasetStatuses, _KIND, _VERSION, data, FILE_BYTES_MAX)
+        saved = unseal_message(
+            data_pb2.DatasetStatuses, _KIND, _VERSION, data, DATASETS_FILE_BYTES_MAX
+        )
     except LocalError as error:
         otherwise = f"cannot use {file}: {error}; delete it, and other trusted nodes restore it"
         raise unusable(file, error, otherwise) from None

@@ -38,7 +38,7 @@ from p2pnet.v1 import common_pb2, data_pb2
 logger = logging.getLogger(__name__)
 
 COPIES = 3
-DATASETS_MAX = 256
+STORED_DATASETS_MAX = 256
 KEPT_BYTES_MAX = 32 << 30  # of all datasets, on this disk
 UPKEEP_S = 20.0
 SPARE_S = 3600.0  # how long a surplus holder keeps its copy
@@ -174,7 +174,7 @@ class DatasetService:
             return "this peer contributes no storage"
         if why := self._serves(dataset.dataset_id, dataset.about.owner):
             return why
-        if dataset.dataset_id in self._busy or len(self._kept) >= DATASETS_MAX:
+        if dataset.dataset_id in self._busy or len(self._kept) >= STORED_DATASETS_MAX:
             return "this peer is busy with datasets"
         kept = sum(held.about.size_bytes for held in self._kept.values())
         if kept + dataset.about.size_bytes > KEPT_BYTES_MAX:

@@ -35,7 +35,7 @@ from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.frozen import frozen_states
 from p2pnet.log.history import History
-from p2pnet.log.replication.single_replica import CALL_TIMEOUT_S, read_from_any
+from p2pnet.log.replication.single_replica import SLOT_TIMEOUT_S, read_from_any
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.records.manifest import check_network_id, open_manifest
@@ -46,13 +46,13 @@ from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, vnode_pb2
 logger = logging.getLogger(__name__)
 
 FIRST_CHECK_S, CHECK_EVERY_S_MAX, CHECK_GROWTH = 5.0, 1800.0, 4
-SAVE_EVERY_S = 5.0
+SAVE_OWNERS_S = 5.0
 LOOKUP_TIMEOUT_S = 5.0
 HINT_TRIES, HINT_RETRY_S = 3, 0.5  # replicas learn of a cancellation a moment after its owner
 HINT_AGAIN_S = 10.0  # repeated hints about a network are refused for this long
-HINTS_MAX = 256
-LOGS_MAX = 16_384  # how many logs are remembered as read
-FILE_BYTES_MAX = 64 << 20
+HINTED_MAX = 256
+READ_LOGS_MAX = 16_384  # how many logs are remembered as read
+OWNERS_FILE_BYTES_MAX = 64 << 20
 _KIND, _VERSION = b"ownr", 1
 
 Listings = Sequence[tuple[str, log_pb2.LogSummary]]
@@ -111,7 +111,7 @@ class GarbageCollector:
             return vnode_pb2.ReclaimReply()
         if now < self._hinted_at.get(network_id, -math.inf) + HINT_AGAIN_S:
             raise RefusedError("this peer has just checked that network", code=BUSY)
-        keep_latest(self._hinted_at, network_id, now, HINTS_MAX)
+        keep_latest(self._hinted_at, network_id, now, HINTED_MAX)
         self._needs.withdraw(network_id, caller.peer_id)
         self._hinted.set()  # check again soon: blobs may be in transit, or this sweep may fail
         for _ in range(HINT_TRIES):
@@ -198,7 +198,7 @@ class GarbageCollector:
                 if (signed := self._manifests.get(network_id)) is None:
                     replicas = [replica for replica, _ in listings]
                     signed = (await read_from_any(self._swarm, network_id, replicas)).manifest
-                    keep_latest(self._manifests, network_id, signed, LOGS_MAX)
+                    keep_latest(self._manifests, network_id, signed, READ_LOGS_MAX)
                 if signed and not community.why_excluded(signed):
                     found |= dict.fromkeys(open_manifest(signed).predecessors)
         return found
@@ -246,12 +246,12 @@ class GarbageCollector:
                 self._needs.require(history.network_id, ref.digest)
         for ref in history.journals:
             self._needs.adopt(history.network_id, ref.digest)
-        keep_latest(self._read, history.network_id, None, LOGS_MAX)
+        keep_latest(self._read, history.network_id, None, READ_LOGS_MAX)
 
     async def _save_periodically(self) -> None:
         """Saves off the commit path. What a crash loses is recovered from the networks' logs."""
         while True:
-            await asyncio.sleep(SAVE_EVERY_S)
+            await asyncio.sleep(SAVE_OWNERS_S)
             await self._save()
 
     async def _save(self) -> None:
@@ -292,16 +292,16 @@ async def _list_logs(
     swarm: Peers, peers: Collection[str], network_id: str = ""
 ) -> dict[str, log_pb2.ListLogsReply]:
     request = log_pb2.ListLogsRequest(name=network_id)
-    return await ask_each(peers, lambda peer: swarm.call(peer, request, timeout_s=CALL_TIMEOUT_S))
+    return await ask_each(peers, lambda peer: swarm.call(peer, request, timeout_s=SLOT_TIMEOUT_S))
 
 
 def _load(file: Path) -> dict[str, Owner]:
     """Loads the saved owners; returns none on an error, as most can be recovered from the logs."""
     try:
-        data = read_whole(file, FILE_BYTES_MAX)
+        data = read_whole(file, OWNERS_FILE_BYTES_MAX)
         if data is None:
             return {}
-        kept = unseal_message(kept_pb2.KeptBlobOwners, _KIND, _VERSION, data, FILE_BYTES_MAX)
+        kept = unseal_message(kept_pb2.KeptBlobOwners, _KIND, _VERSION, data, OWNERS_FILE_BYTES_MAX)
     except LocalError as error:
         logger.warning("ignoring the owners of stored states in %s: %s", file, error)
         return {}

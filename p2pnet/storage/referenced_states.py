@@ -15,8 +15,8 @@ from p2pnet.log.stores import open_store
 from p2pnet.storage.blob_store import StateStore, open_state
 from p2pnet.v1 import common_pb2
 
-GRACE_S = 3600.0  # a state may be stored long before its commit, or be in use by a reader
-_BYTES_MAX = 64 << 30
+UNREFERENCED_S = 3600.0  # a state may be stored long before its commit, or be in use by a reader
+_STORE_BYTES_MAX = 64 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,8 +76,8 @@ def clean(url: str, *, now: float | None = None) -> int:
     Raises:
         LocalError: a log is damaged or cannot be read; then nothing is deleted.
     """
-    store = open_state(url, _BYTES_MAX)
-    old = (time.time() if now is None else now) - GRACE_S
+    store = open_state(url, _STORE_BYTES_MAX)
+    old = (time.time() if now is None else now) - UNREFERENCED_S
     # Listed before the logs are read, so that a state stored in between is not a candidate.
     candidates = [digest for digest, at in store.written_at().items() if at < old]
     networks = stored_networks(url)
@@ -91,7 +91,7 @@ def clean(url: str, *, now: float | None = None) -> int:
 
 def damaged(url: str, network: StoredNetwork) -> list[tuple[int, str]]:
     """The states of a network that are missing or damaged, as (step, VNode)."""
-    store: StateStore = open_state(url, _BYTES_MAX)
+    store: StateStore = open_state(url, _STORE_BYTES_MAX)
     found = []
     for step, states in network.steps.items():
         for vnode, ref in sorted(states.items()):

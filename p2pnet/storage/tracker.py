@@ -16,13 +16,13 @@ from enum import IntEnum
 from p2pnet.base.core import keep_latest
 from p2pnet.storage.chunk_picker import Patience, some_of
 
-BLOBS_MAX, PEERS_MAX = 1024, 256  # remembered, and for each blob
+BLOBS_MAX, TRACKED_PEERS_MAX = 1024, 256  # remembered, and for each blob
 NAMED_PEERS = 16
-# The chunks on their way are WINDOW_MIN, plus those that arrived in the last WINDOW_S. By Little's
-# law, that fills a fast link, and keeps the time of each chunk short on a slow one.
+# The chunks on their way are WINDOW_MIN, plus those that arrived in the last GRANT_WINDOW_S. By
+# Little's law, that fills a fast link, and keeps the time of each chunk short on a slow one.
 # Chunks that took longer than QUEUED_S shared a full link. They arrive together, and would widen
 # the window each time.
-WINDOW_MIN, WINDOW_S, QUEUED_S = 3, 0.5, 1.5
+WINDOW_MIN, GRANT_WINDOW_S, QUEUED_S = 3, 0.5, 1.5
 GRANT_MAX = 16  # chunks
 # A chunk is not sent again for SPREAD_S after it has arrived, times the square of the copies of its
 # blob that were sent since the last quiet time of SPREAD_S_MAX.
@@ -73,7 +73,7 @@ class Tracker:
         keep_latest(self._askers, peer_id, now, 2)
         self.sent(key, now, now)
         if serves:
-            keep_latest(blob.peers, peer_id, None, PEERS_MAX)
+            keep_latest(blob.peers, peer_id, None, TRACKED_PEERS_MAX)
         else:
             blob.peers.pop(peer_id, None)
 
@@ -112,7 +112,7 @@ class Tracker:
 
     def grant(self, now: float) -> list[tuple[Key, int]]:
         """The downloads that may now fetch chunks, first come, first served."""
-        while self._arrivals and self._arrivals[0] < now - WINDOW_S:
+        while self._arrivals and self._arrivals[0] < now - GRANT_WINDOW_S:
             self._arrivals.popleft()
         since = now - self._patience.seconds
         self._granted = {key: grant for key, grant in self._granted.items() if grant[1] >= since}

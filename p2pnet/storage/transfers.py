@@ -23,7 +23,7 @@ from p2pnet.base.units import format_size
 from p2pnet.base.waits import Wait, waiting
 from p2pnet.errors import ForgedError, P2PNetError, RefusedError, ResourceError, UnreachableError
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, clip
-from p2pnet.net.rpc.channel import MESSAGE_BYTES_MAX, Stream
+from p2pnet.net.rpc.channel import GRPC_BYTES_MAX, Stream
 from p2pnet.v1 import common_pb2, data_pb2, vnode_pb2
 
 M = TypeVar("M", bound=Message)
@@ -31,15 +31,15 @@ M = TypeVar("M", bound=Message)
 CHUNK_BYTES = 512 << 10  # the fastest of 256 KiB to 1 MiB, measured
 BLOB_BYTES_MAX = 4 << 30
 LARGE_BYTES = 16 << 20  # larger blobs are streamed from and to files
-TRANSFER_TIMEOUT_S = 20.0  # plus the transfer time at SLOWEST_BYTES_S
+TRANSFER_TIMEOUT_S = 20.0  # plus the transfer time at BLOB_BYTES_PER_S_MIN
 CAN_COMPRESS = all(map(find_spec, ("numpy", "zstandard")))  # not in a light install
-SLOWEST_BYTES_S = 64 << 10
+BLOB_BYTES_PER_S_MIN = 64 << 10
 CALL_S_MAX = 300.0  # for one call of a download, and for one chunk of an upload
 
 
 def transfer_s(size_bytes: int) -> float:
     """The timeout for transferring a blob of this size."""
-    return TRANSFER_TIMEOUT_S + size_bytes / SLOWEST_BYTES_S
+    return TRANSFER_TIMEOUT_S + size_bytes / BLOB_BYTES_PER_S_MIN
 
 
 def while_progressing(holders: Sequence[str], into: IO[bytes]) -> Iterator[str]:
@@ -132,7 +132,7 @@ def data_of(chunk: vnode_pb2.BlobChunk) -> bytes | bytearray:
         return chunk.data
     from p2pnet.hops import tensors
 
-    return tensors.decompressed(chunk.data, min(chunk.unpacked_bytes, MESSAGE_BYTES_MAX))
+    return tensors.decompressed(chunk.data, min(chunk.unpacked_bytes, GRPC_BYTES_MAX))
 
 
 async def append(file: IO[bytes], data: bytes | bytearray) -> None:
@@ -330,7 +330,7 @@ class Transfers(ABC):
                     is_resumed = False  # the wrong bytes may be another peer's
                     into.truncate(into.seek(0))
                 elif into.tell() - request.offset < max(
-                    CHUNK_BYTES, SLOWEST_BYTES_S * (clock.now() - began)
+                    CHUNK_BYTES, BLOB_BYTES_PER_S_MIN * (clock.now() - began)
                 ):
                     raise UnreachableError(f"peer {short(peer_id)} sends a state too slowly")
         except ForgedError:

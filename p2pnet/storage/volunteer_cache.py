@@ -25,10 +25,10 @@ from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)
 
-CHECK_EVERY_S = 60.0
+EVICT_EVERY_S = 60.0
 WEIGHTS_KEPT_S, DATA_KEPT_S = 600.0, 24 * 3600.0  # after their last use
-ASK_AGAIN_S = 3600.0  # about blobs that could not be deleted
-LOOKUP_TIMEOUT_S = 10.0
+DELETE_RETRY_S = 3600.0  # about blobs that could not be deleted
+SLOW_LOOKUP_S = 10.0
 
 
 class VolunteerCache:
@@ -57,7 +57,7 @@ class VolunteerCache:
         await asyncio.sleep(WEIGHTS_KEPT_S)  # a job may go on after a restart
         while True:
             await self.evict()
-            await asyncio.sleep(CHECK_EVERY_S)
+            await asyncio.sleep(EVICT_EVERY_S)
 
     async def evict(self) -> None:
         """Deletes what is no longer needed. Only that costs requests, mostly once."""
@@ -78,7 +78,7 @@ class VolunteerCache:
                 continue
             if now < self._ask_at.get(owner, now):
                 continue
-            self._ask_at[owner] = now + ASK_AGAIN_S
+            self._ask_at[owner] = now + DELETE_RETRY_S
             try:
                 is_spare = await self._is_spare(community, owner, unused_s)
             except P2PNetError as error:
@@ -91,7 +91,7 @@ class VolunteerCache:
     async def _is_spare(self, community: Community, owner: str, unused_s: float) -> bool:
         """Whether a dataset or network can go, since the trusted nodes have it."""
         swarm = self._swarm
-        records = await swarm.find_records(dataset_key(owner), timeout_s=LOOKUP_TIMEOUT_S)
+        records = await swarm.find_records(dataset_key(owner), timeout_s=SLOW_LOOKUP_S)
         if any(record.author in community.trusted for record in records):
             return unused_s >= DATA_KEPT_S
         history = await read_from_any(swarm, owner, community.trusted)

@@ -27,7 +27,7 @@ from dht_samples import CLAIMANT, WALL_MS, allocation_record, keypair, manifest
 from fault_proxy import PERFECT, Proxy, Quality, link
 
 from p2pnet.dht import routing_table
-from p2pnet.dht.dht_shell import TIMEOUT_S, Dht
+from p2pnet.dht.dht_shell import DHT_TIMEOUT_S, Dht
 from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import open_network
 from p2pnet.records.keyspace import vnode_key
@@ -51,14 +51,14 @@ class Profile:
     must: float = math.inf
     cut: int = 0  # the number of half-open links
     short: bool = False
-    timeout_s: float = TIMEOUT_S  # per operation
+    timeout_s: float = DHT_TIMEOUT_S  # per operation
 
 
 PROFILES = (
-    Profile("16 ms/0.1 %", link(0.016, 0.001), must=TIMEOUT_S, short=True),
-    Profile("50 ms/1 %", link(0.05, 0.01), must=TIMEOUT_S),
-    Profile("150 ms/2 %", link(0.15, 0.02), must=TIMEOUT_S),
-    Profile("300 ms/5 %", link(0.3, 0.05), must=TIMEOUT_S, short=True),
+    Profile("16 ms/0.1 %", link(0.016, 0.001), must=DHT_TIMEOUT_S, short=True),
+    Profile("50 ms/1 %", link(0.05, 0.01), must=DHT_TIMEOUT_S),
+    Profile("150 ms/2 %", link(0.15, 0.02), must=DHT_TIMEOUT_S),
+    Profile("300 ms/5 %", link(0.3, 0.05), must=DHT_TIMEOUT_S, short=True),
     Profile(
         "600 ms/5 %, bursts of 1 s every 4 s",
         link(0.6, 0.05, burst_s=1.0, every_s=4.0),

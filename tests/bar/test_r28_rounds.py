@@ -55,7 +55,7 @@ def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch
 
 
 def test_r28_mutant_that_waits_for_stragglers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rounds, "PATIENCE", 1e6)
+    monkeypatch.setattr(rounds, "STRAGGLER_PATIENCE", 1e6)
     failures = SCENARIO.play(100, 0).failures
     assert any("a round takes" in failure for failure in failures), failures
 

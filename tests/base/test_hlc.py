@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from p2pnet.base.clock import SKEWED_PEERS_MAX, Causality
 from p2pnet.base.hlc import (
     AHEAD_MS_MAX,
-    COUNTER_MAX,
+    TICKS_MAX,
     WALL_MS_MAX,
     HybridClock,
     Timestamp,
@@ -22,7 +22,7 @@ from p2pnet.errors import MalformedError
 HOUR_MS = 3_600_000
 NOW_MS = 1_764_000_000_000
 timestamps = st.builds(
-    Timestamp, st.integers(0, WALL_MS_MAX), st.integers(0, COUNTER_MAX)
+    Timestamp, st.integers(0, WALL_MS_MAX), st.integers(0, TICKS_MAX)
 )  # any value that the text form can hold
 
 
@@ -79,7 +79,7 @@ def test_counter_increases_when_the_wall_clock_stalls_or_goes_back() -> None:
 
 def test_counter_overflow_advances_the_millisecond() -> None:
     clock = HybridClock()
-    assert clock.merge(Timestamp(NOW_MS, COUNTER_MAX), NOW_MS)
+    assert clock.merge(Timestamp(NOW_MS, TICKS_MAX), NOW_MS)
     assert clock.tick(NOW_MS) == Timestamp(NOW_MS + 1, 0)
 
 

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from p2pnet.base import backoff
-from p2pnet.base.backoff import AT_ONCE, RETRY_MAX_S, RetrySchedule
+from p2pnet.base.backoff import RETRY_MAX_S, TRIED_AT_ONCE, RetrySchedule
 
 NAMES = [f"peer {n}" for n in range(40)]
 
@@ -42,14 +42,14 @@ def live(
 def test_all_peers_are_tried_promptly_with_bounded_concurrency() -> None:
     them = RetrySchedule(NAMES, random.Random(1), 0.0)
     first = them.due(0.0, never)
-    assert len(first) == AT_ONCE
+    assert len(first) == TRIED_AT_ONCE
     assert them.due(100.0, never) == []
     assert them.deadline() is None, "a running attempt must end first"
     assert not them.all_tried
     for name in first:
         them.ended(name, 0.0, reached=False, alone=True)
     second = them.due(0.0, never)
-    assert len(second) == AT_ONCE
+    assert len(second) == TRIED_AT_ONCE
     assert not set(first) & set(second)
 
 

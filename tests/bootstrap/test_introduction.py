@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.introduction import (
-    ADDRS_MAX,
     CHOSEN_MAX,
-    SIGNED_BYTES_MAX,
+    ENCODED_BYTES_MAX,
+    INTRODUCED_ADDRS_MAX,
     VALID_S_MAX,
     choose,
     make_introduction,
@@ -107,7 +107,7 @@ def test_swarm_name_is_validated(name: str) -> None:
         (["/ip4/1.1.1.1/udp/1/quic-v1", "nonsense", "", PUBLIC, PUBLIC], [PUBLIC]),
         ([f"{PUBLIC}/p2p/{keypair(1).peer_id}"], [PUBLIC]),
         ([f"/ip4/10.0.0.{n}/tcp/1" for n in range(40)] + [PUBLIC],
-         [PUBLIC] + [f"/ip4/10.0.0.{n}/tcp/1" for n in range(ADDRS_MAX - 1)]),
+         [PUBLIC] + [f"/ip4/10.0.0.{n}/tcp/1" for n in range(INTRODUCED_ADDRS_MAX - 1)]),
         ([], []),
     ],
 )  # fmt: skip
@@ -134,10 +134,13 @@ MALFORMED: dict[str, Callable[[], bytes]] = {
     "text": lambda: b"join us",
     "no body": lambda: keypair(1).sign(keys.INTRODUCTION, b"\xff").SerializeToString(),
     "empty body": lambda: keypair(1).sign(keys.INTRODUCTION, b"").SerializeToString(),
-    "too long": lambda: made() + bytes(SIGNED_BYTES_MAX),
+    "too long": lambda: made() + bytes(ENCODED_BYTES_MAX),
     "no address": lambda: signed_by(1, addrs=[]),
     "many addresses": lambda: signed_by(
-        1, addrs=[f"/ip4/10.0.0.{n}/tcp/1/p2p/{keypair(1).peer_id}" for n in range(ADDRS_MAX + 1)]
+        1, addrs=[
+f"/ip4/10.0.0.{n}/tcp/1/p2p/{keypair(1).peer_id}"
+for n in range(INTRODUCED_ADDRS_MAX + 1)
+]
     ),
     "a long address": lambda: signed_by(
         1, addrs=[f"/dns4/{'.'.join(['a' * 50] * 5)}/tcp/1/p2p/{keypair(1).peer_id}"]

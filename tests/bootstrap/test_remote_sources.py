@@ -132,7 +132,7 @@ def test_a_url_without_a_list_is_an_error_unless_there_are_other_peers(
 
 
 def test_a_silent_server_has_a_deadline(site: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote, "DEADLINE_S", 0.1)
+    monkeypatch.setattr(remote, "FETCH_DEADLINE_S", 0.1)
     with pytest.raises(UsageError, match=r"no complete answer within 0\.1 s"):
         read_all([f"{site}/silent"])
 

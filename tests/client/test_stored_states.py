@@ -20,7 +20,7 @@ from p2pnet.log import compaction
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.stores import open_store
 from p2pnet.storage.blob_store import open_state
-from p2pnet.storage.referenced_states import GRACE_S, clean, damaged, stored_networks
+from p2pnet.storage.referenced_states import UNREFERENCED_S, clean, damaged, stored_networks
 from p2pnet.v1 import log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -50,7 +50,7 @@ async def test_unused_states_are_deleted_after_a_grace_period(url: str, tmp_path
         await train(session, first, STEPS)
         await train(session, second, SNAPSHOT_EVERY)
         assert clean(url) == 0, "all are new"
-        later = time.time() + 2 * GRACE_S
+        later = time.time() + 2 * UNREFERENCED_S
         found = {stored.name: stored for stored in stored_networks(url)}
         assert list(found["small"].steps) == [STEPS - SNAPSHOT_EVERY, STEPS]
         assert list(found["second"].steps) == [0, SNAPSHOT_EVERY]
@@ -70,7 +70,7 @@ async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Pat
         networks = [await submit(session, swarm["a"].peer_id, name=name) for name in ("a", "b")]
         for network in networks:  # both reach the same states
             await train(session, network, SNAPSHOT_EVERY)
-        later = time.time() + 2 * GRACE_S
+        later = time.time() + 2 * UNREFERENCED_S
         await ownership.cancel(session, networks[0], keypair_of("owner"))
         clean(url, now=later)
         assert [damaged(url, network) for network in stored_networks(url)] == [[], []]
@@ -146,17 +146,17 @@ async def test_damaged_log_is_reported_and_nothing_is_deleted(tmp_path: Path) ->
     assert damaged(url, stored) == [(STEPS, "fc1")]
     (shared / "log" / network.network_id / "00000002.entry").write_bytes(b"garbage")
     with pytest.raises(LocalError, match="log is damaged"):
-        clean(url, now=time.time() + 2 * GRACE_S)
+        clean(url, now=time.time() + 2 * UNREFERENCED_S)
 
 
 @pytest.mark.more
 async def test_log_with_large_entries_is_compacted_every_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(compaction, "BYTES_MAX", 4000)
+    monkeypatch.setattr(compaction, "TAIL_BYTES_MAX", 4000)
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, hosts_min=1)
         await train(session, network, 4 * STEPS)
         log = swarm["a"].log_replica.histories()[0].entries
-        assert sum(entry.ByteSize() for entry in log[1:]) < 2 * compaction.BYTES_MAX
+        assert sum(entry.ByteSize() for entry in log[1:]) < 2 * compaction.TAIL_BYTES_MAX

@@ -80,7 +80,7 @@ def test_cancelled_and_failed_runs_leave_nothing(tmp_path):
 
 
 def test_leftovers_and_old_entries_are_deleted_while_in_use(tmp_path, monkeypatch):
-    monkeypatch.setattr(token_cache, "ENTRIES_MAX", 2)
+    monkeypatch.setattr(token_cache, "CACHED_ENTRIES_MAX", 2)
     (tmp_path / "owner").write_bytes(bytes(32))
     folder = tmp_path / "tokens"
     oldest = entry(folder, "a")

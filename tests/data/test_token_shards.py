@@ -88,7 +88,7 @@ def test_readers_of_arrays_and_of_older_formats_ask_for_an_update():
 
 
 def test_too_many_tokens_are_refused(monkeypatch):
-    monkeypatch.setattr(token_shards, "BYTES_MAX", 100)
+    monkeypatch.setattr(token_shards, "TOKENS_BYTES_MAX", 100)
     with pytest.raises(UsageError, match="has 99 tokens, but a dataset has up to"):
         stored(write_samples([(range(100), None)], 100))
 

@@ -22,8 +22,8 @@ from p2pnet.gossip.gossip_events import (
     SyncWith,
 )
 from p2pnet.gossip.member_ring import (
-    DEPTH_MAX,
     EMPTY,
+    RING_DEPTH_MAX,
     Entry,
     Ring,
     Roster,
@@ -86,11 +86,11 @@ def test_copy_on_write_roster_behaves_like_a_plain_one(
                 roster.put(peer_id, entry(number, state, sequence))
             elif roster.get(peer_id) is not None:
                 roster.drop(peer_id)
-        shared.digests.get(DEPTH_MAX, bucket(peer_id, DEPTH_MAX))
+        shared.digests.get(RING_DEPTH_MAX, bucket(peer_id, RING_DEPTH_MAX))
     assert list(shared.members()) == list(own.members())
     assert (len(shared), shared.live) == (len(own), own.live)
     assert shared.longest_gone() == own.longest_gone()
-    for depth in (0, 4, DEPTH_MAX):
+    for depth in (0, 4, RING_DEPTH_MAX):
         assert digests(shared, depth) == digests(own, depth)
     shared.check()
     own.check()

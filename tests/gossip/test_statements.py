@@ -14,7 +14,7 @@ from scale import examples
 from p2pnet.base import keys
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.gossip.messages import (
-    MESSAGE_BYTES_MAX,
+    GOSSIP_BYTES_MAX,
     STATEMENTS_MAX,
     Kinds,
     StatementBatch,
@@ -170,7 +170,7 @@ def test_an_accusation_out_of_bounds_is_malformed(subject: str, incarnation: int
 
 def test_messages_are_bounded() -> None:
     with pytest.raises(MalformedError):
-        read_message(bytes(MESSAGE_BYTES_MAX + 1))
+        read_message(bytes(GOSSIP_BYTES_MAX + 1))
     many = [b""] * (STATEMENTS_MAX + 1)
     with pytest.raises(MalformedError):
         read_message(write_message(Kinds.KIND_NEWS, Versions(), accusations=many))

@@ -296,7 +296,7 @@ async def test_caller_that_violates_the_protocol_loses_its_stream() -> None:
 
 
 async def test_streams_per_caller_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hops_shell, "STREAMS_MAX", 1)
+    monkeypatch.setattr(hops_shell, "CALLER_STREAMS_MAX", 1)
 
     async with a_host(serving().method) as (_, hops, contact, dialer):
         await hops.hop(contact, train(), b"x", timeout_s=5)

@@ -17,10 +17,10 @@ from p2pnet.errors import MalformedError
 from p2pnet.hops.frames import (
     DATA_BYTES_MAX,
     EXCHANGES_MAX,
+    OUTBOX_MAX,
     PARTS_FREE,
     PAYLOAD_BYTES_MAX,
     QUOTA_BYTES,
-    WAITING_MAX,
     Outbox,
     Quota,
     Request,
@@ -380,7 +380,7 @@ def test_frame_headers_count_against_the_quota() -> None:
 
 def test_unread_refusals_are_bounded() -> None:
     answerer = taking(10, a_room(exchanges_max=0))
-    for id in range(1, WAITING_MAX + 2):
+    for id in range(1, OUTBOX_MAX + 2):
         assert not answerer.outbox.is_full
         receive_all(answerer, [head(id, 0)])
     assert answerer.outbox.is_full

@@ -15,7 +15,7 @@ from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.hosting.tenancy_events import ReadLog
-from p2pnet.vnode.hosting.tenancy_shell import READ_TIMEOUT_S, Logs
+from p2pnet.vnode.hosting.tenancy_shell import READ_LOG_S, Logs
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -57,7 +57,7 @@ def opened(monkeypatch: pytest.MonkeyPatch) -> list[FakeLog]:
     return logs
 
 
-def new_cache(logs_max: int = cache.LOGS_MAX) -> LogCache:
+def new_cache(logs_max: int = cache.CACHED_LOGS_MAX) -> LogCache:
     return LogCache(None, logs_max)  # type: ignore[arg-type]
 
 
@@ -79,7 +79,7 @@ async def test_least_recently_used_log_is_evicted(opened: list[FakeLog]) -> None
 async def test_total_size_is_bounded(
     opened: list[FakeLog], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cache, "BYTES_MAX", 25)
+    monkeypatch.setattr(cache, "LOG_CACHE_BYTES_MAX", 25)
     logs = new_cache()
 
     for network_id in IDS[:3]:
@@ -144,11 +144,11 @@ async def test_read_by_a_host_times_out_and_resumes(opened: list[FakeLog]) -> No
     logs, wanted = Logs(None), ReadLog(IDS[0], MANIFEST, 1, ())  # type: ignore[arg-type]
 
     await logs.read(wanted)
-    opened[0].takes_s = 2 * READ_TIMEOUT_S
+    opened[0].takes_s = 2 * READ_LOG_S
     began = asyncio.get_running_loop().time()
     with pytest.raises(UnreachableError, match="and continues"):
         await logs.read(wanted)
-    assert asyncio.get_running_loop().time() - began == pytest.approx(READ_TIMEOUT_S)
+    assert asyncio.get_running_loop().time() - began == pytest.approx(READ_LOG_S)
     opened[0].takes_s = 0.0
     await logs.read(wanted)
     assert len(opened) == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pnet.net.connection_limits import group_of, surplus
-from p2pnet.net.rpc.throttle import ALONE_S, BURST, CALLERS_MAX, CALLS_PER_S, CallThrottle
+from p2pnet.net.rpc.throttle import ALONE_S, BURST, CALLS_PER_S, THROTTLED_MAX, CallThrottle
 
 
 @pytest.mark.parametrize(
@@ -48,6 +48,6 @@ def test_flooding_caller_waits_and_others_do_not() -> None:
 
 def test_callers_are_forgotten() -> None:
     turns = CallThrottle()
-    for number in range(2 * CALLERS_MAX):
+    for number in range(2 * THROTTLED_MAX):
         turns.wait_s(str(number), 0.0)
-    assert len(turns._due) == CALLERS_MAX
+    assert len(turns._due) == THROTTLED_MAX

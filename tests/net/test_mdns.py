@@ -16,7 +16,7 @@ from zeroconf import ServiceInfo
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import MalformedError
 from p2pnet.net import mdns
-from p2pnet.net.mdns import ADDRS_MAX, SERVICE, from_text, local_addrs, to_text
+from p2pnet.net.mdns import MDNS_ADDRS_MAX, SERVICE_TYPE, from_text, local_addrs, to_text
 from p2pnet.net.network import PeerInfo
 
 PEER = KeyPair.from_seed(b"p" * 32).peer_id
@@ -25,7 +25,7 @@ ADDRS = ("/ip4/192.168.1.7/tcp/4001", "/ip4/10.0.0.7/tcp/4001")
 
 
 def info(text: bytes) -> ServiceInfo:
-    return ServiceInfo(SERVICE, f"some.{SERVICE}", 4001, properties=text)
+    return ServiceInfo(SERVICE_TYPE, f"some.{SERVICE_TYPE}", 4001, properties=text)
 
 
 def test_only_local_networks_are_searched() -> None:
@@ -47,13 +47,13 @@ def test_we_parse_py_libp2ps_record() -> None:
         SimpleNamespace(is_suitable_for_mdns=PeerBroadcaster.is_suitable_for_mdns),
         [*ADDRS, "/ip4/10.0.0.7/udp/4001/quic-v1"], [], 0, PEER,
     )  # fmt: skip
-    text = ServiceInfo(SERVICE, f"some.{SERVICE}", 4001, properties=properties).text
+    text = ServiceInfo(SERVICE_TYPE, f"some.{SERVICE_TYPE}", 4001, properties=properties).text
     assert text is not None
     assert from_text(text) == PeerInfo(PEER, ADDRS)
 
 
 def test_record_with_no_peer_or_several_is_refused() -> None:
-    assert len(from_text(to_text(PEER, ADDRS) * 9).addrs) <= ADDRS_MAX
+    assert len(from_text(to_text(PEER, ADDRS) * 9).addrs) <= MDNS_ADDRS_MAX
     for text in (
         b"",
         b"\xffdnsaddr=",
@@ -75,8 +75,8 @@ def test_peer_with_a_new_name_per_response_hides_no_other_peer(
     found: list[PeerInfo] = []
     listener = mdns._Listener(found.append)
     for number in range(300):
-        texts[name := f"{number}.{SERVICE}"] = to_text(PEER, ADDRS)
-        listener.add_service(None, SERVICE, name)  # type: ignore[arg-type]
+        texts[name := f"{number}.{SERVICE_TYPE}"] = to_text(PEER, ADDRS)
+        listener.add_service(None, SERVICE_TYPE, name)  # type: ignore[arg-type]
     texts["newcomer"] = to_text(OTHER, ADDRS)
-    listener.add_service(None, SERVICE, "newcomer")  # type: ignore[arg-type]
+    listener.add_service(None, SERVICE_TYPE, "newcomer")  # type: ignore[arg-type]
     assert found[-1] == PeerInfo(OTHER, ADDRS)

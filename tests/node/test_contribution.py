@@ -19,12 +19,12 @@ from p2pnet.errors import UsageError
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.node.contribution import (
-    BUSY,
     BUSY_S,
     BY_OWNER,
     CALM_S,
     METERED,
     ON_BATTERY,
+    OTHER_WORK,
     Broken,
     Contribution,
     Event,
@@ -212,7 +212,7 @@ def test_only_sustained_load_causes_a_pause() -> None:
     busy, idle = observed(busy=0.9), observed(busy=0.1)
     assert play(core, (0, busy), (BUSY_S - 1, busy), (BUSY_S, idle), (BUSY_S + 1, busy)) == []
     began = BUSY_S + 1
-    assert play(core, (began + BUSY_S, busy)) == [Pause(BUSY, at_once=False)]
+    assert play(core, (began + BUSY_S, busy)) == [Pause(OTHER_WORK, at_once=False)]
     assert play(core, (100, idle), (101, busy), (102, idle), (101 + CALM_S, idle)) == []
     assert play(core, (102 + CALM_S, idle)) == [Resume()]
 

@@ -200,7 +200,7 @@ def test_frequent_events_do_not_evict_rare_ones(
 ) -> None:
     bus = EventBus(tmp_path / "events.jsonl")
     bus.emit("claimed", epoch=1)
-    for step in range(event_bus.KEPT_MAX + 1):
+    for step in range(event_bus.EVENTS_KEPT_MAX + 1):
         bus.emit("decided", step=step)
     bus.emit("committed", step=20)
     bus.close()

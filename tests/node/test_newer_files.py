@@ -58,7 +58,7 @@ def _stored_entry(file: Path) -> object:
 
 def _dataset(file: Path) -> object:
     about = records_pb2.Dataset(owner=KEY.public_key).SerializeToString(deterministic=True)
-    file.write_bytes(signed(keys.DATASET, about).SerializeToString())
+    file.write_bytes(signed(keys.DATASET_DESCRIPTOR, about).SerializeToString())
     peers: Any = SimpleNamespace(keypair=KEY)
     return DatasetService(peers, None, file.parent)  # type: ignore[arg-type]
 
@@ -87,8 +87,10 @@ READERS: dict[str, Callable[[Path], object]] = {
     "keeper": _log_replica,
     "entry": _stored_entry,
     "dataset": _dataset,
-    "members": _sealed(members.KIND, members.parse),
-    "records": _sealed(snapshot.KIND, lambda data: snapshot.parse(data, lambda: 0, open_record)),
+    "members": _sealed(members.PEERS_KIND, members.parse),
+    "records": _sealed(
+        snapshot.STORE_KIND, lambda data: snapshot.parse(data, lambda: 0, open_record)
+    ),
     "state": _state,
     "hosting": _sealed(b"host", lambda data: unseal_position(NETWORK, data)),
 }

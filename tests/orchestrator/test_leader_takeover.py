@@ -12,12 +12,12 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
 from p2pnet.orchestrator.controller_events import CallHost, HostFailed, HostReplied
 from p2pnet.orchestrator.leader_takeover import (
-    ASK_EVERY_S,
     DENIED_MAX,
     DEPARTED_GRACE_S,
     DEPARTED_S,
+    LEASE_POLL_S,
     SILENT_MAX,
-    TRY_S,
+    TAKEOVER_S,
     TURN_S,
     UNSEEN_GRACE_S,
     Alive,
@@ -130,14 +130,14 @@ def test_dead_candidates_are_not_waited_for() -> None:
 def test_live_orchestrator_without_the_lease_is_replaced(answer: Answer, times: int) -> None:
     one = TakeoverDriver(HEIRS[0])
     one.run(60.0, answer)
-    assert one.taken_at()[0] == pytest.approx(ASK_EVERY_S * times)
+    assert one.taken_at()[0] == pytest.approx(LEASE_POLL_S * times)
 
 
 def test_one_reply_resets_the_timeouts() -> None:
     one = TakeoverDriver(HEIRS[0])
     for turn in range(50):
         answer = holds if turn % SILENT_MAX == SILENT_MAX - 1 else is_silent
-        one.run(ASK_EVERY_S * (turn + 1), answer)
+        one.run(LEASE_POLL_S * (turn + 1), answer)
     assert one.taken_at() == []
 
 
@@ -192,7 +192,7 @@ def test_failed_takeover_is_retried() -> None:
     one.feed(Failed(NETWORK))
     one.run(5.0)
     assert len(one.taken_at()) == 2  # once more after its turn
-    one.run(5.0 + 2 * TRY_S)
+    one.run(5.0 + 2 * TAKEOVER_S)
     assert len(one.taken_at()) == 4
 
 

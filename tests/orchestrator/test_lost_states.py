@@ -11,7 +11,7 @@ from test_controller_replicas import ALONE, Swarm, primary
 from p2pnet.log.new_entries import new_access
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import Phase
-from p2pnet.orchestrator.lost_states import APART_S, LostStates
+from p2pnet.orchestrator.lost_states import CONFIRM_LOSS_S, LostStates
 from p2pnet.records.access import Access
 
 
@@ -27,9 +27,9 @@ def test_lost_states_roll_back_one_commit_and_are_reported() -> None:
     train_until(swarm, 20, 20)
     swarm.lost_step = 20
     swarm.dies(primary(swarm))
-    swarm.run(swarm.now + APART_S / 2)
+    swarm.run(swarm.now + CONFIRM_LOSS_S / 2)
     assert swarm.core.network.committed_step == 20  # the states may reappear soon
-    swarm.run(swarm.now + APART_S)
+    swarm.run(swarm.now + CONFIRM_LOSS_S)
     rolled = [note for note in swarm.effects_of(m.EmitEvent) if note.event == "rolled_back"]
     assert [note.fields["step"] for note in rolled] == [10]
     assert "fc1 is nowhere to be had" in str(rolled[0].fields["reason"])
@@ -68,9 +68,9 @@ def test_states_that_reappear_in_time_cause_no_rollback() -> None:
     train_until(swarm, 20, 20)
     swarm.lost_step = 20
     swarm.dies(primary(swarm))
-    swarm.run(swarm.now + APART_S / 2)
+    swarm.run(swarm.now + CONFIRM_LOSS_S / 2)
     swarm.lost_step = -1
-    swarm.run(swarm.now + APART_S)
+    swarm.run(swarm.now + CONFIRM_LOSS_S)
     assert swarm.core.network.phase is Phase.READY
     assert swarm.notified("ready")[-1].step == 20
     assert not any(entry.claim.from_step for entry in swarm.entries())
@@ -116,7 +116,7 @@ def test_holder_that_returns_without_the_states_ends_the_wait() -> None:
     swarm = with_offline_holders([D])
     swarm.run(swarm.now + 3600.0)
     comes_back(swarm, D)
-    swarm.run(swarm.now + 3 * APART_S)
+    swarm.run(swarm.now + 3 * CONFIRM_LOSS_S)
     assert swarm.core.network.phase is Phase.READY
     assert swarm.core.network.committed_step == 10
 
@@ -135,13 +135,13 @@ def test_owner_may_revert_before_the_holders_return() -> None:
 def test_states_count_as_lost_after_two_attempts_some_time_apart() -> None:
     lost = LostStates()
     lost.reported(20, 3, "fc1", 100.0)
-    assert lost.wait_s(20, 100.0) == APART_S
-    assert not lost.certain(20, 100.0 + APART_S)  # one attempt is never enough
+    assert lost.wait_s(20, 100.0) == CONFIRM_LOSS_S
+    assert not lost.certain(20, 100.0 + CONFIRM_LOSS_S)  # one attempt is never enough
     lost.reported(20, 4, "fc1", 101.0)
     assert not lost.certain(20, 101.0)
-    assert lost.certain(20, 100.0 + APART_S)
-    assert not lost.certain(30, 100.0 + APART_S)
-    assert lost.wait_s(20, 100.0 + APART_S) == 0.0
+    assert lost.certain(20, 100.0 + CONFIRM_LOSS_S)
+    assert not lost.certain(30, 100.0 + CONFIRM_LOSS_S)
+    assert lost.wait_s(20, 100.0 + CONFIRM_LOSS_S) == 0.0
     lost.reported(30, 5, "fc1", 200.0)  # another commit resets the count
     assert not lost.certain(20, 300.0)
     assert not lost.certain(30, 300.0)

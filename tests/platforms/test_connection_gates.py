@@ -78,7 +78,7 @@ async def test_the_oldest_unauthenticated_connections_are_closed(
     # Nothing but the gate's limit closes a connection within the test's time.
     options = dict(server._OPTIONS) | {"grpc.server_handshake_timeout_ms": 600_000}
     monkeypatch.setattr(server, "_OPTIONS", tuple(options.items()))
-    for name, value in {"PROVE_S": 600, "BEGIN_S": 0, "IDLE_ROUND_S": 0.02}.items():
+    for name, value in {"PROVE_S": 600, "HANDSHAKE_S": 0, "IDLE_ROUND_S": 0.02}.items():
         monkeypatch.setattr(connection_gate, name, value)
 
     async def until_closed(connection: socket.socket) -> None:

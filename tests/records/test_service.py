@@ -146,7 +146,7 @@ def test_forged_list_is_refused(make: Callable[[], records_pb2.SignedService]) -
 
 def too_long_payload() -> records_pb2.SignedService:
     """Too long to be parsed."""
-    return records_pb2.SignedService(payload=bytes(core.PAYLOAD_BYTES_MAX + 1))
+    return records_pb2.SignedService(payload=bytes(core.LIST_BODY_BYTES_MAX + 1))
 
 
 MALFORMED: dict[str, Callable[[], records_pb2.SignedService]] = {

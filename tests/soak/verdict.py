@@ -14,7 +14,7 @@ from itertools import pairwise
 from statistics import median
 
 from p2pnet.log import compaction
-from p2pnet.node.event_bus import FILE_BYTES_MAX
+from p2pnet.node.event_bus import EVENTS_FILE_BYTES_MAX
 from soak.recording import Record
 from soak.schedule import MORTAL, NODES
 from soak.workload import OPERATIONS, TRAINED
@@ -137,7 +137,9 @@ def _faulty_processes(records: Sequence[Record]) -> Iterator[str]:
         node = f"node {life[0]['node']}"
         if errors := [s["last_internal_error"] for s in life if s.get("internal_errors")]:
             yield f"{node} had an internal error: {errors[-1]}"
-        if (size := max(sample["disk"].get(EVENTS, 0) for sample in life)) > 2 * FILE_BYTES_MAX:
+        if (
+            size := max(sample["disk"].get(EVENTS, 0) for sample in life)
+        ) > 2 * EVENTS_FILE_BYTES_MAX:
             yield f"{node} does not rotate its event files: they have {size / MIB:.1f} MiB"
         if (files := max(sample["disk_files"].get(LOGS, 0) for sample in life)) > files_max:
             yield f"{node} does not compact its logs: they have {files:,} entries"

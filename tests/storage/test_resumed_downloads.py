@@ -21,7 +21,7 @@ from p2pnet.net.rpc.methods import Caller, method_for
 from p2pnet.storage import blob_store, transfers
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import DOWNLOADS_KEPT_S, BlobStore
-from p2pnet.storage.transfers import CHUNK_BYTES, SLOWEST_BYTES_S, transfer_s
+from p2pnet.storage.transfers import BLOB_BYTES_PER_S_MIN, CHUNK_BYTES, transfer_s
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.vnode_pb2 import BlobChunk, BlobGetRequest
 
@@ -88,7 +88,7 @@ async def test_slow_download_sends_every_byte_once(tmp_path: Path, bytes_per_s: 
 async def test_slow_upload_is_not_cut_off(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         methods = swarm["b"].methods
-        methods["Blob/Put"] = Bandwidth(math.inf, SLOWEST_BYTES_S).served(methods["Blob/Put"])
+        methods["Blob/Put"] = Bandwidth(math.inf, BLOB_BYTES_PER_S_MIN).served(methods["Blob/Put"])
         began, timeout_s = swarm.loop.time(), transfer_s(len(DATA))
         await swarm["a"].put_blob(swarm["b"].peer_id, DATA, network_id=NET, timeout_s=timeout_s)
         assert swarm.loop.time() - began > CALL_S_MAX

@@ -24,8 +24,8 @@ from p2pnet.cli.options import AnyPath, F, shows_all
 from p2pnet.cli.options import option as cli_option
 from p2pnet.errors import MalformedError, P2PNetError, UsageError
 
-NAME = "config.toml"
-BYTES_MAX = 1 << 20
+CONFIG_FILE = "config.toml"
+CONFIG_BYTES_MAX = 1 << 20
 # Environment variables that these options read through their defaults or later, not through click.
 _VARIABLES = {"bootstrap": "P2PNET_BOOTSTRAP", "data_dir": "P2PNET_DATA_DIR"}
 FLAG, ENVIRONMENT, REMEMBERED, DEFAULT = "flag", "environment", "remembered", "default"
@@ -42,7 +42,7 @@ def config_option(command: F) -> F:
     return cli_option(
         "--config", type=AnyPath(dir_okay=False), metavar="FILE", advanced=True, expose_value=False,
         help="A TOML file with values for these flags, such as memory = \"4GiB\". "
-        f"Default: {NAME} in the data directory, if it exists.",
+        f"Default: {CONFIG_FILE} in the data directory, if it exists.",
     )(command)  # fmt: skip
 
 
@@ -128,7 +128,7 @@ class ConfigurableCommand(click.Command):
             in_file = read_config(path, self)
             in_file.pop("data_dir", None)  # the remembered path was found in the current data dir
             return _Sources(given, path, in_file, last_run)
-        path = data_dir / NAME
+        path = data_dir / CONFIG_FILE
         if not os.path.exists(path):  # also false for a name that is too long
             return _Sources(given, None, {}, last_run)
         if "data_dir" in (in_file := read_config(path, self)):
@@ -163,7 +163,7 @@ def read_config(path: Path, command: click.Command) -> dict[str, Any]:
     Raises:
         UsageError: the file is unreadable, is not TOML, or has an unknown key or a wrong type.
     """
-    data = read_whole(path, BYTES_MAX)
+    data = read_whole(path, CONFIG_BYTES_MAX)
     if data is None:
         raise UsageError(f"{path} does not exist")
     try:

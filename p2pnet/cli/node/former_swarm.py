@@ -51,7 +51,7 @@ def leave_former_swarm(config: NodeConfig) -> None:
 
 def _known_members(directory: Path) -> list[MemberRecord]:
     with suppress(LocalError):  # the node reports a damaged file, and ignores it too
-        if data := read_whole(directory / "peers", snapshot.FILE_BYTES_MAX):
+        if data := read_whole(directory / "peers", snapshot.PEERS_FILE_BYTES_MAX):
             return [known.member_record for known in snapshot.parse(data)[0]]
     return []
 

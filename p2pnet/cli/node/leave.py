@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 STOP_S = 60.0  # a leaving node moves its VNodes away for up to 30 s
-POLL_S = 0.2
+EXIT_POLL_S = 0.2
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
@@ -143,7 +143,7 @@ def _stop_node(data_dir: Path) -> None:
                 with suppress(P2PNetError), query(data_dir) as client:
                     client.run(client.session.ask_node(control_pb2.LeaveRequest()), STOP_S)
                     is_asked = True
-            time.sleep(POLL_S)
+            time.sleep(EXIT_POLL_S)
 
 
 def _is_locked(data_dir: Path) -> bool:

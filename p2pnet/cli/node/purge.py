@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from p2pnet.cli.node.config_file import NAME, read_config
+from p2pnet.cli.node.config_file import CONFIG_FILE, read_config
 from p2pnet.cli.node.join import join
 from p2pnet.cli.node.leave import confirm, membership_or_warn, warn, yes_option
 from p2pnet.cli.options import data_dir_option, json_option
@@ -41,7 +41,7 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     if why := why_inaccessible(data.path):
         raise UsageError(why)
     files = find_owned_files(data.path)
-    config = data.path / NAME
+    config = data.path / CONFIG_FILE
     if files and config.is_file():
         with suppress(UsageError):  # an invalid file belongs to another program
             read_config(config, join)

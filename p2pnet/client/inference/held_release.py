@@ -14,7 +14,7 @@ from p2pnet.v1.pnode_pb2 import HeldReleaseReply, HeldReleaseRequest
 
 logger = logging.getLogger(__name__)
 
-TIMEOUT_S = 10.0
+HELD_TIMEOUT_S = 10.0
 
 
 async def ask_own_node(connection: Connection, tokenizer: str = "") -> HeldReleaseReply:
@@ -24,7 +24,7 @@ async def ask_own_node(connection: Connection, tokenizer: str = "") -> HeldRelea
     if any(each.peer_id == info.peer_id and each.capabilities.memory_bytes for each in hosts):
         try:
             request = HeldReleaseRequest(tokenizer=tokenizer)
-            return await connection.call(info.peer_id, request, timeout_s=TIMEOUT_S)
+            return await connection.call(info.peer_id, request, timeout_s=HELD_TIMEOUT_S)
         except (RemoteError, UsageError) as error:  # it may run an earlier version
             logger.info("the local node does not say which release it holds: %s", error)
     return HeldReleaseReply()

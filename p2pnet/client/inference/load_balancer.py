@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-FAILED_S = 10.0
+FAILURE_LATENCY_S = 10.0
 _LATENCY_DECAY = 0.95  # a route's latency estimate decays by this when another is chosen
 _ROUTES_MAX = 256
 
@@ -35,14 +35,14 @@ class LoadBalancer:
         return chosen
 
     def ended(self, route: str, took_s: float) -> None:
-        """Records a request's latency. Pass FAILED_S for a failure."""
-        if took_s < FAILED_S:
+        """Records a request's latency. Pass FAILURE_LATENCY_S for a failure."""
+        if took_s < FAILURE_LATENCY_S:
             took_s /= self._asked[route]  # concurrent requests queue behind each other
         self._asked[route] -= 1
         if not self._asked[route]:
             del self._asked[route]
         before = self._took_s.pop(route, took_s)
-        self._took_s[route] = took_s if took_s >= FAILED_S else (before + took_s) / 2
+        self._took_s[route] = took_s if took_s >= FAILURE_LATENCY_S else (before + took_s) / 2
         while len(self._took_s) > _ROUTES_MAX:
             del self._took_s[next(iter(self._took_s))]
 

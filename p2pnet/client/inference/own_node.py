@@ -20,14 +20,14 @@ from p2pnet.log.frozen import is_community_release
 from p2pnet.log.stored_networks import is_superseded
 from p2pnet.v1 import gossip_pb2, records_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
-from p2pnet.vnode.inference.serving import LEASE_S_MAX
+from p2pnet.vnode.inference.serving import SERVING_LEASE_S_MAX
 
 logger = logging.getLogger(__name__)
 
 STANDBY = "standby"  # the role of a non-primary replica in a `whereis` row
 LOADING_S = 600.0  # the longest that a prompt waits for its own node
-POLL_S = 0.05  # the node itself delays its reply while it loads
-RETRY_S, RETRY_S_MAX = 30.0, 600.0  # after the node has refused
+OWN_NODE_POLL_S = 0.05  # the node itself delays its reply while it loads
+OWN_NODE_RETRY_S, OWN_NODE_RETRY_MAX_S = 30.0, 600.0  # after the node has refused
 
 Place = tuple[str, int]  # a host's peer id, and the term in which it has the VNode
 
@@ -35,7 +35,7 @@ Place = tuple[str, int]  # a host's peer id, and the term in which it has the VN
 async def load_here(
     session: Session, network: NetworkInfo, *, may_host: bool = True
 ) -> dict[str, Place] | None:
-    """Makes the user's node serve a network for another LEASE_S_MAX.
+    """Makes the user's node serve a network for another SERVING_LEASE_S_MAX.
 
     Returns the VNodes' places, or None while the node is still loading them.
 
@@ -52,7 +52,7 @@ async def load_here(
     }
     if len(places) == len(network.vnodes):
         return places
-    reply = await ask_to_serve(session, network, me, LEASE_S_MAX)
+    reply = await ask_to_serve(session, network, me, SERVING_LEASE_S_MAX)
     raise_refusal(reply)
     return dict.fromkeys(network.vnodes, (me, SERVED_TERM)) if reply.ready else None
 
@@ -73,7 +73,7 @@ class LocalRelease:
         self.why_not = ""
         self._places: dict[str, Place] | None = None
         self._ask_at = -math.inf if is_community_release(self._manifest) else math.inf
-        self._retries = Backoff(RETRY_S, RETRY_S_MAX)
+        self._retries = Backoff(OWN_NODE_RETRY_S, OWN_NODE_RETRY_MAX_S)
         self._asking = asyncio.Lock()
 
     async def places(self) -> dict[str, Place] | None:
@@ -96,7 +96,7 @@ class LocalRelease:
     async def _ask(self) -> None:
         try:
             self._places, self.why_not = await self._load(), ""
-            self._ask_at = loop_time() + LEASE_S_MAX / 2
+            self._ask_at = loop_time() + SERVING_LEASE_S_MAX / 2
         except RemoteError as error:
             if isinstance(error, RefusedError) and error.code == BAD_REQUEST:
                 raise ForgedError(str(error)) from None  # other hosts have the same weights
@@ -121,7 +121,7 @@ class LocalRelease:
                 if loop_time() >= until:
                     raise RefusedError("it is still loading the release")
                 may_host, wait.why = False, (await self._session.info()).downloading
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(OWN_NODE_POLL_S)
         return places
 
     async def _own_capabilities(self) -> gossip_pb2.Capabilities:

@@ -23,7 +23,7 @@ from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
-FRESH_S = 10.0  # how long a change of the charter or a revocation may go unnoticed
+CHARTER_FRESH_S = 10.0  # how long a change of the charter or a revocation may go unnoticed
 SETTLE_S = 5.0  # how long a new client waits to learn the membership
 GONE = ("failed", "left")  # member states
 
@@ -55,14 +55,14 @@ class Recipients:
     async def community(self) -> Community | None:
         """The network's community, if it has one and its charter can be found."""
         if self.are_restricted:
-            await self._refresh(FRESH_S)
+            await self._refresh(CHARTER_FRESH_S)
         return self._community
 
     async def allow(self, peers: Iterable[str]) -> bool:
         """Whether all of these peers may receive inputs."""
         if not self.are_restricted:
             return True
-        await self._refresh(FRESH_S)
+        await self._refresh(CHARTER_FRESH_S)
         return all(peer == self._me or peer in self._hosts for peer in peers)
 
     async def check_any_is_up(self) -> None:

@@ -19,7 +19,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.tasks import all_of
 from p2pnet.base.waits import waiting
 from p2pnet.client.connection import RetryBudget
-from p2pnet.client.inference.load_balancer import FAILED_S, LoadBalancer
+from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer
 from p2pnet.client.inference.own_node import STANDBY, LocalRelease, Place
 from p2pnet.client.inference.recipients import GONE, Recipients
 from p2pnet.client.inference.stored_network import OnDemand
@@ -38,11 +38,11 @@ from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 REDIRECTS_MAX = 4
-BUSY_PAUSE_S = 0.05
+REROUTE_PAUSE_S = 0.05
 OUTPUT_TIMEOUT_S = 15.0  # or the time that a slow machine needs, if that is longer
 LONG_AT_ONCE = 2  # concurrent prefill chunks; hosts compute them one after another anyway
 WAITING = "waiting"  # the state of a network that cannot be placed at present
-STATUS_S = 5.0
+ASK_ROUTE_S = 5.0
 NOT_ALLOWED = "its host is down, or is neither a trusted node nor has a governor's credential"
 
 Answer = tuple[vnode_pb2.HopReply, memoryview | None]
@@ -107,7 +107,7 @@ async def send_to_vnode(
         is_redirect = means is Meaning.ELSEWHERE and refusal.epoch >= term and new_place != place
         if means is Meaning.AGAIN:
             why = refusal.detail
-            await asyncio.sleep(BUSY_PAUSE_S)
+            await asyncio.sleep(REROUTE_PAUSE_S)
         elif is_redirect and moved is not None:
             place = new_place
             moved(place)
@@ -119,7 +119,7 @@ async def send_to_vnode(
 
 
 REQUEST_ID_BYTES = 16
-LOOK_AGAIN_S = 1.0  # interval between lookups of peers that serve the whole network
+FIND_SERVERS_S = 1.0  # interval between lookups of peers that serve the whole network
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,11 +231,11 @@ class InferenceRouter:
                     return await self._send(inputs, part, route, LONG_AT_ONCE * self._slow_s)
             hosts = [route.host(self.graph.home(self.graph.output)) for route in routes]
             chosen = self._chooser.choose(hosts)
-            began_s, took_s = loop_time(), FAILED_S
+            began_s, took_s = loop_time(), FAILURE_LATENCY_S
             try:
                 route = _for_request(routes[chosen], after_step)
                 output = await self._send(inputs, _NO_SESSION, route, self._slow_s)
-                took_s = min(loop_time() - began_s, FAILED_S / 2)
+                took_s = min(loop_time() - began_s, FAILURE_LATENCY_S / 2)
                 return output
             finally:
                 self._chooser.ended(hosts[chosen], took_s)
@@ -274,7 +274,7 @@ class InferenceRouter:
         except UnreachableError as late:
             detail = ""
             with suppress(P2PNetError, TimeoutError):
-                async with asyncio.timeout(STATUS_S):
+                async with asyncio.timeout(ASK_ROUTE_S):
                     status = await self._session.status(self._network)
                 detail = status.detail if status.state == WAITING else ""
             if detail:
@@ -343,7 +343,7 @@ class InferenceRouter:
         return self._routes
 
     async def _serving_routes(self) -> list[_Route]:
-        if self.graph.experts != TRAIN and loop_time() >= self._looked_at + LOOK_AGAIN_S:
+        if self.graph.experts != TRAIN and loop_time() >= self._looked_at + FIND_SERVERS_S:
             self._looked_at = loop_time()
             self._served = [
                 _Route(0, dict.fromkeys(self.graph.vnodes(), (peer, SERVED_TERM)), served=True)

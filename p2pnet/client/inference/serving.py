@@ -19,11 +19,11 @@ from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 SERVING_PEERS_MAX = 64
-EVERY_S = 5.0
-LOADING_S = 0.5  # the polling interval while a peer loads the network
-LEASE_S = 20
-CALL_TIMEOUT_S = 10.0
-AVOID_S = 30.0  # how long a peer is skipped after it refused or did not answer
+RENEW_EVERY_S = 5.0
+LOAD_POLL_S = 0.5  # the polling interval while a peer loads the network
+SERVING_LEASE_S = 20
+SERVE_TIMEOUT_S = 10.0
+AVOID_HOST_S = 30.0  # how long a peer is skipped after it refused or did not answer
 ONLY_HOSTS = (
     "in a community only trusted nodes and hosts with a governor's credential answer others, and "
     "no more of them are idle: use --replicas N, or `p2pnet trust issue`"
@@ -128,7 +128,7 @@ async def serve(
                 if reply.HasField("refusal"):
                     if reply.refusal.code == common_pb2.REFUSAL_CODE_CLOSED:
                         raise UsageError(f"{network.name} is closed: {reply.refusal.detail}")
-                    avoid[peer], refused = now() + AVOID_S, reply.refusal.detail
+                    avoid[peer], refused = now() + AVOID_HOST_S, reply.refusal.detail
             ready = {
                 peer: reply.step for peer, reply in zip(asked, replies, strict=True) if reply.ready
             }
@@ -143,7 +143,7 @@ async def serve(
             if state != reported and not (is_loading and not ready):
                 yield state
                 reported = state
-            await asyncio.sleep(LOADING_S if is_loading else EVERY_S)
+            await asyncio.sleep(LOAD_POLL_S if is_loading else RENEW_EVERY_S)
     finally:
         await _release(session, network, asked)
 
@@ -163,14 +163,14 @@ async def _next_release(session: Session, network: NetworkInfo) -> NetworkInfo |
 
 
 async def ask_to_serve(
-    session: Session, network: NetworkInfo, peer: str, lease_s: int = LEASE_S
+    session: Session, network: NetworkInfo, peer: str, lease_s: int = SERVING_LEASE_S
 ) -> pnode_pb2.ServeReply:
     """Asks a peer to serve a network for `lease_s` seconds. 0 ends the lease."""
     request = pnode_pb2.ServeRequest(
         manifest=network.manifest, lease_s=lease_s, keepers=network.log_replicas
     )
     try:
-        return await session.call(peer, request, timeout_s=CALL_TIMEOUT_S)
+        return await session.call(peer, request, timeout_s=SERVE_TIMEOUT_S)
     except RemoteError as error:  # the peer is gone, or runs an older version
         refusal = common_pb2.Refusal(code=common_pb2.REFUSAL_CODE_FAILED, detail=str(error))
         return pnode_pb2.ServeReply(refusal=refusal)

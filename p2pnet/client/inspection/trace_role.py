@@ -25,7 +25,7 @@ from p2pnet.v1 import control_pb2, pnode_pb2
 
 PAGE_EVENTS_MAX = 500
 PAGE_BYTES_MAX = 1 << 20
-PAGES_MAX = 20  # per member
+TRACE_PAGES_MAX = 20  # per member
 ASKED_AT_ONCE = 16
 MEMBER_TIMEOUT_S = 4.0  # per page
 TRACE_TIMEOUT_S = 20.0  # for all members
@@ -98,7 +98,7 @@ class TraceRole(Role):
     ) -> None:
         """Fetches a member's events page by page. Raises RemoteError if the member fails midway."""
         since = ""
-        for _ in range(PAGES_MAX):
+        for _ in range(TRACE_PAGES_MAX):
             request = pnode_pb2.NetworkEventsRequest(
                 network_id=network_id, since=since, limit=PAGE_EVENTS_MAX
             )

@@ -29,8 +29,8 @@ from p2pnet.v1 import log_pb2
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS, BlobRef
 from p2pnet.v1.vnode_pb2 import BlobChunk, BlobGetRequest
 
-LOOK_TIMEOUT_S = 10.0
-RATE_S = 30.0
+HOLDER_TIMEOUT_S = 10.0
+RATE_CHANGE_S = 30.0
 States = Mapping[str, BlobRef]
 
 
@@ -76,7 +76,7 @@ async def revert(
     then = rate_of(await _terms_then(session, network, step), graph)
     if then != rate_of(history.terms, graph):
         run = sign_job(owner, network.network_id, wall_ms(), run=log_pb2.JobBegin(lr=then))
-        patience = RetryBudget(f"the orchestrator of {network.name}", RATE_S)
+        patience = RetryBudget(f"the orchestrator of {network.name}", RATE_CHANGE_S)
         # Hosts that are still loading the earlier commit would miss the new rate.
         while (state := (await session.status(network)).state) not in ("ready", "training"):
             await patience.wait(UnreachableError(f"it is {state}"))
@@ -142,10 +142,10 @@ async def _lost(session: Session, states: States, state_url: str) -> list[str]:
 
 
 async def _holds(session: Session, holder: str, digest: bytes) -> bool:
-    async with session.stream(holder, "Blob/Get", BlobChunk, timeout_s=LOOK_TIMEOUT_S) as stream:
+    async with session.stream(holder, "Blob/Get", BlobChunk, timeout_s=HOLDER_TIMEOUT_S) as stream:
         await stream.write(BlobGetRequest(digest=digest))
         await stream.done_writing()
-        first = await stream.read(timeout_s=LOOK_TIMEOUT_S)
+        first = await stream.read(timeout_s=HOLDER_TIMEOUT_S)
     return first is not None and first.refusal.code in (0, REFUSAL_CODE_NO_ACCESS)
 
 

@@ -10,12 +10,12 @@ import numpy as np
 from p2pnet.base.keys import KeyPair, peer_id_of, short
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
-from p2pnet.client.training.data_sources import KEPT, TrainingData
+from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.datasets import sample_order
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.data.labels import Names
-from p2pnet.data.mixtures import SAMPLES_MAX, weighted_rows
+from p2pnet.data.mixtures import MIXED_MAX, weighted_rows
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import UnreachableError, UsageError
@@ -53,7 +53,7 @@ async def mix_references(session: Session) -> list[str]:
     }
     shown = [f"{held[name][0].about.name or name}{weights[name]} ({name[:8]})" for name in mix]
     logger.warning("training on the mix of %s: %s", community.name, ", ".join(shown))
-    return [f"{KEPT}{name}{weights[name]}" for name in mix]
+    return [f"{MEM_SCHEME}{name}{weights[name]}" for name in mix]
 
 
 async def check_sources(
@@ -117,11 +117,11 @@ async def mixed_tables(
         same_shapes = not xs or (x.shape[1:], y.shape[1:]) == (xs[0].shape[1:], ys[0].shape[1:])
         if not same_shapes or bool(names.classes) != bool(known.classes):
             raise UsageError(
-                f"{part.ref.removeprefix(KEPT)} has other samples or labels than the rest of the "
-                "mix: remove it, or choose datasets with --data"
+                f"{part.ref.removeprefix(MEM_SCHEME)} has other samples or labels than the rest "
+                "of the mix: remove it, or choose datasets with --data"
             )
-        if sum(map(len, ys)) + weight * len(y) > SAMPLES_MAX:
-            raise UsageError(f"a mixture has up to {SAMPLES_MAX:,} samples: use smaller weights")
+        if sum(map(len, ys)) + weight * len(y) > MIXED_MAX:
+            raise UsageError(f"a mixture has up to {MIXED_MAX:,} samples: use smaller weights")
         rows = weighted_rows(len(y), weight)
         xs.append(x[rows])
         ys.append(y[rows])

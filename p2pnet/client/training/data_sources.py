@@ -20,7 +20,7 @@ from p2pnet.client.training.batches import as_array, table_of
 from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL, ColumnsError
-from p2pnet.data.corpora import TEXT, is_text
+from p2pnet.data.corpora import TEXT_PREFIX, is_text
 from p2pnet.data.corpus_files import Corpus, TextInMemory, corpus_of, names_text_column, open_corpus
 from p2pnet.data.datasets import JSON_SUFFIXES, is_local, read_reference
 from p2pnet.data.downloads import URLS
@@ -60,7 +60,7 @@ from p2pnet.records.datasets import OpenDataset
 
 log = logging.getLogger(__name__)
 
-KEPT = "mem://"  # optional prefix of a stored dataset's id
+MEM_SCHEME = "mem://"  # optional prefix of a stored dataset's id
 
 
 class TrainingData:
@@ -116,8 +116,8 @@ class TrainingData:
             self._use(samples)
         elif is_mixture:
             self._raw = _Mixture(parts, max_length, held_out)
-        elif self.ref.startswith(TEXT):
-            self._raw = open_corpus(self.ref.removeprefix(TEXT), held_out=held_out)
+        elif self.ref.startswith(TEXT_PREFIX):
+            self._raw = open_corpus(self.ref.removeprefix(TEXT_PREFIX), held_out=held_out)
         elif is_text(self.ref):
             self.arrays = text_samples(self.ref)
         elif is_local(ref):
@@ -168,7 +168,7 @@ class TrainingData:
     @property
     def stored_name(self) -> str | None:
         """The name or id of its dataset on peers; None for local data or a mixture."""
-        return self.ref.removeprefix(KEPT) if self._is_stored else None
+        return self.ref.removeprefix(MEM_SCHEME) if self._is_stored else None
 
     @property
     def is_loaded(self) -> bool:
@@ -264,7 +264,7 @@ class TrainingData:
     async def _fetch_records(self, session: Session) -> None:
         """Downloads the dataset, if the reference names stored conversations."""
         if self.arrays is None and self._raw is None and self.unread is None:
-            dataset, holders = await datasets.existing(session, self.ref.removeprefix(KEPT))
+            dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
             self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
             if holds_records(dataset.about):
                 language = LANGUAGE_DATA["language"]()
@@ -274,7 +274,7 @@ class TrainingData:
         self, session: Session, graph: CompiledGraph
     ) -> tuple[OpenDataset, list[str]]:
         """Looks up the dataset and its holders. Raises as `LanguageData.check_stored`."""
-        dataset, holders = await datasets.existing(session, self.ref.removeprefix(KEPT))
+        dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
         if holds_tokens(dataset.about):
             info = token_info(dataset.about)
             await LANGUAGE_DATA["language"]().check_stored(session, graph, self.ref, info)
@@ -330,7 +330,7 @@ class TrainingData:
                 ends = (rows.start, rows.stop)
                 rows = slice(*(None if end is None else end * length for end in ends))
         if self.arrays is None:
-            name = self.ref.removeprefix(KEPT)
+            name = self.ref.removeprefix(MEM_SCHEME)
             stored, part = await datasets.fetch_rows(session, name, rows)
             self.arrays, self.names = self._select(stored.x, stored.y, part), stored.names
         elif rows != slice(None):
@@ -360,7 +360,7 @@ class TrainingData:
     async def _has_text(self, session: Session) -> bool:
         if self.arrays is not None:
             return holds_text(str(self.arrays[0].dtype), self.arrays[0].shape[1:])
-        dataset, _ = await datasets.existing(session, self.ref.removeprefix(KEPT))
+        dataset, _ = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
         column = dataset.about.columns[0]
         return holds_text(column.dtype, tuple(column.shape))
 
@@ -382,7 +382,7 @@ class TrainingData:
     async def find_names(self, session: Session) -> Names:
         """Returns `names`, fetching them if the dataset is stored on peers."""
         if self.arrays is None and self._raw is None:
-            name = self.ref.removeprefix(KEPT)
+            name = self.ref.removeprefix(MEM_SCHEME)
             dataset, holders = await datasets.existing(session, name)
             if not (holds_tokens(dataset.about) or holds_records(dataset.about)):
                 return (await datasets.download(session, dataset, holders, range(1))).names
@@ -461,7 +461,7 @@ class TrainingData:
         if self.arrays is None:
             await self._stored(session, graph)  # refuses whole samples before they are fetched
         if self.arrays is None and self._rows is None and not graph.tokenizer:
-            dataset, holders = await datasets.existing(session, self.ref.removeprefix(KEPT))
+            dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
             first = await datasets.download(session, dataset, holders, range(1))
             _, y = fit(graph, first.x, first.y)
             if not held_out and len(dataset.about.parts) == 1:  # a first shard may have one class

@@ -27,7 +27,7 @@ from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.step_events import Metrics
 
 CLASS_LOSSES = ("CrossEntropyLoss", "NLLLoss")
-CLASSES_MAX = 1000  # for a confusion matrix
+CONFUSION_CLASSES_MAX = 1000  # for a confusion matrix
 
 
 async def evaluate(
@@ -147,7 +147,7 @@ class ErrorMetrics:
             self._axis = -1 if self._predicts_tokens else 1
             shape = graph.tensor(graph.output).shape
             self._classes = shape[-1 if self._predicts_tokens else 0]
-        few = self._classes if self._classes <= CLASSES_MAX else 0
+        few = self._classes if self._classes <= CONFUSION_CLASSES_MAX else 0
         self._confusion = np.zeros((few, few), np.int64)
 
     def add(self, output: Array, target: Array) -> None:

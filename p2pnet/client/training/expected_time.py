@@ -16,13 +16,13 @@ from p2pnet.v1.log_pb2 import JobTerms
 
 logger = logging.getLogger(__name__)
 
-TIMEOUT_S = 10.0
+ESTIMATE_TIMEOUT_S = 10.0
 
 
 async def expected_s(session: Session, network: NetworkInfo) -> float | None:
     """The orchestrator's estimate, or for rounds that of `p2pnet plan`; None if there is none."""
     try:
-        return await with_timeout(_estimate(session, network), TIMEOUT_S)
+        return await with_timeout(_estimate(session, network), ESTIMATE_TIMEOUT_S)
     except P2PNetError as error:
         logger.info("cannot estimate how long the job takes: %s", error)
         return None

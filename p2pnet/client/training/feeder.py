@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 
 from p2pnet.client.training import feeder_events as ev
 from p2pnet.client.training.orchestrator_link import (
-    REASON_CHARS_MAX,
-    REPORT_AFTER_S,
+    CAUSE_CHARS_MAX,
+    REPORT_WAIT_S,
     OrchestratorLink,
     is_not_orchestrator,
 )
@@ -151,7 +151,7 @@ class FeederCore:
         if self._out > self._decided:
             times.append(self._stalls_at)
         if self._pausing_since is not None and not self._pause_reported:
-            times.append(self._pausing_since + REPORT_AFTER_S)
+            times.append(self._pausing_since + REPORT_WAIT_S)
         return min(times, default=None)
 
     def check(self) -> None:
@@ -240,7 +240,7 @@ class FeederCore:
         elif what == "uncommitted":
             self._log_unwritable(event.uncommitted)
         elif what == "recovering":
-            reason = event.recovering.reason[:REASON_CHARS_MAX]
+            reason = event.recovering.reason[:CAUSE_CHARS_MAX]
             self._link.not_ready(reason, now)
             if self._started:  # otherwise the network is only preparing for this run
                 self._recovery_began(reason)
@@ -255,7 +255,7 @@ class FeederCore:
             self._run_committed(event.done, now)
 
     def _refusal_received(self, refusal: common_pb2.Refusal, now: float) -> None:
-        detail = refusal.detail[:REASON_CHARS_MAX]
+        detail = refusal.detail[:CAUSE_CHARS_MAX]
         if refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH:
             self._link.superseded()
         if is_not_orchestrator(refusal.code):
@@ -337,7 +337,7 @@ class FeederCore:
     def _log_unwritable(self, report: pb.Uncommitted) -> None:
         if not self._uncommitted:
             self._uncommitted = True
-            lost = f"steps since {report.step} are lost ({report.reason[:REASON_CHARS_MAX]})"
+            lost = f"steps since {report.step} are lost ({report.reason[:CAUSE_CHARS_MAX]})"
             self._emit(ev.Notice(f"the network's log cannot be written: if a host fails, {lost}"))
 
     def _recovery_began(self, reason: str) -> None:
@@ -428,7 +428,7 @@ class FeederCore:
         if self._pausing_since is None:
             self._pausing_since, self._pause_reported = now, False
             self._send_end()
-        elif now >= self._pausing_since + REPORT_AFTER_S and not self._pause_reported:
+        elif now >= self._pausing_since + REPORT_WAIT_S and not self._pause_reported:
             self._pause_reported = True
             self._emit(
                 ev.Notice(f"training pauses until the last {len(self._held)} steps are committed")
@@ -444,7 +444,7 @@ class FeederCore:
 
     def _report_failure(self, step: int, host: str, reason: str) -> None:
         failed = pb.TrainFailed(
-            epoch=self._link.term, step=step, host=host, reason=reason[:REASON_CHARS_MAX]
+            epoch=self._link.term, step=step, host=host, reason=reason[:CAUSE_CHARS_MAX]
         )
         self._emit(ev.Send(self._link.stream, pb.TrainCommand(failed=failed)))
 

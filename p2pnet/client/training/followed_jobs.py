@@ -16,8 +16,8 @@ from p2pnet.log.jobs import FAILED, begun
 from p2pnet.v1 import log_pb2, orchestrator_pb2
 
 # A status costs the orchestrator milliseconds, so the interval grows to a share of the time so far.
-EVERY_S, EVERY_S_MAX, LATE_SHARE = 0.3, 2.0, 0.02
-SILENT_S = 600.0  # for another orchestrator to take the network over
+FOLLOW_S, FOLLOW_S_MAX, LATE_SHARE = 0.3, 2.0, 0.02
+TAKEOVER_WAIT_S = 600.0  # for another orchestrator to take the network over
 OUTLOOK_EVERY_S = 60.0  # at most; nothing is said about a job that ends sooner
 _USUAL_REASONS = {
     RUNNING: "its hosts compute a step",
@@ -60,9 +60,9 @@ async def follow(
                 reply = await status()
             except UnreachableError as error:
                 wait.why = str(error)
-                if now() > replied_at + SILENT_S:
+                if now() > replied_at + TAKEOVER_WAIT_S:
                     raise
-                await asyncio.sleep(EVERY_S)
+                await asyncio.sleep(FOLLOW_S)
                 continue
             replied_at, job = now(), job_json(reply)
             if job is None:
@@ -110,7 +110,7 @@ async def follow(
                 raise RemoteError(f"the training of {reply.name} has failed: {job['detail']}")
             if job["state"] not in (RUNNING, WAITING):
                 return list(rows.values())
-            await asyncio.sleep(min(max(EVERY_S, LATE_SHARE * (now() - began)), EVERY_S_MAX))
+            await asyncio.sleep(min(max(FOLLOW_S, LATE_SHARE * (now() - began)), FOLLOW_S_MAX))
     finally:
         wait.end()
         await run_callbacks(callback.on_end() for callback in callbacks)

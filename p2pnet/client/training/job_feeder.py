@@ -45,8 +45,8 @@ from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
 
-RETRY_S, RETRY_MAX_S = 1.0, 30.0
-TRIES = 3  # for errors that are not caused by offline peers
+JOB_RETRY_S, JOB_RETRY_MAX_S = 1.0, 30.0
+JOB_TRIES = 3  # for errors that are not caused by offline peers
 
 
 class Feeding:
@@ -96,7 +96,7 @@ async def feed_job(session: Session, key: KeyPair, opened: OpenJob) -> None:
     record = opened.network_id, opened.name, key.peer_id, opened.vnodes, opened.epoch, url
     info = NetworkInfo(*record, manifest=opened.manifest)
     network = NetworkHandle(_NodeClient(session, key), info)
-    backoff = Backoff(RETRY_S, RETRY_MAX_S)
+    backoff = Backoff(JOB_RETRY_S, JOB_RETRY_MAX_S)
     last_reason, crashes = "", 0
     while True:
         try:
@@ -113,7 +113,7 @@ async def feed_job(session: Session, key: KeyPair, opened: OpenJob) -> None:
         except Exception as error:
             logger.exception("the job of network %s failed here", opened.name)
             crashes += 1
-            if crashes < TRIES:
+            if crashes < JOB_TRIES:
                 await asyncio.sleep(backoff.failed())
                 continue
             end = _failed(f"every retry fails: {type(error).__name__}: {error}")
@@ -166,7 +166,7 @@ async def _validate(network: NetworkHandle, data: Samples, step: int) -> log_pb2
             raise BatchError(str(error)) from None
     else:
         x, y = fit_job_data(graph, data, graph.micro_batches)
-    for _ in range(TRIES):
+    for _ in range(JOB_TRIES):
         try:
             return await evaluate(router, x, y, step)
         except (MalformedError, RefusedError) as error:

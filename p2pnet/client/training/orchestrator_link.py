@@ -16,13 +16,13 @@ from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.v1 import common_pb2
 
 OPEN_S = 15.0  # to open a stream
-RETRY_S = 0.5  # between tries to find the orchestrator; doubles up to RETRY_MAX_S
-RETRY_MAX_S = 4.0
+FIND_RETRY_S = 0.5  # between tries to find the orchestrator; doubles up to FIND_RETRY_MAX_S
+FIND_RETRY_MAX_S = 4.0
 SILENT_S = 45.0  # of silence on an open stream, before looking for another orchestrator
 ORCHESTRATOR_GONE_S = 600.0  # of silence from all orchestrators, before giving up
 BEGIN_S = 120.0  # likewise, before the run has started
-REPORT_AFTER_S = 2.0  # longer waits are reported to the user
-REASON_CHARS_MAX = 500
+REPORT_WAIT_S = 2.0  # longer waits are reported to the user
+CAUSE_CHARS_MAX = 500
 
 
 def is_not_orchestrator(code: int) -> bool:
@@ -48,7 +48,7 @@ class OrchestratorLink:
         self._finding = False
         self._find_at: float | None = None
         self._asked_at: float | None = None
-        self._retry_s = RETRY_S
+        self._retry_s = FIND_RETRY_S
         self._waiting_since: float | None = None  # for `ready`
         self._has_answered = False  # the orchestrator has sent something on the current stream
         self._answered_at = 0.0
@@ -79,7 +79,7 @@ class OrchestratorLink:
         if self.up:
             self._find_at = now + SILENT_S
             return
-        self.why = reason[:REASON_CHARS_MAX]
+        self.why = reason[:CAUSE_CHARS_MAX]
         self._find_later(now)
 
     def opened(self, now: float) -> None:
@@ -103,7 +103,7 @@ class OrchestratorLink:
             text = f"training of {self._name} continues with orchestrator {short(self.peer)}"
             self._emit(ev.Notice(text))
         self._waiting_since, self._wait_reported, self.why = None, False, ""
-        self._retry_s = RETRY_S
+        self._retry_s = FIND_RETRY_S
         return True
 
     def not_ready(self, reason: str, now: float) -> None:
@@ -120,12 +120,12 @@ class OrchestratorLink:
 
     def newer_term_seen(self, now: float) -> None:
         """Looks for the orchestrator, because a host has reported a newer term."""
-        if self._asked_at is None or now >= self._asked_at + RETRY_MAX_S:
+        if self._asked_at is None or now >= self._asked_at + FIND_RETRY_MAX_S:
             self._find_at = now
 
     def stream_ended(self, reason: str, now: float) -> None:
         """Notes that the stream has ended."""
-        self.not_ready(reason[:REASON_CHARS_MAX], now)
+        self.not_ready(reason[:CAUSE_CHARS_MAX], now)
         self.up = self._has_answered = False
         self._open_by = None
         self._find_later(now)
@@ -188,7 +188,7 @@ class OrchestratorLink:
     def _report_at(self) -> float | None:
         if self._waiting_since is None or self._wait_reported:
             return None
-        return self._waiting_since + REPORT_AFTER_S
+        return self._waiting_since + REPORT_WAIT_S
 
     def _open(self, peer: str, now: float) -> None:
         self.not_ready(self.why or f"{short(peer)} has not answered yet", now)
@@ -201,4 +201,4 @@ class OrchestratorLink:
 
     def _find_later(self, now: float) -> None:
         self._find_at = now + self._retry_s
-        self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+        self._retry_s = min(2 * self._retry_s, FIND_RETRY_MAX_S)

@@ -14,7 +14,7 @@ from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.hops.tensors import Array
 
 # Of each dataset, so that the check takes seconds at most.
-SAMPLES_MAX, VALUES_MAX = 200_000, 1 << 28
+COMPARED_MAX, VALUES_MAX = 200_000, 1 << 28
 
 
 def overlap_warning(train: tuple[Any, Array], held_out: tuple[Any, Array]) -> str:
@@ -56,4 +56,4 @@ def _token_rows(samples: TokenSamples) -> Iterator[bytes]:
 
 
 def _rows(samples: int, values: int) -> Array:
-    return np.arange(0, samples, max(1, -(-samples // SAMPLES_MAX), -(-values // VALUES_MAX)))
+    return np.arange(0, samples, max(1, -(-samples // COMPARED_MAX), -(-values // VALUES_MAX)))

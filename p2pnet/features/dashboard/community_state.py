@@ -25,10 +25,10 @@ from p2pnet.v1.control_pb2 import FiguresReply, FiguresRequest
 from p2pnet.v1.gossip_pb2 import Advert
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
-BUSY_EVERY_S, IDLE_EVERY_S, RETRY_EVERY_S = 10.0, 300.0, 60.0
+OVERVIEW_EVERY_S, IDLE_OVERVIEW_S, RETRY_EVERY_S = 10.0, 300.0, 60.0
 ASKED_PER_S = 4  # by all members together, in a large community
-QUIET_S = 14.0  # without a job, only the node's figures are read for this long
-MEMBERS_EVERY_S = 4.0
+NO_JOB_S = 14.0  # without a job, only the node's figures are read for this long
+CENSUS_EVERY_S = 4.0
 MEMBERS_PER_S = 20  # member records that are read, in a large community
 
 
@@ -67,7 +67,7 @@ class CommunityState:
             self._asked_for = causes
         status = status_of(seen)
         is_quiet = status["state"] == "idle" and not (figures.rounds or info.downloading)
-        self._quiet_until = loop_time() + QUIET_S * is_quiet
+        self._quiet_until = loop_time() + NO_JOB_S * is_quiet
         return status
 
     async def _read_members(self, seen: Observed) -> None:
@@ -77,16 +77,16 @@ class CommunityState:
         seen.offer = own.capabilities if own and own.grpc_targets else None
         seen.members = sum(each.capabilities.community == joined for each in up.values())
         seen.online = [peer for peer in seen.community.trusted if peer in up]
-        self._members_due = loop_time() + max(MEMBERS_EVERY_S, len(rows) / MEMBERS_PER_S)
+        self._members_due = loop_time() + max(CENSUS_EVERY_S, len(rows) / MEMBERS_PER_S)
 
     async def _ask_trusted(self, seen: Observed) -> None:
-        request, every_s = OverviewRequest(peer_id=seen.info.peer_id), IDLE_EVERY_S
+        request, every_s = OverviewRequest(peer_id=seen.info.peer_id), IDLE_OVERVIEW_S
         try:
             seen.overview = await ask_overview(self._session, seen.online, request)
             if seen.figures.rounds or any(job.state in UNDER_WAY for job in seen.overview.jobs):
-                every_s = BUSY_EVERY_S
+                every_s = OVERVIEW_EVERY_S
         except UnreachableError as error:
-            every_s = RETRY_EVERY_S if seen.overview is None else BUSY_EVERY_S
+            every_s = RETRY_EVERY_S if seen.overview is None else OVERVIEW_EVERY_S
             seen.overview, seen.problem = None, str(error)
         self._overview_due = loop_time() + max(every_s, seen.members / ASKED_PER_S)
 

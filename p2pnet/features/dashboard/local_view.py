@@ -23,7 +23,7 @@ from p2pnet.v1 import control_pb2
 
 logger = logging.getLogger(__name__)
 
-RETRY_S = 1.0
+VIEW_RETRY_S = 1.0
 EVENTS_SINCE = "1h"
 REST = 9  # after a poll, wait this many times as long as it took, to spare a node in a large swarm
 REACH = {"direct": "directly", "relayed": "through relays"}
@@ -118,4 +118,4 @@ async def repeat(poll: Callable[[], Awaitable[None]]) -> None:
             await poll()
         except P2PNetError as error:
             logger.debug("the dashboard will retry: %s", error)
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(VIEW_RETRY_S)

@@ -34,11 +34,11 @@ from p2pnet.net.multiaddr import is_loopback
 from p2pnet.v1 import control_pb2
 
 URL_FILE = "dashboard.url"  # in the data dir
-PAGES_MAX = 16  # concurrent event streams
+VIEWERS_MAX = 16  # concurrent event streams
 HEALTH_S = 2.0
 HEALTH_BYTES_MAX = 4096
-ANSWER_S = 30.0
-HEARTBEAT_S = 10.0  # heartbeat interval, to detect closed pages
+FIRST_VIEW_S = 30.0
+PING_EVERY_S = 10.0  # heartbeat interval, to detect closed pages
 
 _SCRIPTS = "dashboard", "common", "community", "machine", "networks"
 _FILES = {
@@ -113,8 +113,8 @@ class Dashboard:
 
     async def changes(self, request: web.Request) -> web.StreamResponse:
         """GET /changes: the view model, as server-sent events."""
-        if self._pages >= PAGES_MAX:
-            return _error(503, f"{PAGES_MAX} dashboards are open already: close some")
+        if self._pages >= VIEWERS_MAX:
+            return _error(503, f"{VIEWERS_MAX} dashboards are open already: close some")
         self._pages += 1
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         response.headers.update(_HEADERS)
@@ -124,7 +124,7 @@ class Dashboard:
                 next_part = asyncio.ensure_future(anext(parts))
                 try:
                     while True:
-                        done, _ = await asyncio.wait([next_part], timeout=HEARTBEAT_S)
+                        done, _ = await asyncio.wait([next_part], timeout=PING_EVERY_S)
                         if not done:
                             await response.write(b":\n\n")
                             continue
@@ -143,17 +143,17 @@ class Dashboard:
         of = request.query.get("of", "")
         if not of.partition("/")[2]:
             raise UsageError("specify the VNode: /history?of=NETWORK/VNODE")
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(FIRST_VIEW_S):
             return web.json_response(view_model.history_of(await explain(self._session, of)))
 
     async def charter(self, request: web.Request) -> web.Response:
         """GET /charter: the charter in force and its proposals; null if the node follows none."""
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(FIRST_VIEW_S):
             return web.json_response(await charters.dashboard_json(self._session, self._data_dir))
 
     async def credits(self, request: web.Request) -> web.Response:
         """GET /credits?of=NETWORK, as `p2pnet credits`; with `&as=csv` for spreadsheets."""
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(FIRST_VIEW_S):
             network = await self._session.find(request.query.get("of", ""))
             rows = await credited.credits(self._session, self._data_dir, network)
         if request.query.get("as") != "csv":

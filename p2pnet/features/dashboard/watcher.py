@@ -30,7 +30,7 @@ from p2pnet.client.inspection.trace import events, since_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.features.dashboard import local_view, view_model
-from p2pnet.features.dashboard.local_view import EVENTS_SINCE, REST, RETRY_S, repeat, wait
+from p2pnet.features.dashboard.local_view import EVENTS_SINCE, REST, VIEW_RETRY_S, repeat, wait
 from p2pnet.features.dashboard.view_model import Step
 from p2pnet.features.verification.verdicts import quarantined
 from p2pnet.graph.compiler import from_json
@@ -46,13 +46,13 @@ TRAFFIC_EVERY_S = 2.0
 STATUS_EVERY_S = 10.0
 NETWORKS_EVERY_S = 5.0
 LINGER_S = 10.0  # after the last viewer leaves, since the page may just be reloading
-ASK_S = 3.0
-NETWORKS_MAX = 32
+ASK_NODE_S = 3.0
+WATCHED_MAX = 32
 EVENTS_SHOWN = 200
 EVENTS_EVERY_S = 0.2
 STEPS_KEPT = 10_000
 ORCHESTRATORS_MAX = 64  # remembered per network
-PAGES_MAX = 24  # pages of events per poll; more than a node buffers
+EVENT_PAGES_MAX = 24  # pages of events per poll; more than a node buffers
 
 _PROGRESS = {"decided": "step", "committed": "committed_step"}
 _ABOUT_HOSTING = ("allocated", "closed", "dropped", "placed")
@@ -154,7 +154,7 @@ class Watcher:
                     part = json.loads(change)
                     view[part["name"]] = part["value"]
                     yield view
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(VIEW_RETRY_S)
 
     def close(self) -> None:
         """Stops polling."""
@@ -232,11 +232,11 @@ class _Poller:
             began = now()
             try:
                 me = me or (await self._session.ask_node(control_pb2.InfoRequest())).peer_id
-                reply = await self._session.ask_node(control_pb2.MembersRequest(), ASK_S)
+                reply = await self._session.ask_node(control_pb2.MembersRequest(), ASK_NODE_S)
                 members = local_view.members_of(map(member_json, reply.members), me)
                 self._events.rename(local_view.names_of(members))
                 self._board.put("members", members)
-                figures = await self._session.ask_node(control_pb2.FiguresRequest(), ASK_S)
+                figures = await self._session.ask_node(control_pb2.FiguresRequest(), ASK_NODE_S)
                 self._board.put("mine", local_view.local_usage_of(figures))
                 self._board.put("trouble", "")
             except P2PNetError as error:
@@ -265,10 +265,10 @@ class _Poller:
             self._networks_changed.clear()
             began = now()
             rows = await self._session.networks()
-            if len(rows) > NETWORKS_MAX:
+            if len(rows) > WATCHED_MAX:
                 jobs = view_model.jobs_shown(self._board.get("community/state"))
                 first = {job["network_id"] for job in jobs}
-                rows = sorted(rows, key=lambda row: row["network_id"] not in first)[:NETWORKS_MAX]
+                rows = sorted(rows, key=lambda row: row["network_id"] not in first)[:WATCHED_MAX]
             here = {row["network_id"] for row in rows}
             for network_id in [known for known in self._networks if known not in here]:
                 self._networks.pop(network_id).cancel()
@@ -280,7 +280,7 @@ class _Poller:
                     self._networks[network_id] = self._group.create_task(repeat(one.run))
             self._board.put("networks", [row["network_id"] for row in rows])
             # In a large swarm, listing networks takes many calls.
-            await asyncio.sleep(max(RETRY_S, REST * (now() - began)))
+            await asyncio.sleep(max(VIEW_RETRY_S, REST * (now() - began)))
             await wait(self._networks_changed, NETWORKS_EVERY_S)
 
 
@@ -330,10 +330,10 @@ class _Network:
         """Fetches the orchestrator's new events, and returns their names."""
         is_new = orchestrator in self._cursors  # the first events are older than `shown`
         names: set[str] = set()
-        for _ in range(PAGES_MAX):
+        for _ in range(EVENT_PAGES_MAX):
             since = self._cursors.get(orchestrator, "")
             request = pnode_pb2.NetworkEventsRequest(network_id=self._id, since=since)
-            reply = await self._session.call(orchestrator, request, timeout_s=ASK_S)
+            reply = await self._session.call(orchestrator, request, timeout_s=ASK_NODE_S)
             received = [parse_event(line, orchestrator) for line in reply.json]
             received = [event for event in received if event.event != CLOCK_READ]
             for event in received:
@@ -355,7 +355,7 @@ class _Network:
     async def _measure(self, orchestrator: str, drawn: list[dict[str, Any]]) -> None:
         """Fetches the traffic on the graph's edges."""
         request = orchestrator_pb2.StatusRequest(network_id=self._id, traffic_only=True)
-        reply = await self._session.call(orchestrator, request, timeout_s=ASK_S)
+        reply = await self._session.call(orchestrator, request, timeout_s=ASK_NODE_S)
         self._board.put(f"traffic/{self._id}", view_model.traffic_of(reply.traffic, drawn))
 
     def _take(self, event: NodeEvent, orchestrator: str) -> None:

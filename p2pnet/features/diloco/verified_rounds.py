@@ -23,9 +23,12 @@ from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.draft import UPDATES_VERIFIED_MIN
 from p2pnet.v1 import common_pb2
 
-PATIENCE, GRACE_S = 8.0, 60.0  # a verifier gets this multiple of the author's time, plus a grace
+VERIFIER_PATIENCE, VERIFIER_GRACE_S = (
+    8.0,
+    60.0,
+)  # a verifier gets this multiple of the author's time, plus a grace
 OTHER_RESULT = "a verifier got a different result"
-NOT_REPRODUCED = "a peer that rounds differently cannot reproduce it"
+OTHER_ROUNDING = "a peer that rounds differently cannot reproduce it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +131,7 @@ class RoundVerification:
         assigned = (task for task in self.tasks if task.by == by)
         task = max(assigned, key=lambda task: task.is_contested, default=None)
         if task is not None:
-            task.until = min(task.until, now + PATIENCE * task.takes_s + GRACE_S)
+            task.until = min(task.until, now + VERIFIER_PATIENCE * task.takes_s + VERIFIER_GRACE_S)
         return task
 
     def recomputed(self, task: Task, made: SignedUpdate, peers: Mapping[str, str]) -> Finding:
@@ -189,7 +192,7 @@ class RoundVerification:
         if not is_true or (len(results) == 1 and task.doubted):
             self._arbiter.reputation.doubt(peer)
         if len(results) == 1 and task.doubted:
-            return Finding(peer, task.after, NOT_REPRODUCED)
+            return Finding(peer, task.after, OTHER_ROUNDING)
         if len(results) == 1:
             why = "no peer can verify it" if self._arbiter.verifies_all else ""
             return Finding(peer, task.after, why)

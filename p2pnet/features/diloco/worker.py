@@ -49,7 +49,7 @@ from p2pnet.vnode.hosting.spare_memory import SpareMemory
 
 logger = logging.getLogger(__name__)
 
-NETWORKS_MAX = 4
+TRAINED_MAX = 4
 NOTICE_CHARS_MAX = 400
 
 
@@ -121,7 +121,7 @@ class DilocoWorker(RoundWorker):
             self._take_notice(request.notice, caller)
         if self._compute.paused:
             raise RefusedError("this peer has paused", code=DRAINING)
-        if request.steps > assignments.STEPS_MAX or request.samples > assignments.SAMPLES_MAX:
+        if request.steps > assignments.STEPS_MAX or request.samples > assignments.ASSIGNED_MAX:
             raise RefusedError("the round has too many steps or samples", code=BAD_REQUEST)
         entry = self._networks.get(network_id)
         if entry is None:
@@ -172,8 +172,8 @@ class DilocoWorker(RoundWorker):
 
     def _add(self, network_id: str, request: pnode_pb2.RoundRequest) -> WorkerNetwork:
         trusted = trusted_nodes(open_manifest(request.manifest))
-        if len(self._networks) >= NETWORKS_MAX and not self._end_idlest():
-            why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
+        if len(self._networks) >= TRAINED_MAX and not self._end_idlest():
+            why = f"this peer trains {TRAINED_MAX} networks in rounds already"
             raise RefusedError(why, code=NO_MEMORY)
         spare = SpareMemory(self._memory, self._compute.workers)  # released once idle
         trainer = RoundTrainer(

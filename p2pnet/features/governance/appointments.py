@@ -15,7 +15,7 @@ from p2pnet.records.member_keys import NamedKey, resolve, user_of
 from p2pnet.records.service import parse_public_key
 from p2pnet.v1.gossip_pb2 import Advert
 
-TRUSTED, GOVERNOR = "a trusted node", "a governor"
+A_TRUSTED_NODE, GOVERNOR = "a trusted node", "a governor"
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class Directory:
         """
         nodes = [each for each in trusted if each not in self._community.trusted]
         users = [each for each in governors if each not in self._community.governors]
-        found = [(key, TRUSTED) for key in self._unique(self._nodes, nodes)]
+        found = [(key, A_TRUSTED_NODE) for key in self._unique(self._nodes, nodes)]
         found += [(key, GOVERNOR) for key in self._unique(self._users, users)]
         return [(replace(key, names=(names.get(key.peer_id, ""),)), role) for key, role in found]
 

@@ -14,7 +14,7 @@ from p2pnet.base.keys import KeyPair, short
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.records import charter as charters
 from p2pnet.records import service as services
-from p2pnet.records.charter import NOTHING, Changes
+from p2pnet.records.charter import NO_CHANGES, Changes
 from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.proposals import (
@@ -34,7 +34,7 @@ from p2pnet.v1.records_pb2 import (
     SignedService,
 )
 
-AHEAD_MS_MAX = 3600 * 1000  # tolerated clock skew between governors
+SKEW_MS_MAX = 3600 * 1000  # tolerated clock skew between governors
 SHORT = 8  # length of the id prefix that users type
 
 
@@ -167,7 +167,7 @@ class Governed:
         _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
         if (stage := self.stage_of(proposal, now_ms)) is not Stage.OPEN:
             raise UsageError(f"{name} cannot be signed: {_WHY_NOT[stage]}")
-        if proposal.version > now_ms + AHEAD_MS_MAX:  # no list could replace it until that time
+        if proposal.version > now_ms + SKEW_MS_MAX:  # no list could replace it until that time
             raise UsageError(f"{name} cannot be signed: it is from the future; compare your clocks")
         if self.in_force and (why := why_not_successor(self.in_force[0], proposal)):
             raise UsageError(f"{name} cannot be signed: {why}")
@@ -204,7 +204,7 @@ def begin(
     now_ms: int,
     *,
     why: str = "",
-    changes: Changes = NOTHING,
+    changes: Changes = NO_CHANGES,
     origin: Origin | None = None,
     previous: bytes = b"",
 ) -> SignedService:

@@ -43,12 +43,12 @@ WORDS = {  # labels for JSON keys, in text output
     "verifiers": "verifiers per update",
     "member_data_bytes": "data per member, outside the mix",
 }
-FILE = "charter"  # in the data directory: the id of the user's default charter
+CHARTER_FILE = "charter"  # in the data directory: the id of the user's default charter
 
 
 def _file(data_dir: Path, community_id: str) -> Path:
     """A choice made in a community has its own file, so that it applies nowhere else."""
-    return data_dir / (f"{FILE}.{community_id}" if community_id else FILE)
+    return data_dir / (f"{CHARTER_FILE}.{community_id}" if community_id else CHARTER_FILE)
 
 
 def choose(data_dir: Path, charter_id: str, community_id: str = "") -> None:

@@ -31,7 +31,7 @@ from p2pnet.v1.records_pb2 import ServiceManifest
 
 logger = logging.getLogger(__name__)
 
-NAMES_MAX = HINTS_MAX // 4  # /dnsaddr/ names in a new link
+DNS_NAMES_MAX = HINTS_MAX // 4  # /dnsaddr/ names in a new link
 NETWORKS_TIMEOUT_S = 15.0
 FIRST_TERMS = charters.Changes(access={"train": "owner"})
 
@@ -85,7 +85,7 @@ async def invite(session: Session, dnsaddr: Sequence[str] = ()) -> dict[str, Any
     It has the names in `dnsaddr`, or else those of the link that the node joined with.
     """
     (community, _), info = await joined(session), await session.info()
-    names = _names_of(dnsaddr) or (parse_link(info.link).names[:NAMES_MAX] if info.link else ())
+    names = _names_of(dnsaddr) or (parse_link(info.link).names[:DNS_NAMES_MAX] if info.link else ())
     members = await session.live_member_records()
     addrs = choose_addrs(members, community.trusted, info.peer_id)
     link = Link(community.community_id, (*names, *addrs))
@@ -154,8 +154,8 @@ def _names_of(dnsaddr: Sequence[str]) -> tuple[str, ...]:
         names = tuple(dict.fromkeys(map(dnsaddr_of, dnsaddr)))
     except MalformedError as error:
         raise UsageError(f"--dnsaddr: {error}") from None
-    if len(names) > NAMES_MAX:
-        raise UsageError(f"--dnsaddr: a link has at most {NAMES_MAX} names")
+    if len(names) > DNS_NAMES_MAX:
+        raise UsageError(f"--dnsaddr: a link has at most {DNS_NAMES_MAX} names")
     return names
 
 

@@ -17,7 +17,7 @@ from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
 
-TIMEOUT_S = 10.0
+LOGS_TIMEOUT_S = 10.0
 
 
 async def ever_trusted(session: Session, community: Community) -> list[str]:
@@ -35,7 +35,9 @@ async def ever_trusted(session: Session, community: Community) -> list[str]:
 async def read_logs(session: Session, community: Community, nodes: Sequence[str]) -> list[History]:
     """Returns the `newest_provable` copy of each log that these nodes have."""
     request = log_pb2.ListLogsRequest()
-    replies = await ask_each(nodes, lambda peer: session.call(peer, request, timeout_s=TIMEOUT_S))
+    replies = await ask_each(
+        nodes, lambda peer: session.call(peer, request, timeout_s=LOGS_TIMEOUT_S)
+    )
     lengths: dict[str, dict[str, int]] = {}  # by network and node; only claims
     for peer, reply in replies.items():
         for log in reply.logs:

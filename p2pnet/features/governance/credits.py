@@ -17,7 +17,7 @@ from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.machine_names import machine_names
 from p2pnet.client.replicated_logs import find_logs, read_replicated_log
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.signed_lists import NAMES_MAX, find, find_all, find_names, publish
+from p2pnet.client.signed_lists import LISTS_ASKED_MAX, find, find_all, find_names, publish
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.features.governance import charters, communities
 from p2pnet.features.verification import verdicts
@@ -27,7 +27,7 @@ from p2pnet.net import identity
 from p2pnet.records.display_names import choose
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
-COUNTS = "steps", "flops_per_sample", "stored_bytes"
+SHOWN_COUNTS = "steps", "flops_per_sample", "stored_bytes"
 ROUND_COUNTS = "updates", "samples", "replays"  # only where a community has trained in rounds
 
 
@@ -84,7 +84,7 @@ async def community_credits(session: Session) -> list[dict[str, Any]]:
         found = list(by_peer(row for log in own for row in credits_in(log)).values())
     found.sort(key=lambda row: (-row.samples, -row.flops_per_sample, row.peer_id))
     names = await credited_names(session, [row.peer_id for row in found])
-    counts = " ".join(("peer_id", *COUNTS, *ROUND_COUNTS))
+    counts = " ".join(("peer_id", *SHOWN_COUNTS, *ROUND_COUNTS))
     return [
         fields(row, counts) | {"name": names.get(row.peer_id)}
         for row in found
@@ -94,7 +94,7 @@ async def community_credits(session: Session) -> list[dict[str, Any]]:
 
 async def credited_names(session: Session, peers: Sequence[str]) -> dict[str, str | None]:
     """The first peers' display names, or else their machines'; "" for one that has opted out."""
-    named = list(peers[:NAMES_MAX])  # nobody knows if the others have opted out
+    named = list(peers[:LISTS_ASKED_MAX])  # nobody knows if the others have opted out
     machines = await machine_names(session) if named else {}
     return {peer: machines.get(peer) for peer in named} | await find_names(session, named)
 
@@ -116,7 +116,7 @@ def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _counts_in(rows: Sequence[Mapping[str, Any]]) -> tuple[str, ...]:
-    return (*COUNTS, *ROUND_COUNTS) if any("updates" in row for row in rows) else COUNTS
+    return (*SHOWN_COUNTS, *ROUND_COUNTS) if any("updates" in row for row in rows) else SHOWN_COUNTS
 
 
 async def _inherited(session: Session, data_dir: Path, network_id: str) -> list[dict[str, Any]]:
@@ -132,5 +132,7 @@ async def _inherited(session: Session, data_dir: Path, network_id: str) -> list[
     for version in await find_all(session, lists, last):
         if version.charter is not None and version.charter.HasField("origin"):
             found = version.charter.origin.credits
-            return [{name: getattr(row, name) for name in ("peer_id", *COUNTS)} for row in found]
+            return [
+                {name: getattr(row, name) for name in ("peer_id", *SHOWN_COUNTS)} for row in found
+            ]
     return []

@@ -16,8 +16,8 @@ from p2pnet.base.units import format_size
 from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import dataset_json
 from p2pnet.client.session import Session
-from p2pnet.client.training.data_sources import KEPT, TrainingData
-from p2pnet.data.corpora import TEXT
+from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
+from p2pnet.data.corpora import TEXT_PREFIX
 from p2pnet.data.mixtures import split_weight
 from p2pnet.data.references import parse_reference
 from p2pnet.errors import NotFoundError, UsageError
@@ -68,7 +68,7 @@ async def with_mix(
         raise UsageError(f"the datasets of {community.name} are found on its members: join it")
     mix = training_mix(community)
     for name in remove:
-        del mix[await _listed_id(session, community, mix, name.removeprefix(KEPT))]
+        del mix[await _listed_id(session, community, mix, name.removeprefix(MEM_SCHEME))]
     if remove:
         logger.warning(
             "a running job may go on with its own copy of the mix: `p2pnet stop` ends it"
@@ -107,7 +107,7 @@ async def _stored(session: Session, governor: KeyPair, ref: str) -> OpenDataset:
     data = await asyncio.to_thread(TrainingData, ref)
     await data.locate(session)
     if data.stored_name is None:
-        name = PurePath(public_name(parse_reference(ref).place.removeprefix(TEXT))).stem
+        name = PurePath(public_name(parse_reference(ref).place.removeprefix(TEXT_PREFIX))).stem
         logger.warning("registering %s as the dataset %s", ref, name)
         return await data.register(session, governor, name)
     if data.is_sliced:

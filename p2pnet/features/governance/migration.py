@@ -37,7 +37,7 @@ from p2pnet.v1 import common_pb2
 logger = logging.getLogger(__name__)
 
 COMMAND = "`p2pnet charter migrate`"
-ADOPTION_S, POLL_S = 30.0, 0.5  # for the trusted nodes to learn of the decision
+ADOPTION_S, DECISION_POLL_S = 30.0, 0.5  # for the trusted nodes to learn of the decision
 UNLOADING_S = 5.0
 
 
@@ -101,7 +101,7 @@ async def _wait_for_trusted(session: Session, community: Community) -> None:
                 for member in await session.live_member_records()
                 if member.peer_id in community.trusted
             ):
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(DECISION_POLL_S)
 
 
 def _warn_of_missing_logs(community: Community, logs: Sequence[History]) -> None:
@@ -158,8 +158,8 @@ class _Migration:
             with suppress(TimeoutError):
                 async with asyncio.timeout(UNLOADING_S):
                     while (await self._session.status(network)).state != STORED:  # noqa: ASYNC110
-                        await asyncio.sleep(POLL_S)
-                    await asyncio.sleep(POLL_S)  # for its hosts
+                        await asyncio.sleep(DECISION_POLL_S)
+                    await asyncio.sleep(DECISION_POLL_S)  # for its hosts
 
     async def _resume_training(self, ended: History, network: NetworkInfo, step: int) -> bool:
         """Returns whether a job goes on."""

@@ -13,7 +13,7 @@ from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import find_release
 from p2pnet.client.session import Session
-from p2pnet.client.training.data_sources import KEPT, TrainingData, opened
+from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData, opened
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.log.scores import jobs_before
@@ -83,7 +83,7 @@ async def _validation_data(
             continue
         jobs = jobs_before(await history_of(session, trained), release.step)
         if found := [job.validation for job in jobs if job.validation]:
-            return TrainingData(KEPT + found[-1]), f"the validation data of {trained.name}"
+            return TrainingData(MEM_SCHEME + found[-1]), f"the validation data of {trained.name}"
     raise NotFoundError(NO_DATA)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from p2pnet.client import datasets
 from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
-from p2pnet.client.training.data_sources import KEPT
+from p2pnet.client.training.data_sources import MEM_SCHEME
 from p2pnet.data.token_shards import holds_tokens, token_info
 from p2pnet.features.governance.charters import find_releases
 from p2pnet.features.governance.credits import credited_names
@@ -25,7 +25,7 @@ from p2pnet.records.datasets import open_dataset
 from p2pnet.records.release_numbers import NumberedRelease
 from p2pnet.v1.records_pb2 import Dataset, Release
 
-_STORED_PART = re.compile(rf"(?:{KEPT})?([0-9a-f]{{32}})\b")
+_STORED_PART = re.compile(rf"(?:{MEM_SCHEME})?([0-9a-f]{{32}})\b")
 
 
 async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any]]:

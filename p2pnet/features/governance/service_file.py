@@ -33,7 +33,7 @@ from p2pnet.v1 import records_pb2
 
 T = TypeVar("T")
 
-FILE_BYTES_MAX = 64 << 10
+SERVICE_FILE_BYTES_MAX = 64 << 10
 _ID = re.compile(r"[0-9a-f]{32}")
 _FIELDS = {
     "name", "version", "threshold", "governors", "networks", "owners", "issued_at_ms",
@@ -78,7 +78,7 @@ def read(path: Path) -> records_pb2.SignedService:
         UsageError: the file cannot be read, or does not describe a service.
     """
     try:
-        data = read_whole(path, FILE_BYTES_MAX)
+        data = read_whole(path, SERVICE_FILE_BYTES_MAX)
     except ResourceError as error:
         raise UsageError(str(error)) from None
     if data is None:

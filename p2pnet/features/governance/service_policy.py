@@ -22,7 +22,7 @@ from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.event_bus import EventBus
-from p2pnet.node.host_policy import LIST_TIMEOUT_S, HostPolicy, MakePolicy, refresh_list
+from p2pnet.node.host_policy import FIND_LIST_S, HostPolicy, MakePolicy, refresh_list
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.community import Community
@@ -34,12 +34,12 @@ from p2pnet.v1 import control_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
-REFRESH_S = 60.0  # plus up to 50 % jitter
+LIST_REFRESH_S = 60.0  # plus up to 50 % jitter
 VOLUNTEER_REFRESH_S_MAX = 3600.0  # volunteers learn of decisions by hints, so their polls back off
-RETRY_S = 2.0  # until a manifest is found
+LIST_RETRY_S = 2.0  # until a manifest is found
 PAST_AT_ONCE = 16
 # How soon a community's host or volunteer notices a list that was stored here, or a delayed hint.
-WATCH_S, VOLUNTEER_WATCH_S = 0.5, 5.0
+LIST_POLL_S, VOLUNTEER_WATCH_S = 0.5, 5.0
 
 
 class ServicePolicy(HostPolicy):
@@ -57,7 +57,7 @@ class ServicePolicy(HostPolicy):
         self._dht, self._lists, self._events, self._rng = dht, dht.lists, events, rng
         self._newest = ServiceTracker(pin.service_id)
         self._hints, self._hinted = CharterHints(), trio.Event()
-        self._pause_s = REFRESH_S
+        self._pause_s = LIST_REFRESH_S
         self._conflicts: set[int] = set()  # versions whose conflict has been reported
         if error := self._lists.unreadable.get(pin.service_id):
             raise error
@@ -101,15 +101,15 @@ class ServicePolicy(HostPolicy):
     def next_pause_s(self) -> float:
         """How long to wait after a poll, unless there is a hint."""
         if self._newest.service is None:
-            return RETRY_S
-        pause_s = self._pause_s if self._dht.is_volunteer() else REFRESH_S
+            return LIST_RETRY_S
+        pause_s = self._pause_s if self._dht.is_volunteer() else LIST_REFRESH_S
         self._pause_s = min(2 * pause_s, VOLUNTEER_REFRESH_S_MAX)
         return pause_s * self._rng.uniform(1, 1.5)
 
     async def _wait_for_hint(self) -> None:
         """A community's decisions, such as distrusting a node, must not wait for the next poll."""
         while self.community() is not None:
-            with trio.move_on_after(VOLUNTEER_WATCH_S if self._dht.is_volunteer() else WATCH_S):
+            with trio.move_on_after(VOLUNTEER_WATCH_S if self._dht.is_volunteer() else LIST_POLL_S):
                 await self._hinted.wait()
             self._hinted = trio.Event()
             if self.follow_hints(trio.current_time()):
@@ -125,7 +125,7 @@ class ServicePolicy(HostPolicy):
             if self._newest.service is not version:
                 return True  # for what goes with it, and since this node may be trusted now
         if is_due := self._hints.take_due(now):
-            self._pause_s = REFRESH_S
+            self._pause_s = LIST_REFRESH_S
         return is_due
 
     def reload(self) -> None:
@@ -232,7 +232,7 @@ async def publish_list(
         raise UsageError(f"the manifest cannot be published: {error}") from None
     if service.charter is None:  # a charter's lists are chained by hash instead
         known = ServiceTracker(service.service_id)
-        for record in await dht.get(service_key(service.service_id), LIST_TIMEOUT_S):
+        for record in await dht.get(service_key(service.service_id), FIND_LIST_S):
             if isinstance(record.content, records_pb2.SignedService):
                 known.offer(record.content)
         if known.offer(signed) in (Verdict.OLDER, Verdict.TWIN) and known.service is not None:

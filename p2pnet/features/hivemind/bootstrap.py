@@ -20,7 +20,7 @@ from p2pnet.bootstrap.introduction import OpenIntroduction, choose, key_of
 from p2pnet.bootstrap.sources import HivemindSource
 from p2pnet.errors import UnreachableError
 
-LOOKUP_TIMEOUT_S = 60.0  # mostly for loading hivemind from a slow disk
+SWARM_LOOKUP_S = 60.0  # mostly for loading hivemind from a slow disk
 SAID = "p2pnet: "  # begins the process's error message
 _SENTENCE_CHARS_MAX = 800
 _LOOKUP = "p2pnet.features.hivemind.swarm.lookup"
@@ -51,7 +51,7 @@ async def look_up(
 async def _ask(way: HivemindSource) -> list[bytes]:
     command = [sys.executable, "-P", "-m", _LOOKUP, "--name", way.name, *way.addrs]
     try:
-        with trio.fail_after(LOOKUP_TIMEOUT_S):
+        with trio.fail_after(SWARM_LOOKUP_S):
             done = await trio.run_process(
                 command,
                 capture_stdout=True,
@@ -61,7 +61,7 @@ async def _ask(way: HivemindSource) -> list[bytes]:
             )
     except trio.TooSlowError:
         raise UnreachableError(
-            f"the lookup in the hivemind swarm took over {LOOKUP_TIMEOUT_S:g} s: is this machine "
+            f"the lookup in the hivemind swarm took over {SWARM_LOOKUP_S:g} s: is this machine "
             "busy?"
         ) from None
     except OSError as error:

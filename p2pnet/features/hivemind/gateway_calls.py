@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-KINDS = (HIVEMIND,)
+GATEWAY_KINDS = (HIVEMIND,)
 TOKEN_BYTES = 16
 GATEWAYS_MAX = 4
-CALLS_MAX = 64  # pending
-BYTES_MAX = 256 << 20  # of tensors in pending calls
+PENDING_CALLS_MAX = 64  # pending
+PENDING_BYTES_MAX = 256 << 20  # of tensors in pending calls
 CALL_BYTES_MAX = 60 << 20  # per call: messages on the control socket are limited to 64 MiB
 
 Answer = asyncio.Future[Sequence[common_pb2.Tensor]]
@@ -72,8 +72,8 @@ class AttachedGateways(Gateways):
         Raises:
             UsageError: an unknown kind, or too many gateways.
         """
-        if kind not in KINDS:
-            raise UsageError(f"gateways lead to {', '.join(KINDS)}, not to {kind[:32]!r}")
+        if kind not in GATEWAY_KINDS:
+            raise UsageError(f"gateways lead to {', '.join(GATEWAY_KINDS)}, not to {kind[:32]!r}")
         if len(self._gateways) >= GATEWAYS_MAX:
             raise UsageError(f"{GATEWAYS_MAX} gateways are attached to this node already")
         token = secrets.token_bytes(TOKEN_BYTES)
@@ -173,7 +173,7 @@ class AttachedGateways(Gateways):
         sizes = [
             size for gateway in self._gateways.values() for size, _ in gateway.pending.values()
         ]
-        if len(sizes) >= CALLS_MAX or sum(sizes) + size_bytes > BYTES_MAX:
+        if len(sizes) >= PENDING_CALLS_MAX or sum(sizes) + size_bytes > PENDING_BYTES_MAX:
             raise ResourceError(f"this node has too many pending calls to {kind}: try again later")
         return min(able, key=lambda gateway: len(gateway.pending))
 

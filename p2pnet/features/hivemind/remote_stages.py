@@ -27,9 +27,9 @@ from p2pnet.vnode.inference.batching import BatchItem
 
 # How long a call is retried: less than an orchestrator waits for a step (its STALL_S), so that it
 # learns why the step failed.
-PATIENCE_S = 8.0
-RETRY_S = 0.1  # before the second try; doubles up to RETRY_MAX_S
-RETRY_MAX_S = 1.0
+EXPERT_PATIENCE_S = 8.0
+EXPERT_RETRY_S = 0.1  # before the second try; doubles up to EXPERT_RETRY_MAX_S
+EXPERT_RETRY_MAX_S = 1.0
 
 
 class RemoteStages(RemoteLayers):
@@ -113,9 +113,12 @@ class RemoteStages(RemoteLayers):
     async def _ask(
         self, node: Node, tensors: Sequence[Array], shape: tuple[int, ...], *, backward: bool
     ) -> Array:
-        """Calls an expert, with retries for PATIENCE_S; returns one tensor of that shape."""
+        """Calls an expert, with retries for EXPERT_PATIENCE_S; returns one tensor of that shape."""
         loop = asyncio.get_running_loop()
-        until, backoff = loop.time() + PATIENCE_S, Backoff(RETRY_S, RETRY_MAX_S)
+        until, backoff = (
+            loop.time() + EXPERT_PATIENCE_S,
+            Backoff(EXPERT_RETRY_S, EXPERT_RETRY_MAX_S),
+        )
         kind, expert = self._kind(node), str(node.config["uid"])
         while True:
             try:

@@ -20,8 +20,8 @@ from p2pnet.v1 import control_pb2
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 2.0
-ANSWER_S = 5.0
+SUPERVISE_EVERY_S = 2.0
+NODE_INFO_S = 5.0
 
 
 class Reachable(Protocol):
@@ -48,7 +48,7 @@ class NodeMonitor:
     async def check(self) -> None:
         """Pings the node once. Raises UsageError if it does not answer."""
         try:
-            reply = await self._session.ask_node(control_pb2.InfoRequest(), timeout_s=ANSWER_S)
+            reply = await self._session.ask_node(control_pb2.InfoRequest(), timeout_s=NODE_INFO_S)
         except P2PNetError as error:
             self._up.clear()
             raise UsageError(f"the node in {self._data_dir} does not answer: {error}") from None
@@ -81,7 +81,7 @@ class NodeMonitor:
                 if warned:
                     warned = False
                     logger.warning("the node in %s is back", self._data_dir)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(SUPERVISE_EVERY_S)
 
     async def there(self) -> None:
         """Waits until the node answers."""
@@ -127,7 +127,7 @@ def _describe(error: BaseException) -> str:
 # Shutdown
 
 CLOSE_S = 10.0  # a commit takes a second or two; service managers wait for about a minute
-CANCEL_S = 2.0
+UNWIND_S = 2.0
 
 
 async def close_all(closings: Iterable[tuple[str, Awaitable[None]]]) -> None:
@@ -153,4 +153,4 @@ async def close_all(closings: Iterable[tuple[str, Awaitable[None]]]) -> None:
     for task in late:
         task.cancel()
     if late:  # wait only briefly, since a task may ignore its cancellation
-        await asyncio.wait(late, timeout=CANCEL_S)
+        await asyncio.wait(late, timeout=UNWIND_S)

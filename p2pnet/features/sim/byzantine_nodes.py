@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from p2pnet.dht.wire import PEERS_MAX, Kind, Message
+from p2pnet.dht.wire import RECORD_PROTOCOL, SENT_PEERS_MAX, Kind, Message
 from p2pnet.dht.wire import serialise as serialise_kad
 from p2pnet.gossip.messages import Kinds, write_message
 from p2pnet.gossip.statements import MemberRecord, Versions, build_accusation
@@ -21,7 +21,7 @@ from p2pnet.testing.environment.machine import Program
 from p2pnet.testing.environment.replies import NoReply
 from p2pnet.testing.environment.world import Machine
 from p2pnet.testing.nodes.dht_node import DHT_PROTOCOL as KAD_PROTOCOL
-from p2pnet.testing.nodes.dht_node import RECORD_PROTOCOL, DhtNode
+from p2pnet.testing.nodes.dht_node import DhtNode
 from p2pnet.testing.nodes.gossip_node import GOSSIP_PROTOCOL as GOSSIP_PROTOCOL
 from p2pnet.testing.nodes.gossip_node import GossipNode
 from p2pnet.v1 import gossip_pb2, records_pb2
@@ -64,7 +64,7 @@ class MisroutingPeer(ByzantineProgram):
 
     def serve(self, peer_id: str, message: Message) -> Message:
         """See `Program`. It acknowledges a stored value, but drops it."""
-        closer = tuple(self._names(message.key))[:PEERS_MAX]
+        closer = tuple(self._names(message.key))[:SENT_PEERS_MAX]
         value = message.value if message.kind is Kind.PUT_VALUE else None
         return Message(message.kind, message.key, value, closer)
 
@@ -116,7 +116,7 @@ def nearest_of(peers: Sequence[PeerInfo]) -> Callable[[bytes], Sequence[PeerInfo
 
     def names(key: bytes) -> Sequence[PeerInfo]:
         target = position(key)
-        return heapq.nsmallest(PEERS_MAX, peers, lambda p: peer_position(p.peer_id) ^ target)
+        return heapq.nsmallest(SENT_PEERS_MAX, peers, lambda p: peer_position(p.peer_id) ^ target)
 
     return names
 

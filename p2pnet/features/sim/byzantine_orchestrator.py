@@ -25,7 +25,7 @@ from p2pnet.v1 import Asks, common_pb2, log_pb2
 
 M = TypeVar("M", bound=Message)
 
-_TIMEOUT_S = 2.0
+_ATTACK_TIMEOUT_S = 2.0
 _LEASE_S = 60
 
 
@@ -127,6 +127,6 @@ class ByzantineOrchestrator:
 
     async def _call(self, peer: str, request: Asks[M]) -> M | None:
         try:
-            return await self._node.call(peer, request, timeout_s=_TIMEOUT_S)
+            return await self._node.call(peer, request, timeout_s=_ATTACK_TIMEOUT_S)
         except P2PNetError:
             return None

@@ -13,7 +13,7 @@ import numpy as np
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import P2PNetError
-from p2pnet.features.sim.sample_networks import OWNER
+from p2pnet.features.sim.sample_networks import OWNER_KEY
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.new_entries import new_cancellation
@@ -22,7 +22,7 @@ from p2pnet.testing.environment.event_loop import ProcessLoop
 from p2pnet.testing.nodes.compute import batch_of, target_of, tensor_of
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
-CANCEL_TIMEOUT_S = 5.0
+SIM_CANCEL_TIMEOUT_S = 5.0
 _RETRY_S = 0.5
 
 
@@ -100,7 +100,9 @@ async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: 
 
 async def cancel(job: Job, peer_id: str) -> None:
     """Asks an orchestrator to close the job's network. After a failure the caller must retry."""
-    cancellation = new_cancellation(OWNER, job.network_id, "it is done", job.feeder.machine.wall_ms)
+    cancellation = new_cancellation(
+        OWNER_KEY, job.network_id, "it is done", job.feeder.machine.wall_ms
+    )
     request = orchestrator_pb2.CancelRequest(cancellation=cancellation)
     with suppress(P2PNetError):
-        await job.session.call(peer_id, request, timeout_s=CANCEL_TIMEOUT_S)
+        await job.session.call(peer_id, request, timeout_s=SIM_CANCEL_TIMEOUT_S)

@@ -10,7 +10,7 @@ from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.v1 import common_pb2, records_pb2
 
-OWNER = KeyPair.from_seed(sha256(b"owner"))
+OWNER_KEY = KeyPair.from_seed(sha256(b"owner"))
 
 
 @lru_cache(maxsize=64)
@@ -41,13 +41,13 @@ def chain(
 def manifest_of(
     name: str, spec_digest: bytes, log_replicas: tuple[str, ...], hosts_min: int = 0
 ) -> common_pb2.Signed:
-    """A manifest signed by `OWNER` that allows any orchestrator."""
+    """A manifest signed by `OWNER_KEY` that allows any orchestrator."""
     manifest = records_pb2.Manifest(
-        owner=OWNER.public_key,
+        owner=OWNER_KEY.public_key,
         name=name,
         spec_digest=spec_digest,
         any_orchestrator=True,
         keepers=log_replicas,
         limits=records_pb2.Limits(hosts_min=hosts_min) if hosts_min else None,
     )
-    return OWNER.sign(MANIFEST, manifest.SerializeToString(deterministic=True))
+    return OWNER_KEY.sign(MANIFEST, manifest.SerializeToString(deterministic=True))

@@ -23,7 +23,7 @@ from p2pnet.testing.nodes.dht_node import DhtNode
 from p2pnet.testing.nodes.gossip_node import GossipNode, fresh_membership
 
 # The same values as in a real node.
-_POLL_S = 0.05  # minimum interval between checks for due dials
+_DIAL_POLL_S = 0.05  # minimum interval between checks for due dials
 _ENOUGH_MET = 4
 _DIAL_TIMEOUT_S = 5.0
 _REFRESH_S = 5.0
@@ -114,7 +114,7 @@ class Peer:
             )
         if addrs:
             due = tries.deadline()
-            wait_s = _POLL_S if due is None else max(_POLL_S, due - machine.now)
+            wait_s = _DIAL_POLL_S if due is None else max(_DIAL_POLL_S, due - machine.now)
             machine.after(wait_s, self._try, tries, addrs, needless)
 
     def _reached(self, peer_id: str) -> bool:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from p2pnet.orchestrator.controller_events import EmitEvent
     from p2pnet.orchestrator.controller_state import ControllerState
 
-_POLL_S = 0.2
+_JOB_POLL_S = 0.2
 _LOGGED_FIELDS = ("epoch", "slot", "step", "reason", "vnode", "host")
 
 
@@ -136,7 +136,7 @@ class TrainingSimulation(Simulation):
     def finish(self, report: Report, limit_s: float) -> float | None:
         """Waits for all jobs. Returns the elapsed time, or None with a failure on timeout."""
         jobs = list(self.swarm.jobs.values())
-        took_s = self.world.run(lambda: all(job.done for job in jobs), limit_s, every_s=_POLL_S)
+        took_s = self.world.run(lambda: all(job.done for job in jobs), limit_s, every_s=_JOB_POLL_S)
         done = sum(job.done for job in jobs)
         report.expect(
             took_s is not None,

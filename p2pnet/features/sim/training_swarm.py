@@ -50,7 +50,7 @@ from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.vnode.hosting.tenancy import Tenancy
 from p2pnet.vnode.training.step import StepCore
 
-SUBMIT_TIMEOUT_S = 8.0
+SIM_SUBMIT_TIMEOUT_S = 8.0
 GFLOPS = 10.0, 40.0
 _CODE = 100  # the trace's event code for the first of `_CORES`; the others follow
 _CORES: tuple[Any, ...] = (LogReplica, Tenancy, LeaderTakeover, Controller, StepCore, FeederCore)
@@ -87,7 +87,7 @@ class TrainingSwarm:
         wrong: float = 0.0,
         replays: float = 0.0,
         compute_s: float = 0.01,
-        submit_timeout_s: float = SUBMIT_TIMEOUT_S,
+        submit_timeout_s: float = SIM_SUBMIT_TIMEOUT_S,
         homes: float = 0.0,
     ) -> None:
         self.world = world

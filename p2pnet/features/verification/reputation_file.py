@@ -16,7 +16,7 @@ from p2pnet.v1 import kept_pb2
 logger = logging.getLogger(__name__)
 
 SAVE_EVERY_S = 30.0
-FILE_BYTES_MAX = 8 << 20
+REPUTATION_BYTES_MAX = 8 << 20
 _KIND, _VERSION = b"seen", 1
 
 
@@ -32,7 +32,7 @@ class PersistentReputation(Reputation):
         self._written = b""
         self._lock = asyncio.Lock()
         try:
-            data = read_whole(path, FILE_BYTES_MAX)
+            data = read_whole(path, REPUTATION_BYTES_MAX)
             if data is not None:
                 self._load(data)
                 self._written = data
@@ -78,7 +78,7 @@ class PersistentReputation(Reputation):
         return seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
 
     def _load(self, data: bytes) -> None:
-        kept = unseal_message(kept_pb2.KeptHosts, _KIND, _VERSION, data, FILE_BYTES_MAX)
+        kept = unseal_message(kept_pb2.KeptHosts, _KIND, _VERSION, data, REPUTATION_BYTES_MAX)
         hosts = kept.hosts[-HOSTS_MAX:]
         try:
             for host in hosts:

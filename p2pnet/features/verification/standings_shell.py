@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 EXCHANGE_EVERY_S = 30.0  # and after every change
 EXCHANGE_TIMEOUT_S = 10.0
-FILE_BYTES_MAX = 4 << 20
+STANDINGS_BYTES_MAX = 4 << 20
 _KIND, _VERSION = b"stnd", 1
 
 
@@ -100,9 +100,9 @@ class ReplicatedStandings:
                 logger.warning("a restart would lose the volunteers' standings: %s", error)
 
     def _load(self) -> None:
-        data = None if self._path is None else read_whole(self._path, FILE_BYTES_MAX)
+        data = None if self._path is None else read_whole(self._path, STANDINGS_BYTES_MAX)
         if data is not None:
-            kept = unseal_message(KeptStandings, _KIND, _VERSION, data, FILE_BYTES_MAX)
+            kept = unseal_message(KeptStandings, _KIND, _VERSION, data, STANDINGS_BYTES_MAX)
             self.table.merge(kept.entries)
             self._community_id, self._written = kept.community, data
 

@@ -29,7 +29,7 @@ from p2pnet.v1.orchestrator_pb2 import StandingsReply, StandingsRequest
 
 logger = logging.getLogger(__name__)
 
-REFRESH_S = 5.0
+TRUST_REFRESH_S = 5.0
 LOOKUP_TIMEOUT_S = 5.0
 
 
@@ -133,4 +133,4 @@ class NodeVerifier(Verifier):
                 for member in (self._swarm.members() if self._revoked else ())
                 if member.authorities
             }
-            await asyncio.sleep(REFRESH_S)
+            await asyncio.sleep(TRUST_REFRESH_S)

@@ -32,10 +32,10 @@ from p2pnet.log.timings import ROUND_TIMEOUT_S
 from p2pnet.v1 import common_pb2, log_pb2
 
 BACKOFF_S = 0.05  # the mean wait after the first round; doubles each round
-BACKOFF_MAX_S = 2.0
-ROUNDS_MAX = 12
+PAXOS_BACKOFF_MAX_S = 2.0
+WRITE_ROUNDS_MAX = 12
 LEARN_BYTES_MAX = 2 << 20
-SLOW_BYTES_PER_S = 256 << 10  # a share of a home uplink, for large entries
+ENTRY_BYTES_PER_S = 256 << 10  # a share of a home uplink, for large entries
 
 PhaseRequest = log_pb2.PrepareRequest | log_pb2.AcceptRequest
 PhaseReply = log_pb2.PrepareReply | log_pb2.AcceptReply
@@ -98,7 +98,7 @@ Effect = Send | Decided | Failed
 
 def transfer_s(size_bytes: int) -> int:
     """The additional time that a large request gets, such as one with a checkpoint."""
-    return size_bytes // SLOW_BYTES_PER_S
+    return size_bytes // ENTRY_BYTES_PER_S
 
 
 class Proposer:
@@ -116,7 +116,7 @@ class Proposer:
         *,
         rng: random.Random,
         proofs: Mapping[int, log_pb2.Proof],
-        rounds_max: int = ROUNDS_MAX,
+        rounds_max: int = WRITE_ROUNDS_MAX,
     ) -> None:
         """Raises MalformedError or ForgedError if the entry may not be added."""
         self._me = me
@@ -194,7 +194,7 @@ class Proposer:
         if self._rounds == self._rounds_max:
             return self._fail()
         # Randomized exponential backoff lets one of several duelling proposers through.
-        mean_s = min(BACKOFF_S * 2 ** (self._rounds - 1), BACKOFF_MAX_S)
+        mean_s = min(BACKOFF_S * 2 ** (self._rounds - 1), PAXOS_BACKOFF_MAX_S)
         self._waiting = True
         self._deadline = now + mean_s * self._rng.uniform(0.5, 1.5)
         return []

@@ -20,15 +20,15 @@ from p2pnet.errors import ForgedError, NewerError, RemoteError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import add_decided, describe_failures, majority
-from p2pnet.log.replication.replica_store import BYTES_MAX
+from p2pnet.log.replication.replica_store import LOGS_BYTES_MAX
 from p2pnet.log.timings import ROUND_TIMEOUT_S
 from p2pnet.records.manifest import check_log_replicas
 from p2pnet.v1 import common_pb2, log_pb2
 
-GRACE_S = 0.3  # how long to wait for further replies after a quorum
-ROUNDS_MAX = 4
+QUORUM_GRACE_S = 0.3  # how long to wait for further replies after a quorum
+READ_ROUNDS_MAX = 4
 PAUSE_S = 0.1  # before the second round; doubles each round
-NAMED_MAX = 32  # how many hinted replicas are followed up
+FOLLOWED_MAX = 32  # how many hinted replicas are followed up
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,7 @@ class LogReader:
         first: Sequence[str],
         hints: Sequence[str] = (),
         at_least: int = 0,
-        rounds_max: int = ROUNDS_MAX,
+        rounds_max: int = READ_ROUNDS_MAX,
     ) -> None:
         if not first:
             raise ValueError("this network's log is in a store, not on peers")
@@ -197,7 +197,7 @@ class LogReader:
                     raise ForgedError("it sent entries that were not requested")
                 if slot < history.next_slot:
                     continue  # another replica sent it in the meantime
-                if history.size_bytes + len(signed.payload) > BYTES_MAX:
+                if history.size_bytes + len(signed.payload) > LOGS_BYTES_MAX:
                     raise ForgedError("the log exceeds the size limit")
                 add_decided(signed, proof, history)
                 found.append(Found(slot, signed, proof))
@@ -223,7 +223,7 @@ class LogReader:
         except RemoteError as error:
             self._no[replica] = str(error)
             return []
-        new = [peer for peer in named if not self._is_contacted(peer)][: NAMED_MAX - self._named]
+        new = [peer for peer in named if not self._is_contacted(peer)][: FOLLOWED_MAX - self._named]
         self._named += len(new)
         return self._ask(dict.fromkeys(new))
 
@@ -244,7 +244,7 @@ class LogReader:
         reached = self._history.next_slot > self._at_least
         if complete >= majority(replicas) and reached:
             if self._grace is None:
-                self._grace = now + GRACE_S
+                self._grace = now + QUORUM_GRACE_S
             if now < self._grace and self._asked and not self._at_least:
                 return []
             self._done = True

@@ -38,8 +38,8 @@ from p2pnet.log.history import (
 )
 from p2pnet.log.replication.quorum import BallotKey, vote
 from p2pnet.log.replication.replica_store import (
-    GONE_MAX,
-    NETWORKS_MAX,
+    GONE_LOGS_MAX,
+    LOGS_MAX,
     AcceptorLog,
     EvictionPolicy,
     Tombstone,
@@ -159,8 +159,8 @@ class LogReplica:
             if log.accepted is not None:
                 assert log.promised is not None
                 assert log.promised >= log.accepted
-        assert len(self._logs) <= NETWORKS_MAX
-        assert len(self._gone) <= GONE_MAX
+        assert len(self._logs) <= LOGS_MAX
+        assert len(self._gone) <= GONE_LOGS_MAX
 
     def history(self, network_id: str) -> History | None:
         """The known decided entries of a log, or None; read-only."""

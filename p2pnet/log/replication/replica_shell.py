@@ -23,7 +23,7 @@ from p2pnet.platforms import files
 from p2pnet.records.community import Community
 from p2pnet.v1 import ReplyT, common_pb2, log_pb2
 
-_FILE_BYTES_MAX = 8 << 20
+_SLOT_BYTES_MAX = 8 << 20
 
 
 class LogReplicaService:
@@ -174,7 +174,7 @@ def _read_all(directory: Path) -> dict[tuple[str, int], bytes]:
     records: dict[tuple[str, int], bytes] = {}
     for folder in finished_files(directory):
         for file in finished_files(folder):
-            if not file.name.isdigit() or file.stat().st_size > _FILE_BYTES_MAX:
+            if not file.name.isdigit() or file.stat().st_size > _SLOT_BYTES_MAX:
                 raise LocalError(f"{file} does not belong there: move it out of that folder")
             records[folder.name, int(file.name)] = file.read_bytes()
     return records

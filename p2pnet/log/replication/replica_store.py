@@ -148,11 +148,11 @@ def evicted_error(gone: Tombstone) -> RefusedError:
 # only after an hour without changes. Later readers are told that the network is closed, or which
 # replicas have its log now, but never that there is no log.
 
-NETWORKS_MAX = 1_024
+LOGS_MAX = 1_024
 UNCLAIMED_MAX = 16  # logs without an entry, per caller
-BYTES_MAX = 256 << 20  # of all logs; a single one may use half
-GONE_MAX = 16_384  # tombstones
-KEPT_S = 3600.0  # how long an unneeded log stays readable
+LOGS_BYTES_MAX = 256 << 20  # of all logs; a single one may use half
+GONE_LOGS_MAX = 16_384  # tombstones
+LOG_KEPT_S = 3600.0  # how long an unneeded log stays readable
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +176,7 @@ class EvictionPolicy:
         if wanted.history.network_id not in self.logs:
             if self._unclaimed(caller) >= UNCLAIMED_MAX:
                 raise RefusedError("this peer keeps no more unclaimed logs for you", code=BUSY)
-            if len(self.logs) >= NETWORKS_MAX:
+            if len(self.logs) >= LOGS_MAX:
                 going = self._spare(wanted, now)[:1]
                 if not going:
                     raise RefusedError("this peer keeps the maximum number of logs", code=BUSY)
@@ -185,7 +185,7 @@ class EvictionPolicy:
         held = sum(log.size_bytes for key, log in self.logs.items() if key not in going)
         # A log may grow until it uses as much as is free (Choudhury and Hahne 1998, "Dynamic queue
         # length thresholds"): a single one gets half, and others always have space.
-        room = BYTES_MAX - max(len(entry.payload), wanted.size_bytes)
+        room = LOGS_BYTES_MAX - max(len(entry.payload), wanted.size_bytes)
         for network_id in self._spare(wanted, now) if held > room else ():
             size_bytes = self.logs[network_id].size_bytes
             if held > room and size_bytes and network_id not in going:
@@ -206,10 +206,10 @@ class EvictionPolicy:
         for network_id, log in self.logs.items():
             used_at = self.began if log.used_at is None else log.used_at
             use = log.use(self.me)
-            idle = use == 0 or (use < NEEDED and now - used_at >= KEPT_S)
+            idle = use == 0 or (use < NEEDED and now - used_at >= LOG_KEPT_S)
             if idle and log is not wanted:
                 found.append((use, used_at, network_id))
-        places = GONE_MAX - len(self.gone)
+        places = GONE_LOGS_MAX - len(self.gone)
         spare: list[str] = []
         for use, _, network_id in sorted(found):
             if use and network_id not in self.gone:

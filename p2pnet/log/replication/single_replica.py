@@ -16,8 +16,8 @@ from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import add_decided
 from p2pnet.v1 import Asks, log_pb2
 
-CALL_TIMEOUT_S = 3.0
-READ_TIMEOUT_S = 30.0  # a whole log
+SLOT_TIMEOUT_S = 3.0
+WHOLE_LOG_S = 30.0  # a whole log
 
 
 class Calls(Protocol):
@@ -36,7 +36,7 @@ async def read_from_any(peers: Calls, network_id: str, replicas: Sequence[str]) 
     problem: RemoteError = UnreachableError(f"no peer here has the log of network {network_id}")
     for replica in replicas:
         try:
-            async with asyncio.timeout(READ_TIMEOUT_S):
+            async with asyncio.timeout(WHOLE_LOG_S):
                 return await _read_from(peers, network_id, replica)
         except RemoteError as error:
             problem = error
@@ -50,7 +50,7 @@ async def _read_from(peers: Calls, network_id: str, replica: str) -> History:
     while True:
         asked = history.next_slot
         request = log_pb2.ReadLogRequest(network_id=network_id, from_slot=asked)
-        reply = await peers.call(replica, request, timeout_s=CALL_TIMEOUT_S)
+        reply = await peers.call(replica, request, timeout_s=SLOT_TIMEOUT_S)
         for signed, proof in zip(reply.entries, reply.proofs, strict=False):
             add_decided(signed, proof, history)
         if history.next_slot == asked:

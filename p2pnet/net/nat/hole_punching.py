@@ -46,16 +46,18 @@ MEET = "/p2pnet/meet/1"
 PLAIN = b"\0"  # the first byte of these connections
 CALLED_BACK, PUNCHED = "called back", "punched"
 MEET_S = 5.0
-AGAIN_S = 0.25  # between punching attempts; there are few, as the address may be a third party's
+PUNCH_EVERY_S = (
+    0.25  # between punching attempts; there are few, as the address may be a third party's
+)
 PUNCHES_MAX = 8
-ADDRS_MAX = 4
-SERVED_MAX = 256  # connections opened at other peers' request
+PUNCH_ADDRS_MAX = 4
+PUNCHED_MAX = 256  # connections opened at other peers' request
 PEER_SERVED_MAX = 8
 MIRRORS_MAX = 16
 MIRROR_S = 2.0
 _ID_BYTES = 16
 _REFLECT_ID = bytes(_ID_BYTES)
-_LINE_BYTES_MAX = 128
+_GREETING_BYTES_MAX = 128
 
 
 @dataclass(eq=False)
@@ -153,7 +155,7 @@ class HolePuncher:
     async def _reverse(
         self, peer_id: str, request: reach_pb2.MeetRequest
     ) -> tuple[trio.SocketStream, str]:
-        request.addrs.extend(self.network.addrs()[:ADDRS_MAX])
+        request.addrs.extend(self.network.addrs()[:PUNCH_ADDRS_MAX])
         with self._expected.expect(request.id) as arrived:
             await self._ask(peer_id, request)
             return await arrived(), CALLED_BACK
@@ -234,7 +236,7 @@ class HolePuncher:
         if len(request.id) != _ID_BYTES or request.number >= len(self.ports):
             raise MalformedError("a request for a direct connection is invalid")
         reply = reach_pb2.MeetReply()
-        if self.served >= SERVED_MAX or self._served[peer_id] >= PEER_SERVED_MAX:
+        if self.served >= PUNCHED_MAX or self._served[peer_id] >= PEER_SERVED_MAX:
             reply.refusal = "this peer has reached its limit of direct connections"
         else:
             try:
@@ -269,7 +271,8 @@ class HolePuncher:
             with timeout:
                 if request.addrs:
                     ends = [
-                        await self._resolve_callback(addr) for addr in request.addrs[:ADDRS_MAX]
+                        await self._resolve_callback(addr)
+                        for addr in request.addrs[:PUNCH_ADDRS_MAX]
                     ]
                     task_status.started("")
                     timeout.deadline = trio.current_time() + MEET_S
@@ -334,7 +337,7 @@ async def _punch(port: int, where: Endpoint) -> trio.SocketStream:
         try:
             return await _connect(port, where)
         except OSError:  # the peer's NAT refused, because the peer has not started dialling yet
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(PUNCH_EVERY_S)
     return await _connect(port, where)
 
 
@@ -382,8 +385,8 @@ async def _read_id(stream: trio.SocketStream) -> bytes:
 async def _read_address(stream: trio.SocketStream) -> str:
     """Reads the address that a reflector sends."""
     got = b""
-    while not got.endswith(b"\n") and len(got) < _LINE_BYTES_MAX:
-        if not (more := await stream.receive_some(_LINE_BYTES_MAX - len(got))):
+    while not got.endswith(b"\n") and len(got) < _GREETING_BYTES_MAX:
+        if not (more := await stream.receive_some(_GREETING_BYTES_MAX - len(got))):
             raise UnreachableError("a member did not report this machine's external address")
         got += more
     return got.decode(errors="replace").strip()

@@ -102,7 +102,7 @@ class PcpClient:
                     with trio.move_on_after(wait_s):
                         while True:
                             try:
-                                return read(await udp.recv(requests.ANSWER_BYTES_MAX))
+                                return read(await udp.recv(requests.PCP_BYTES_MAX))
                             except MalformedError:
                                 continue
             except OSError as error:

@@ -23,10 +23,10 @@ from p2pnet.net.nat.pcp import PcpClient
 
 T = TypeVar("T")
 
-LEASE_S = 3600  # so that a killed node's mappings soon expire
+MAPPING_LEASE_S = 3600  # so that a killed node's mappings soon expire
 ANSWER_MS = 1000  # for routers to answer
-CALL_S = 10.0
-TRIES = 4  # external ports to try, as other machines on the LAN may have taken some
+ROUTER_CALL_S = 10.0
+PORT_TRIES = 4  # external ports to try, as other machines on the LAN may have taken some
 PORT_MAX = 65535
 
 _log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ class Mapped:
 
     host: str
     ports: tuple[int, ...]
-    lease_s: int = field(default=LEASE_S, compare=False)
+    lease_s: int = field(default=MAPPING_LEASE_S, compare=False)
 
 
 class Router:
@@ -66,7 +66,7 @@ class Router:
         """
         here = self._lan_address()
         try:
-            found = await self._pcp.map(ports, LEASE_S)
+            found = await self._pcp.map(ports, MAPPING_LEASE_S)
         except UnreachableError as error:
             _log.info("%s", error)
             return await _call(lambda: self._map(ports, here))
@@ -100,7 +100,7 @@ class Router:
     def _map_one(self, port: int) -> int:
         """Maps one port; returns the external port, which is the same or the next free one."""
         why: Exception | None = None
-        for outside in range(port, min(port + TRIES, PORT_MAX + 1)):
+        for outside in range(port, min(port + PORT_TRIES, PORT_MAX + 1)):
             # it would overwrite one of our other mappings
             if self._mappings.get(outside, port) != port:
                 continue
@@ -115,7 +115,7 @@ class Router:
     def _add(self, outside: int, port: int) -> None:
         here = self._upnp.lanaddr
         try:
-            self._upnp.addportmapping(outside, "TCP", here, port, "p2pnet", "", LEASE_S)
+            self._upnp.addportmapping(outside, "TCP", here, port, "p2pnet", "", MAPPING_LEASE_S)
         except Exception as error:
             if "Permanent" not in str(error):
                 raise
@@ -135,7 +135,7 @@ def _checked(host: str) -> str:
 
 async def _call(work: Callable[[], T]) -> T:
     try:
-        with trio.fail_after(CALL_S):
+        with trio.fail_after(ROUTER_CALL_S):
             run = partial(trio.to_thread.run_sync, abandon_on_cancel=True)  # type: ignore[call-arg]
             return await run(work)  # libp2p installs stubs of an older trio
     except UnreachableError:

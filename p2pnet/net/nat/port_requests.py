@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from p2pnet.errors import MalformedError, UnreachableError
 
 PORT = 5351  # the router's UDP port for both protocols
-ANSWER_BYTES_MAX = 1100  # RFC 6887, section 7
+PCP_BYTES_MAX = 1100  # RFC 6887, section 7
 NONCE_BYTES = 12
 _PCP, _PMP = 2, 0  # versions
 _MAP, _ANSWER = 1, 128

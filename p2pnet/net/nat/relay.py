@@ -24,7 +24,7 @@ from p2pnet.errors import MalformedError, RemoteError, UnreachableError
 from p2pnet.net.connections import enable_keepalive
 from p2pnet.net.multiaddr import in_url, of_socket, parse
 from p2pnet.net.nat import tunnel
-from p2pnet.net.nat.relay_selection import KEPT_S, refusal
+from p2pnet.net.nat.relay_selection import RESERVED_S, refusal
 from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.net.origins import passed_on
 from p2pnet.net.swarm import Swarm
@@ -32,10 +32,10 @@ from p2pnet.net.traffic import ByteCounter
 from p2pnet.platforms import sockets
 from p2pnet.v1 import reach_pb2
 
-RELAY, RELAYED = "/p2pnet/relay/1", "/p2pnet/relayed/1"
-CALLS_MAX = 128  # concurrent connections to one relayed peer
+RELAY, RELAYED_PROTOCOL = "/p2pnet/relay/1", "/p2pnet/relayed/1"
+RELAYED_CALLS_MAX = 128  # concurrent connections to one relayed peer
 MEET_S = 5.0
-CHUNK_BYTES = 256 << 10
+COPY_BYTES = 256 << 10
 BULK_BYTES = 64 << 10  # a read of this size switches to bulk copying
 BULK_OVER_S = 0.1  # bulk copying ends after this long without data
 _ID_BYTES = 16
@@ -153,7 +153,7 @@ class Relay:
             listeners = [await self._listen() for _ in range(ports)]
             reservation.ports = [each[0].socket.getsockname()[1] for each in listeners]
             self.nursery.start_soon(self._serve_ports, peer_id, reservation, listeners)
-        reservation.scope.deadline = trio.current_time() + KEPT_S
+        reservation.scope.deadline = trio.current_time() + RESERVED_S
         rate = int(min(self.pace.bytes_per_s, _RATE_MAX))
         port = self._own_port(peer_id)
         return reach_pb2.RelayReply(
@@ -213,11 +213,11 @@ class Relay:
         key = _PICKUP + os.urandom(_ID_BYTES - len(_PICKUP))
         reservation.calls += 1
         try:
-            if reservation.calls > CALLS_MAX:
+            if reservation.calls > RELAYED_CALLS_MAX:
                 return
             with self._expected.expect(key) as arrived, trio.move_on_after(MEET_S) as timeout:
                 call = reach_pb2.RelayedCall(id=key, number=number).SerializeToString()
-                await self.network.request(peer_id, RELAYED, call, timeout_s=MEET_S)
+                await self.network.request(peer_id, RELAYED_PROTOCOL, call, timeout_s=MEET_S)
                 async with await arrived() as peer:
                     timeout.deadline = math.inf
                     await join(caller, peer, self.pace)
@@ -260,7 +260,7 @@ async def join(one: trio.SocketStream, other: trio.SocketStream, pace: Pace | No
 
 
 async def _copy(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) -> None:
-    while data := await source.receive_some(CHUNK_BYTES):
+    while data := await source.receive_some(COPY_BYTES):
         await pace.wait(len(data))
         await to.send_all(data)
         if len(data) >= BULK_BYTES and sockets.CAN_SPLICE:
@@ -273,7 +273,7 @@ async def _splice(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) 
 
     It is used only during bulk transfers, because it needs two more file descriptors per direction.
     """
-    out, into = sockets.open_pipe(CHUNK_BYTES)
+    out, into = sockets.open_pipe(COPY_BYTES)
     try:
         while True:
             with trio.move_on_after(BULK_OVER_S) as timeout:
@@ -281,7 +281,7 @@ async def _splice(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) 
             if timeout.cancelled_caught:
                 return
             try:
-                size = sockets.splice(source.socket.fileno(), into, CHUNK_BYTES)
+                size = sockets.splice(source.socket.fileno(), into, COPY_BYTES)
             except BlockingIOError:
                 continue
             except OSError:  # unsupported socket, or a lost connection, which `_copy` detects
@@ -326,14 +326,14 @@ class RelayRoute:
         """The multiaddr that reaches this node's libp2p listener."""
         if self.tunnelled:
             return f"{of_socket(self.host, self.meet)}/p2p/{self.relay}"
-        return of_socket(self.host, self.ports[tunnel.LIBP2P])
+        return of_socket(self.host, self.ports[tunnel.LIBP2P_LISTENER])
 
     @property
     def target(self) -> str:
         """The gRPC target that reaches this node."""
         if self.tunnelled:
             return f"{tunnel.TARGET_PREFIX}{in_url(self.host)}:{self.meet}"
-        return f"{in_url(self.host)}:{self.ports[tunnel.GRPC]}"
+        return f"{in_url(self.host)}:{self.ports[tunnel.GRPC_LISTENER]}"
 
 
 @dataclass(slots=True)
@@ -350,7 +350,7 @@ class RelayClient:
     _routes: dict[str, RelayRoute] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.network.serve(RELAYED, self._on_call)
+        self.network.serve(RELAYED_PROTOCOL, self._on_call)
 
     @property
     def ways(self) -> tuple[RelayRoute, ...]:

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Sequence
 from p2pnet.errors import MalformedError
 
 RELAYS = 2  # so that losing one relay causes no outage
-CANDIDATES_MAX = 8  # asked at a time
-ASK_EVERY_S = 20.0
-SOON_S = 1.0  # the retry interval while the node has no relay
-KEPT_S = 90.0  # the lifetime of a reservation that is not renewed
-PEERS_MAX = 32  # that one relay serves
+RELAYS_ASKED_MAX = 8  # asked at a time
+ASK_RELAY_S = 20.0
+NO_RELAY_S = 1.0  # the retry interval while the node has no relay
+RESERVED_S = 90.0  # the lifetime of a reservation that is not renewed
+RELAYED_PEERS_MAX = 32  # that one relay serves
 PORTS_MAX = 4  # per peer
 
 
@@ -20,7 +20,7 @@ def to_ask(using: Sequence[str], others: Iterable[str], rng: random.Random) -> l
     """The peers to ask in order: the current relays, for renewal, then random candidates."""
     candidates = [peer_id for peer_id in others if peer_id not in using]
     rng.shuffle(candidates)
-    return [*using, *candidates[:CANDIDATES_MAX]]
+    return [*using, *candidates[:RELAYS_ASKED_MAX]]
 
 
 def refusal(ports: int, serves: int, bytes_per_s: float) -> str:
@@ -33,4 +33,4 @@ def refusal(ports: int, serves: int, bytes_per_s: float) -> str:
         raise MalformedError(f"a peer asks a relay for {ports} ports")
     if not bytes_per_s:
         return "this peer relays nothing"
-    return "this peer relays for as many as it can" if serves >= PEERS_MAX else ""
+    return "this peer relays for as many as it can" if serves >= RELAYED_PEERS_MAX else ""

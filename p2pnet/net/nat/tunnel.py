@@ -19,7 +19,7 @@ from p2pnet.errors import MalformedError, UnreachableError
 
 CONNECT = b"C"  # the first byte of a request; no libp2p connection begins with it
 TARGET_PREFIX = "relay:"
-LIBP2P, GRPC = 0, 1  # a node's listeners, by their index
+LIBP2P_LISTENER, GRPC_LISTENER = 0, 1  # a node's listeners, by their index
 
 ACCEPTED = b"HTTP/1.1 200 OK\r\n\r\n"
 NOT_RELAYED = b"HTTP/1.1 404 Not Found\r\n\r\n"
@@ -59,7 +59,7 @@ async def read_head(stream: trio.SocketStream) -> bytes:
 
 
 async def open_stream(
-    host: str, port: int, behind: str = "", listener: int = LIBP2P
+    host: str, port: int, behind: str = "", listener: int = LIBP2P_LISTENER
 ) -> trio.SocketStream:
     """Connects to a port or, through the relay there, to a listener of the peer `behind` it.
 

@@ -25,11 +25,11 @@ SECRET_BYTES = 32  # a nonce, a token
 NONCE_LIFE_S = 10.0
 NONCES_MAX = 4096
 SESSION_LIFE_S = 3600.0
-SESSIONS_MAX = 4096
+AUTH_SESSIONS_MAX = 4096
 SESSIONS_PER_PEER_MAX = 16
-KEYS_MAX = 4  # keys that one caller may prove
+PROVEN_KEYS_MAX = 4  # keys that one caller may prove
 TICKETS_MAX = 16  # tickets that it may present
-TICKET_BYTES_MAX = 512
+SIGNED_TICKET_BYTES_MAX = 512
 CREDENTIALS_MAX = 4
 
 
@@ -111,7 +111,7 @@ class SessionTable:
     versions: tuple[int, int] = PROTOCOL_VERSIONS
     _: KW_ONLY
     nonces_max: int = NONCES_MAX
-    sessions_max: int = SESSIONS_MAX
+    sessions_max: int = AUTH_SESSIONS_MAX
     sessions_per_peer_max: int = SESSIONS_PER_PEER_MAX
     admits: Admits = admit_all
     refuses: Refuses | None = None
@@ -153,7 +153,7 @@ class SessionTable:
             raise RefusedError(
                 f"the challenge is unknown, used, or older than {NONCE_LIFE_S:.0f} s"
             )
-        signed = (request.proof, *request.also[: KEYS_MAX - 1])
+        signed = (request.proof, *request.also[: PROVEN_KEYS_MAX - 1])
         if any(other.payload != request.proof.payload for other in signed):
             raise ForgedError("a caller proved a key with another proof than its own")
         peer_ids = tuple(verify(SESSION, one) for one in signed)
@@ -169,7 +169,7 @@ class SessionTable:
                 raise RefusedError(why)
         self._remember(token, peer_ids, now)
         tickets = request.tickets[:TICKETS_MAX]
-        self._tickets[token] = tuple(one for one in tickets if len(one) <= TICKET_BYTES_MAX)
+        self._tickets[token] = tuple(one for one in tickets if len(one) <= SIGNED_TICKET_BYTES_MAX)
         return session_pb2.OpenReply(token=token, version=version, lifetime_s=int(SESSION_LIFE_S))
 
     def caller(self, token: bytes, now: float) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ from dataclasses import replace
 from p2pnet.base import clock
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests
 
-SMALL_BYTES = 8 << 10  # heartbeats and reports are counted, but never wait behind tensors
+URGENT_BYTES = 8 << 10  # heartbeats and reports are counted, but never wait behind tensors
 BURST_S = 0.1
 
 
@@ -29,7 +29,7 @@ class Rate:
     def pass_on(self, size_bytes: int, now: float) -> float:
         """Counts a message; returns the seconds that it must wait."""
         self._free_at = max(now, self._free_at) + size_bytes / self._bytes_per_s
-        return 0.0 if size_bytes <= SMALL_BYTES else max(0.0, self._free_at - now - BURST_S)
+        return 0.0 if size_bytes <= URGENT_BYTES else max(0.0, self._free_at - now - BURST_S)
 
 
 class Bandwidth:

@@ -54,16 +54,16 @@ OPEN_METADATA = "p2pnet-open"  # sent by a server as soon as it accepts a stream
 HLC_METADATA = "p2pnet-hlc"  # the sender's timestamp: with each call, reply and error
 LOCAL_METADATA = "p2pnet-local-bin"  # an offer of the local transport, and its acceptance
 LOCAL_METHOD = "VNode/Hops"  # the method that may use it
-MESSAGE_BYTES_MAX = 64 << 20
-DETAIL_CHARS_MAX = 500
+GRPC_BYTES_MAX = 64 << 20
+STATUS_CHARS_MAX = 500
 TARGET_CHARS_MAX = 255
 KEEPALIVE_S = 10.0  # a peer that is silent for this long gets a ping ...
 KEEPALIVE_WAIT_S = 10.0  # ... and has this long to answer, including queues on a slow link
 
 # Shared by both ends of every connection.
 COMMON_OPTIONS: tuple[tuple[str, Any], ...] = (
-    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.max_receive_message_length", GRPC_BYTES_MAX),
+    ("grpc.max_send_message_length", GRPC_BYTES_MAX),
     ("grpc.keepalive_time_ms", int(KEEPALIVE_S * 1000)),
     ("grpc.keepalive_timeout_ms", int(KEEPALIVE_WAIT_S * 1000)),
     # Measured: without it a silent peer goes unnoticed for a minute, this option's default.
@@ -378,7 +378,7 @@ class Channel:
 
     def _error_of(self, error: grpc.aio.AioRpcError) -> P2PNetError:
         self.advance_clock(error.trailing_metadata())
-        detail = printable((error.details() or "")[:DETAIL_CHARS_MAX])
+        detail = printable((error.details() or "")[:STATUS_CHARS_MAX])
         code = error.code()
         if self.local and (own := _LOCAL_ERRORS.get(code)) is not None:
             return own(detail)
@@ -429,7 +429,7 @@ def target_uri(target: str) -> str:
     """
     match = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|([A-Za-z0-9.-]+)):([0-9]{1,5})", target)
     if match is None or len(target) > TARGET_CHARS_MAX or not 0 < int(match[3]) < 65536:
-        raise MalformedError(f"{printable(target[:DETAIL_CHARS_MAX])!r} is not host:port")
+        raise MalformedError(f"{printable(target[:STATUS_CHARS_MAX])!r} is not host:port")
     try:
         version = ipaddress.ip_address(match[1] or match[2]).version
     except ValueError:

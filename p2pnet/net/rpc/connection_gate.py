@@ -23,16 +23,16 @@ from p2pnet.net.connection_limits import group_of, surplus
 from p2pnet.net.multiaddr import of_socket
 from p2pnet.platforms.sockets import open_descriptors
 
-UNAUTHENTICATED_MAX = 256  # unauthenticated connections older than BEGIN_S
+UNAUTHENTICATED_MAX = 256  # unauthenticated connections older than HANDSHAKE_S
 UNAUTHENTICATED_BURST_MAX = 1024  # unauthenticated connections of any age
 CALLERS_MAX = 3072  # all connections
-CONNECTIONS_MAX = 4096  # between two scans; more are refused
+UNSCANNED_MAX = 4096  # between two scans; more are refused
 PROVE_S = 20.0  # the time for a handshake and a session, on a slow link
-BEGIN_S = 0.5
-ROUND_S, CALM_S = 0.1, 1.0  # scan intervals: near a limit, and otherwise
+HANDSHAKE_S = 0.5
+ROUND_S, CALM_SCAN_S = 0.1, 1.0  # scan intervals: near a limit, and otherwise
 # With so few open files besides unrelated sockets, and no unauthenticated caller, both are slower.
 IDLE_FILES_MAX, IDLE_ROUND_S, IDLE_SCAN_S = 64, 0.5, 5.0
-AT_ONCE = 64
+SCANNED_AT_ONCE = 64
 
 
 @dataclass(slots=True)
@@ -59,7 +59,7 @@ class ConnectionGate(ABC):
             now = clock.now()
             files = self._load()
             is_idle = files <= IDLE_FILES_MAX and len(self._proven) >= len(self._connections)
-            pause_s = IDLE_SCAN_S if is_idle else CALM_S
+            pause_s = IDLE_SCAN_S if is_idle else CALM_SCAN_S
             if now >= scanned_at + pause_s or files > UNAUTHENTICATED_MAX:
                 scanned_at = now
                 await self.close_excess(now)
@@ -81,7 +81,7 @@ class ConnectionGate(ABC):
         open_ = {entry.who for entry in ours.values()}
         self._proven = {who: at for who, at in self._proven.items() if who in open_ or at >= now}
         unauthenticated = [key for key in ours if ours[key].who not in self._proven]
-        established = [key for key in unauthenticated if now - ours[key].since > BEGIN_S]
+        established = [key for key in unauthenticated if now - ours[key].since > HANDSHAKE_S]
         ended = {key for key in unauthenticated if now - ours[key].since > PROVE_S}
         for keys, room in (
             (established, UNAUTHENTICATED_MAX),
@@ -172,8 +172,8 @@ def multiaddr_of(peer: str) -> str:
 
 
 async def _cooperatively(keys: Iterable[int]) -> AsyncIterator[int]:
-    """Yields the items, letting other tasks run after every AT_ONCE of them."""
+    """Yields the items, letting other tasks run after every SCANNED_AT_ONCE of them."""
     for index, key in enumerate(keys, start=1):
         yield key
-        if index % AT_ONCE == 0:
+        if index % SCANNED_AT_ONCE == 0:
             await asyncio.sleep(0)

@@ -348,7 +348,8 @@ class TcpDialer:
             channel, session = await self._reach(contact, uri, f"at {target}")
             channel.target = target
             return channel, session
-        uri = f"dns:{tunnel.authority(contact.peer_id, tunnel.GRPC)}"  # only the proxy resolves it
+        # Only the proxy resolves it.
+        uri = f"dns:{tunnel.authority(contact.peer_id, tunnel.GRPC_LISTENER)}"
         return await self._reach(contact, uri, f"through the relay at {address}", proxy=address)
 
     async def _reach(

@@ -19,7 +19,7 @@ from p2pnet.base.redaction import redacted
 M = TypeVar("M", bound=Message)
 
 _NAMES = ("detail", "error", "failed", "note", "reason", "why")
-_CHARS_MAX = 4096
+_FREE_TEXT_CHARS_MAX = 4096
 _SIGNED_FILE = "p2pnet/v1/records.proto"  # an objection's `why` is signed as it stands
 
 
@@ -36,7 +36,7 @@ def _changes(message: Message) -> Iterator[tuple[Message, str, str]]:
     for field in _fields_with_text(message.DESCRIPTOR):
         if field.message_type is None:
             text = getattr(message, field.name)
-            if text and (clean := redacted(text[:_CHARS_MAX])) != text:
+            if text and (clean := redacted(text[:_FREE_TEXT_CHARS_MAX])) != text:
                 yield message, field.name, clean
         elif not field.has_presence:  # it is repeated
             for inner in getattr(message, field.name):

@@ -30,7 +30,7 @@ from p2pnet.platforms import sockets, system
 
 SWITCH = "P2PNET_LOCAL_TRANSPORT"  # an environment variable; "0" turns the transport off
 SECRET_BYTES = 32  # a secret, a token
-MESSAGE_BYTES_MAX = 2 << 20  # above the largest hop frame
+LOCAL_BYTES_MAX = 2 << 20  # above the largest hop frame
 BUFFER_BYTES = 1 << 20  # of the kernel, for sending
 YIELD_BYTES = 256 << 10  # after sending this much, other tasks get to run
 BACKLOG = 8
@@ -260,7 +260,7 @@ class LocalSocket:
             elif self._in_message:
                 self._in_message = False
                 return data
-            elif (size_bytes := int.from_bytes(data, "big")) > MESSAGE_BYTES_MAX:
+            elif (size_bytes := int.from_bytes(data, "big")) > LOCAL_BYTES_MAX:
                 raise MalformedError(f"a message of {size_bytes} bytes is too large")
             else:
                 self._in_message, self._missing_bytes = True, size_bytes

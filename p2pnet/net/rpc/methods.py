@@ -33,7 +33,7 @@ from p2pnet.errors import (
     VersionError,
 )
 from p2pnet.net.rpc.channel import (
-    DETAIL_CHARS_MAX,
+    STATUS_CHARS_MAX,
 )
 from p2pnet.net.rpc.free_text import sanitized
 from p2pnet.v1 import common_pb2
@@ -147,7 +147,7 @@ def refusal_of(error: Exception) -> tuple[grpc.StatusCode, str]:
     """
     for kind, code in _STATUS_OF:
         if isinstance(error, kind):
-            return code, (str(error) or "timed out")[:DETAIL_CHARS_MAX]
+            return code, (str(error) or "timed out")[:STATUS_CHARS_MAX]
     advice = "see the log of the node that was called"
     if isinstance(error, ImportError):
         advice = "the node that was called cannot load a library, and its owner must restart it"

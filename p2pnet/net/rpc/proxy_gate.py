@@ -15,11 +15,11 @@ from contextlib import ExitStack, suppress
 from p2pnet.base import clock
 from p2pnet.net.connection_limits import group_of
 from p2pnet.net.multiaddr import of_socket
-from p2pnet.net.rpc.connection_gate import CONNECTIONS_MAX, Connection, ConnectionGate, multiaddr_of
+from p2pnet.net.rpc.connection_gate import UNSCANNED_MAX, Connection, ConnectionGate, multiaddr_of
 from p2pnet.platforms.sockets import accept_all
 
 LOOPBACK = "127.0.0.1"
-CHUNK_BYTES = 128 << 10
+PIECE_BYTES = 128 << 10
 
 
 class ProxyGate(ConnectionGate):
@@ -72,7 +72,7 @@ class ProxyGate(ConnectionGate):
 
     async def _accept(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
         def serve(caller: socket.socket, host: str, port: int) -> None:
-            if len(self._connections) >= CONNECTIONS_MAX:  # until the next scan makes room
+            if len(self._connections) >= UNSCANNED_MAX:  # until the next scan makes room
                 caller.close()
                 return
             key = next(self._keys)
@@ -97,7 +97,7 @@ class ProxyGate(ConnectionGate):
             with socket.socket() as inner:
                 inner.setblocking(False)
                 # On a slow uplink, gRPC's pings would wait behind a large buffer.
-                inner.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK_BYTES)
+                inner.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, PIECE_BYTES)
                 for end in (caller, inner):
                     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await loop.sock_connect(inner, (LOOPBACK, self._inner_port))
@@ -131,6 +131,6 @@ async def _join(one: socket.socket, other: socket.socket) -> None:
 async def _copy(source: socket.socket, to: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     with suppress(OSError):
-        while data := await loop.sock_recv(source, CHUNK_BYTES):
+        while data := await loop.sock_recv(source, PIECE_BYTES):
             await loop.sock_sendall(to, data)
             await asyncio.sleep(0)  # neither call yields while data flows freely

@@ -45,7 +45,7 @@ from p2pnet.net.rpc.channel import (
     LOCAL_METHOD,
     OPEN_METADATA,
 )
-from p2pnet.net.rpc.connection_gate import CONNECTIONS_MAX, ConnectionGate, DescriptorGate
+from p2pnet.net.rpc.connection_gate import UNSCANNED_MAX, ConnectionGate, DescriptorGate
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, method_for, refusal_of
 from p2pnet.net.rpc.throttle import CallThrottle
 from p2pnet.net.traffic import GRPC, GRPC_CONNECTION_BYTES, ByteCounter
@@ -59,7 +59,7 @@ Context = grpc.aio.ServicerContext[bytes, bytes]
 
 logger = logging.getLogger(__name__)
 
-CALLS_MAX = 4096  # in progress, over all callers
+SERVED_CALLS_MAX = 4096  # in progress, over all callers
 CALLS_PER_PEER_MAX = 1024
 _ANY_HOST = {"0.0.0.0", "[::]"}
 
@@ -67,7 +67,7 @@ _OPTIONS = (
     *COMMON_OPTIONS,
     ("grpc.so_reuseport", 0),  # by default a second server silently shares the port
     ("grpc.max_concurrent_streams", CALLS_PER_PEER_MAX),
-    ("grpc.max_allowed_incoming_connections", CONNECTIONS_MAX),
+    ("grpc.max_allowed_incoming_connections", UNSCANNED_MAX),
     ("grpc.server_handshake_timeout_ms", 10_000),
     ("grpc.max_connection_idle_ms", 600_000),
     ("grpc.http2.min_ping_interval_without_data_ms", int(KEEPALIVE_S * 500)),
@@ -177,7 +177,7 @@ class RpcServer:
         if self._server is not None:
             raise RuntimeError("a server listens once")
         self._server = grpc.aio.server(
-            handlers=(self._dispatcher,), options=_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX
+            handlers=(self._dispatcher,), options=_OPTIONS, maximum_concurrent_rpcs=SERVED_CALLS_MAX
         )
         return self._server
 

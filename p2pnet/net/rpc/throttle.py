@@ -13,7 +13,7 @@ from p2pnet.base.core import keep_latest
 CALLS_PER_S = 200  # per peer; a machine with 2 busy cores answers three times as many
 BURST = 200  # calls that may arrive at once after a pause
 ALONE_S = 10.0  # a caller that has been the only one for this long is not throttled
-CALLERS_MAX = 4096
+THROTTLED_MAX = 4096
 
 
 class CallThrottle:
@@ -32,5 +32,5 @@ class CallThrottle:
         if now - self._shared_at > ALONE_S:
             return 0.0
         due = max(self._due.get(caller, now), now)
-        keep_latest(self._due, caller, due + 1 / CALLS_PER_S, CALLERS_MAX)
+        keep_latest(self._due, caller, due + 1 / CALLS_PER_S, THROTTLED_MAX)
         return max(0.0, due - now - BURST / CALLS_PER_S)

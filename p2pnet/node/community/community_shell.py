@@ -19,7 +19,7 @@ from p2pnet.v1.records_pb2 import ServiceManifest
 logger = logging.getLogger(__name__)
 
 CHARTER_WAIT_S = 10.0  # how long the start of a node waits for its charter
-RETRY_S = 0.5
+CHARTER_RETRY_S = 0.5
 _ELSEWHERE = "start a second node with its own --data-dir, and create the community there"
 
 
@@ -51,7 +51,7 @@ class CommunityShell:
                 if not joining.progress.reached:
                     break
                 if not await node.policy.look_up():
-                    await trio.sleep(RETRY_S)
+                    await trio.sleep(CHARTER_RETRY_S)
         if node.community() is not None:
             await node.dht.lists.save()  # a node that reports its charter keeps it through a crash
         if node.config.client and (community := node.community()) and community.charter is None:

@@ -10,7 +10,7 @@ from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.multiaddr import can_dial, is_private, named, parse
 from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
-from p2pnet.net.nat.tunnel import LIBP2P
+from p2pnet.net.nat.tunnel import LIBP2P_LISTENER
 from p2pnet.net.traffic import RELAYED
 from p2pnet.node.context import NodeContext
 from p2pnet.node.nat.dial_back import PORTS, DialBack, serve_dial_back
@@ -111,7 +111,7 @@ class Connectivity:
             for member in node.gossip.members():
                 if member.state.live and me in member.member_record.capabilities.relays:
                     route = reply.relayed.add(peer_id=member.peer_id)
-                    nursery.start_soon(test, route, *self._ports[LIBP2P], member.peer_id)
+                    nursery.start_soon(test, route, *self._ports[LIBP2P_LISTENER], member.peer_id)
             ports = self._outside_ports()
             answers = await self._dial_back.reached([port for port in ports if port in PORTS])
         for port in ports:

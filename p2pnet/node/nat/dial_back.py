@@ -16,10 +16,10 @@ from p2pnet.net.multiaddr import can_dial, ip_group, is_loopback, parse
 from p2pnet.net.network import Network
 from p2pnet.v1 import reach_pb2
 
-REACH = "/p2pnet/reach/1"
+REACH_PROTOCOL = "/p2pnet/reach/1"
 TESTERS = 3
-DIAL_S = 2.0
-ASK_S = 4.0
+DIAL_BACK_S = 2.0
+ASK_PEER_S = 4.0
 PORTS_MAX = 4
 PORTS = range(1024, 65536)  # the ports that a member agrees to dial
 
@@ -43,13 +43,13 @@ def serve_dial_back(network: Network) -> None:
                     nursery.start_soon(dial_one, parse(seen).host, port)
         return reach_pb2.ReachReply(reached=reached).SerializeToString()
 
-    network.serve(REACH, dial)
+    network.serve(REACH_PROTOCOL, dial)
 
 
 async def accepts(host: str, port: int) -> bool:
     """Whether a TCP connection to this address succeeds."""
     try:
-        with trio.fail_after(DIAL_S):
+        with trio.fail_after(DIAL_BACK_S):
             stream = await trio.open_tcp_stream(host, port)
     except (OSError, trio.TooSlowError):
         return False
@@ -72,7 +72,9 @@ class DialBack:
 
         async def ask(peer_id: str) -> None:
             try:
-                reply = await self._network.request(peer_id, REACH, request, timeout_s=ASK_S)
+                reply = await self._network.request(
+                    peer_id, REACH_PROTOCOL, request, timeout_s=ASK_PEER_S
+                )
                 answers.append(parse_message(reach_pb2.ReachReply, reply).reached)
             except RemoteError:  # the peer runs an older version, or is gone
                 pass

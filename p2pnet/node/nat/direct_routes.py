@@ -14,13 +14,13 @@ from p2pnet.errors import UnreachableError
 from p2pnet.net.bridge import Bridge
 from p2pnet.net.interfaces import in_our_networks
 from p2pnet.net.nat.hole_punching import MEET_S, HolePuncher
-from p2pnet.net.nat.tunnel import GRPC
+from p2pnet.net.nat.tunnel import GRPC_LISTENER
 from p2pnet.net.rpc.channel import target_uri
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.node.event_bus import EventBus
 
-LOCAL, RELAYED = "local", "relayed"
-AT_ONCE = 4  # concurrent searches
+LOCAL, VIA_RELAY = "local", "relayed"
+SEARCHES_AT_ONCE = 4  # concurrent searches
 
 
 @dataclass
@@ -30,7 +30,7 @@ class DirectRoutes:
     puncher: HolePuncher
     bridge: Bridge
     events: EventBus
-    _turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(AT_ONCE))
+    _turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(SEARCHES_AT_ONCE))
 
     async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
         """Yields candidate gRPC targets, best first, each with the kind of route."""
@@ -39,7 +39,7 @@ class DirectRoutes:
                 yield target_uri(target), LOCAL
             try:
                 target, how = await self.bridge.to_trio(
-                    self.puncher.meet_at_port, contact.peer_id, GRPC, timeout_s=2 * MEET_S
+                    self.puncher.meet_at_port, contact.peer_id, GRPC_LISTENER, timeout_s=2 * MEET_S
                 )
             except TimeoutError:
                 raise UnreachableError(
@@ -49,7 +49,7 @@ class DirectRoutes:
 
     def route_changed(self, peer_id: str, how: str) -> None:
         """Emits an event when the route to a peer changes."""
-        self.events.emit("way", peer=peer_id, how=how or RELAYED)
+        self.events.emit("way", peer=peer_id, how=how or VIA_RELAY)
 
 
 def near_targets(targets: Sequence[str]) -> list[str]:

@@ -21,15 +21,15 @@ from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import join
-from p2pnet.net.nat.tunnel import GRPC, TARGET_PREFIX, open_stream
+from p2pnet.net.nat.tunnel import GRPC_LISTENER, TARGET_PREFIX, open_stream
 from p2pnet.node.nat.direct_routes import near_targets
 
 logger = logging.getLogger(__name__)
 
 FORWARDS_MAX = 64
 # Their sum is less than a caller's timeout for one target.
-DIAL_S, MEET_S = 0.5, 1.5
-AGAIN_S = 60.0  # before retrying a failed hole punch
+DIAL_S, FORWARD_MEET_S = 0.5, 1.5
+PUNCH_RETRY_S = 60.0  # before retrying a failed hole punch
 LOOPBACK = "127.0.0.1"
 
 
@@ -92,12 +92,12 @@ class PortForwarder:
         if (stream := await _first(peer_id, near)) is not None:
             return stream
         if trio.current_time() >= self._meet_at.get(peer_id, -math.inf):
-            with trio.move_on_after(MEET_S):
+            with trio.move_on_after(FORWARD_MEET_S):
                 try:
-                    return (await self.puncher.meet(peer_id, GRPC))[0]
+                    return (await self.puncher.meet(peer_id, GRPC_LISTENER))[0]
                 except RemoteError as error:
                     logger.info("%s", error)
-            keep_latest(self._meet_at, peer_id, trio.current_time() + AGAIN_S, FORWARDS_MAX)
+            keep_latest(self._meet_at, peer_id, trio.current_time() + PUNCH_RETRY_S, FORWARDS_MAX)
         if (stream := await _first(peer_id, member_record.grpc_targets[:relays])) is None:
             raise UnreachableError("the peer's relays do not answer")
         return stream
@@ -111,7 +111,7 @@ async def _first(peer_id: str, targets: Sequence[str]) -> trio.SocketStream | No
         round_trips = 2 if behind else 1
         with trio.move_on_after(round_trips * DIAL_S / len(targets)):
             try:
-                return await open_stream(host.strip("[]"), int(port), behind, GRPC)
+                return await open_stream(host.strip("[]"), int(port), behind, GRPC_LISTENER)
             except (OSError, UnreachableError):
                 continue
     return None

@@ -21,8 +21,8 @@ from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.net.multiaddr import in_url, of_socket
 from p2pnet.net.nat.relay import RelayClient, RelayRoute
-from p2pnet.net.nat.relay_selection import ASK_EVERY_S, RELAYS, SOON_S, to_ask
-from p2pnet.net.nat.tunnel import GRPC, LIBP2P
+from p2pnet.net.nat.relay_selection import ASK_RELAY_S, NO_RELAY_S, RELAYS, to_ask
+from p2pnet.net.nat.tunnel import GRPC_LISTENER, LIBP2P_LISTENER
 from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.node.nat.dial_back import DialBack
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LATER_S = 120.0
+RECHECK_REACH_S = 120.0
 LACKING_S = 5.0  # how long to be without a relay before telling the user
 MAP_EVERY_S = 1200.0  # a third of a mapping's lease
 MAP_AGAIN_S = 10.0  # the minimum, however short the lease
@@ -105,13 +105,13 @@ class Reachability:
     def addrs(self) -> tuple[str, ...]:
         """Returns the multiaddrs on relays or the router that lead to libp2p here."""
         if self._mapped is not None:
-            return (of_socket(self._mapped.host, self._mapped.ports[LIBP2P]),)
+            return (of_socket(self._mapped.host, self._mapped.ports[LIBP2P_LISTENER]),)
         return tuple(way.addr for way in self.ways)
 
     def targets(self) -> tuple[str, ...]:
         """Returns the targets on relays or the router that lead to gRPC here."""
         if self._mapped is not None:
-            return (f"{in_url(self._mapped.host)}:{self._mapped.ports[GRPC]}",)
+            return (f"{in_url(self._mapped.host)}:{self._mapped.ports[GRPC_LISTENER]}",)
         return tuple(way.target for way in self.ways)
 
     def mirrors(self) -> list[str]:
@@ -129,11 +129,11 @@ class Reachability:
 
     async def run(self) -> None:
         """Rechecks periodically, and renews relays and port mappings, until cancelled."""
-        asked_at = -LATER_S
+        asked_at = -RECHECK_REACH_S
         while True:
             now = trio.current_time()
             how, before, entry_points = self.how, self.ways, self._entry_points
-            if self._wake.is_set() or self.how == UNKNOWN or now >= asked_at + LATER_S:
+            if self._wake.is_set() or self.how == UNKNOWN or now >= asked_at + RECHECK_REACH_S:
                 self._wake = trio.Event()
                 asked_at = now
                 self.how = await self._test_ports(self.ports) or self.how
@@ -150,7 +150,7 @@ class Reachability:
             if (self.how, self._entry_points) != (how, entry_points):
                 self._changed()
             self._report()
-            waits_s = SOON_S if self.how == UNKNOWN or self._lacks_relays else ASK_EVERY_S
+            waits_s = NO_RELAY_S if self.how == UNKNOWN or self._lacks_relays else ASK_RELAY_S
             with trio.move_on_after(max(0.0, min(waits_s, self._router_due_in_s))):
                 await self._wake.wait()
 
@@ -234,7 +234,7 @@ class Reachability:
         except RemoteError as error:
             logger.info("no relay: %s", error)
             return
-        if not is_new or await self._leads_here(way.host, way.ports[LIBP2P], ""):
+        if not is_new or await self._leads_here(way.host, way.ports[LIBP2P_LISTENER], ""):
             return
         again_at = trio.current_time() + CLOSED_S
         if way.tunnels and await self._leads_here(way.host, way.meet, self._network.peer_id):

@@ -19,9 +19,9 @@ from p2pnet.graph.attestations import parse_name
 from p2pnet.log.entries import LOSSES_MAX
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
-BYTES_MAX = 4 << 20  # of statements
+JOURNAL_BYTES_MAX = 4 << 20  # of statements
 # While commits fail, anything beyond these limits is dropped.
-WAITING_BYTES_MAX, WAITING_MAX = 64 << 20, 100_000  # bytes of statements; steps
+WAITING_BYTES_MAX, WAITING_STEPS_MAX = 64 << 20, 100_000  # bytes of statements; steps
 HOLDERS = 3
 
 
@@ -78,7 +78,7 @@ class Journal:
 
     def decided(self, step: int, loss: float) -> None:
         """Records the loss of a decided step."""
-        if len(self._losses) < WAITING_MAX:
+        if len(self._losses) < WAITING_STEPS_MAX:
             self._losses[step] = loss
 
     def forget(self, step: int | None = None) -> None:
@@ -98,13 +98,13 @@ class Journal:
         return log_pb2.Losses(after_step=after, losses=found, fingerprint=fingerprint)
 
     def statements(self, step: int) -> bytes:
-        """Encodes the journal up to a step; beyond `BYTES_MAX`, later steps are omitted."""
+        """Encodes the journal up to a step; beyond `JOURNAL_BYTES_MAX`, later steps are omitted."""
         journal = orchestrator_pb2.StepJournal(units=self._updates.get(step, ()))
         size_bytes = 0
         for at in sorted(at for at in self._statements if at <= step):
             in_step = [self._statements[at][place] for place in sorted(self._statements[at])]
             size_bytes += sum(signed.ByteSize() + 8 for signed in in_step)
-            if size_bytes > BYTES_MAX:
+            if size_bytes > JOURNAL_BYTES_MAX:
                 break
             journal.statements.extend(in_step)
         return journal.SerializeToString(deterministic=True)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 
-TRIES = 2  # failures of one peer since the last commit before they count
+FAILURES_MIN = 2  # failures of one peer since the last commit before they count
 PEERS_MAX = 1024
 
 
@@ -36,7 +36,7 @@ class RepeatedFailures:
     def keeps_failing(self, peer: str, step: int) -> bool:
         """Whether a peer's retry after that commit has also failed."""
         failure = self._failures.get(peer)
-        return failure is not None and failure.step == step and failure.tries >= TRIES
+        return failure is not None and failure.step == step and failure.tries >= FAILURES_MIN
 
     def final_error(self, step: int, candidates: Iterable[str]) -> str:
         """The error that ends the run after that commit; "" if the run should continue.

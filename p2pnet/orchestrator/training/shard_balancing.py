@@ -15,7 +15,9 @@ from statistics import median
 
 from p2pnet.graph.data_parallel import ReplicaAssignment
 
-STEPS = 16  # decided steps between evaluations; doubles after as many moves as there are shards
+BALANCE_STEPS = (
+    16  # decided steps between evaluations; doubles after as many moves as there are shards
+)
 DOUBLED_MAX = 10
 GAIN = 1.2  # a replica must be late by this multiple of the shard's time on another replica
 
@@ -55,7 +57,7 @@ class ShardBalance:
         self._row_of = {
             host: row for hosts in assignment.replicas.values() for row, host in enumerate(hosts)
         }
-        self._steps = STEPS << min(assignment.number // assignment.shards, DOUBLED_MAX)
+        self._steps = BALANCE_STEPS << min(assignment.number // assignment.shards, DOUBLED_MAX)
         self._late: dict[tuple[int, int], list[float]] = {}  # by (waiting row, late row)
         self._decided = 0
         self._since: float | None = None

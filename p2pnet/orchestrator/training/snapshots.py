@@ -17,7 +17,7 @@ from p2pnet.v1 import common_pb2, log_pb2
 
 DIGEST_BYTES = 32
 BLOB_COPIES = 2  # in addition to the host's own
-SMALL_BYTES = 1 << 20  # a host whose states are at most this large makes twice as many copies
+SMALL_STATE_BYTES = 1 << 20  # a host whose states are at most this large makes twice as many copies
 
 States = Mapping[str, common_pb2.BlobRef]
 
@@ -37,7 +37,7 @@ class StoredSnapshot:
 
 def copies_of(size_bytes: int) -> int:
     """How many other peers get copies of a host's states of this size."""
-    return BLOB_COPIES if size_bytes > SMALL_BYTES else 2 * BLOB_COPIES
+    return BLOB_COPIES if size_bytes > SMALL_STATE_BYTES else 2 * BLOB_COPIES
 
 
 class StatesDiffer(Exception):

@@ -12,7 +12,7 @@ from p2pnet.base.core import Tick
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import LOCAL
 from p2pnet.graph.training_mode import mode_of
-from p2pnet.hops.timings import WORKING_EVERY_S
+from p2pnet.hops.timings import STEP_STALL_S, WORKING_EVERY_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training import step_ledger
@@ -122,7 +122,7 @@ class SynchronousTraining(TrainingStrategy):
             norms_kept=graph.staleness + 1,
             attempt=network.assignment.number,
             checked=self._verifier is not None,
-            patience_s=step_ledger.STEP_STALL_S + graph.slow_step_s,
+            patience_s=STEP_STALL_S + graph.slow_step_s,
             age_max_s=mode_of(graph).snapshot_age_max_s,
             began_at=network.now,
         )

@@ -19,7 +19,7 @@ CONNECTIONS_MAX = 512
 INBOUND_CONNECTIONS_MAX = 384
 # Round trips: 1 for TCP, 4.5 to negotiate and set up Noise and yamux, 1 for the first stream.
 _HANDSHAKE_TRIPS = 6.5
-_EPSILON_S = 0.02
+_DIAL_SLACK_S = 0.02
 _DIAL_S, _CHANNEL_S = 5.0, 10.0  # minimum duration of a dial; later requests can join it
 # A lost SYN is retransmitted with exponential backoff, and also by the next request.
 _SYN_RETRY_S = 1.0
@@ -186,9 +186,9 @@ class Connector:
             return
         self._finish(dial)
         now = self._scheduler.now
-        timed_out = now >= dial.until - _EPSILON_S
+        timed_out = now >= dial.until - _DIAL_SLACK_S
         for request in dial.waiting:
-            if timed_out and request.until > now + _EPSILON_S and request.done is not None:
+            if timed_out and request.until > now + _DIAL_SLACK_S and request.done is not None:
                 self.dial(request, dial.addrs)  # it had joined a dial with an earlier deadline
             else:
                 self._wire.finish(request, None, None)

@@ -12,7 +12,14 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from p2pnet.errors import RefusedError
-from p2pnet.net.nat.relay_selection import ASK_EVERY_S, KEPT_S, RELAYS, SOON_S, refusal, to_ask
+from p2pnet.net.nat.relay_selection import (
+    ASK_RELAY_S,
+    NO_RELAY_S,
+    RELAYS,
+    RESERVED_S,
+    refusal,
+    to_ask,
+)
 from p2pnet.testing.environment.machine import BaseMachine, Nat, Program
 from p2pnet.testing.environment.wire import RelayPort
 from p2pnet.testing.environment.world import Machine, World
@@ -46,12 +53,12 @@ class Relay(Program):
             addr = f"{self._machine.addr.rpartition('/')[0]}/{self._ports}"
             port = RelayPort(self._machine, world.by_id[peer_id], addr)
             self._reserved[peer_id] = world.wire.relay_ports[addr] = port
-            self._machine.after(KEPT_S, self._expire, port)
+            self._machine.after(RESERVED_S, self._expire, port)
         port.asked_at = self._machine.now
         return port
 
     def _expire(self, port: RelayPort) -> None:
-        left_s = port.asked_at + KEPT_S - self._machine.now
+        left_s = port.asked_at + RESERVED_S - self._machine.now
         if self._reserved.get(port.home.peer_id) is not port:
             return
         if left_s > 0:
@@ -144,7 +151,7 @@ class NatClient(Program):
         if not queue:
             self._announce()
             self._refreshing = False
-            self._refresh_in(ASK_EVERY_S if self.relay_ports else SOON_S)
+            self._refresh_in(ASK_RELAY_S if self.relay_ports else NO_RELAY_S)
             return
         peer_id, *rest = queue
         world = self._machine.world
@@ -168,7 +175,7 @@ class NatClient(Program):
         self._announce()
         first = self._machine.boots == 1  # a long-running swarm's refreshes are spread out
         self._refreshing = False
-        self._refresh_in(self._rng.uniform(0.0, ASK_EVERY_S) if first else SOON_S)
+        self._refresh_in(self._rng.uniform(0.0, ASK_RELAY_S) if first else NO_RELAY_S)
 
     def disconnected(self, peer_id: str) -> None:
         if peer_id in self.relay_ports and not self._refreshing:

@@ -19,7 +19,6 @@ from p2pnet.testing.environment.world import Machine
 from p2pnet.testing.nodes.core_driver import Driver
 
 DHT_PROTOCOL = kad_wire.KAD_PROTOCOL
-RECORD_PROTOCOL = kad_wire.RECORD_PROTOCOL
 # The same values as in the real shell.
 CHECK_TIMEOUT_S = 5.0
 CHECKS_MAX = 256
@@ -46,7 +45,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         self._reply: Message | MalformedError | None = None
         self._checking: dict[str, None] = {}
         self.core: Kademlia
-        machine.announces += (RECORD_PROTOCOL,)
+        machine.announces += (kad_wire.RECORD_PROTOCOL,)
         machine.install(self)
 
     # For scenarios
@@ -175,7 +174,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
             if who is None:
                 self.feed(ev.RequestFailed(rpc_id))
                 return
-            holder, wall_ms = who.speaks(RECORD_PROTOCOL), self.machine.wall_ms
+            holder, wall_ms = who.speaks(kad_wire.RECORD_PROTOCOL), self.machine.wall_ms
             addr = self.machine.seen_at(who.peer_id)
             self.feed(ev.ReplyArrived(rpc_id, message, holder, wall_ms, addr, who.addrs))
 
@@ -203,7 +202,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         def done(reply: None, who: BaseMachine | None) -> None:
             self._checking.pop(peer_id, None)
             if who is not None:
-                server, holder = who.speaks(DHT_PROTOCOL), who.speaks(RECORD_PROTOCOL)
+                server, holder = who.speaks(DHT_PROTOCOL), who.speaks(kad_wire.RECORD_PROTOCOL)
                 addr = self.machine.seen_at(peer_id)
                 self.feed(ev.PeerSeen(peer_id, addrs or who.addrs, server, holder, addr))
 

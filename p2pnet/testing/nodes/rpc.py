@@ -34,8 +34,8 @@ from p2pnet.v1 import vnode_pb2
 
 M = TypeVar("M", bound=Message)
 
-PROTOCOL = "calls"
-CALL = 40  # the event code in the trace
+RPC_PROTOCOL = "calls"
+CALL_EVENT = 40  # the event code in the trace
 HOP = "VNode/Hop"
 _OPEN_TIMEOUT_S = 5.0
 _EPSILON_S = 0.001
@@ -82,7 +82,7 @@ class Server(Program):
         replays: the fraction of requests that are delivered again, up to `replay_s` later.
     """
 
-    protocol = PROTOCOL
+    protocol = RPC_PROTOCOL
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -113,7 +113,7 @@ class Server(Program):
 
     def _serve(self, peer_id: str, method: str, request: Any, timeout_s: float) -> DeferredReply:
         machine, later = self.machine, DeferredReply()
-        machine.world.note(machine.number, CALL, f"{method} {peer_id}".encode())
+        machine.world.note(machine.number, CALL_EVENT, f"{method} {peer_id}".encode())
         if isinstance(request, End):
             # Skip duplicates and streams that the caller has abandoned: nothing would end their
             # task.
@@ -230,7 +230,7 @@ def scaled_blobs(world: World, scale: int) -> Iterator[None]:
     The sizes and rates by which transfers decide shrink to match, so that they behave as with the
     large blobs. Other messages count as they are.
     """
-    usual = {name: getattr(transfers, name) for name in ("CHUNK_BYTES", "SLOWEST_BYTES_S")}
+    usual = {name: vars(transfers)[name] for name in ("CHUNK_BYTES", "BLOB_BYTES_PER_S_MIN")}
     vars(transfers).update({name: max(1, round(value / scale)) for name, value in usual.items()})
     world.blob_scale = scale
     try:
@@ -255,7 +255,7 @@ class Dialer:
     def __init__(self, machine: Machine) -> None:
         self.where: Callable[[str], Sequence[str]] = self._true_addrs
         self._machine = machine
-        machine.world.wire.repeated[PROTOCOL] = None
+        machine.world.wire.repeated[RPC_PROTOCOL] = None
 
     async def call(
         self,
@@ -327,7 +327,7 @@ class Dialer:
             machine.world.wire.request(
                 machine,
                 peer_id,
-                PROTOCOL,
+                RPC_PROTOCOL,
                 (method, request, timeout_s),
                 timeout_s=timeout_s,
                 addrs=self.where(peer_id),
@@ -346,7 +346,7 @@ class Dialer:
 
     def _ask_self(self, payload: Any, done: Callable[[Any], None]) -> None:
         machine = self._machine
-        boots, later = machine.boots, machine.programs[PROTOCOL].serve(machine.peer_id, payload)
+        boots, later = machine.boots, machine.programs[RPC_PROTOCOL].serve(machine.peer_id, payload)
         later.then(lambda reply: machine.dispatch(boots, done, reply))
 
     def _true_addrs(self, peer_id: str) -> Sequence[str]:

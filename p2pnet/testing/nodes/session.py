@@ -23,7 +23,7 @@ from p2pnet.v1 import Asks, common_pb2, control_pb2, gossip_pb2, records_pb2
 
 M = TypeVar("M", bound=Message)
 
-CONTROL_TIMEOUT_S = 5.0
+FIND_TIMEOUT_S = 5.0
 _CONTROL_S = 0.001
 
 
@@ -41,7 +41,7 @@ class ClientSession(Session):
         reply = method_of(request)[1]()
         if isinstance(request, control_pb2.FindNetworkRequest):
             for key in (name_key(request.name), network_key(request.name)):
-                found = await self._dht.find(key, CONTROL_TIMEOUT_S)
+                found = await self._dht.find(key, FIND_TIMEOUT_S)
                 reply.records.extend(record.signed for record in found)  # type: ignore[attr-defined]
         return reply  # VNode locations come from the orchestrator instead
 
@@ -97,7 +97,7 @@ class NodeSession(ClientSession):
                 held = [
                     records_pb2.HeldRecord(record=record.signed)
                     for key in request.keys
-                    for record in await self._dht.find(key, CONTROL_TIMEOUT_S)
+                    for record in await self._dht.find(key, FIND_TIMEOUT_S)
                 ]
                 return control_pb2.GetRecordsReply(records=held)
             case control_pb2.PlanRequest():
@@ -129,7 +129,7 @@ class NodeSession(ClientSession):
         return gossip_pb2.Advert.FromString(record.payload).capabilities.serving
 
     async def _where(self, request: Any, vnode: str) -> list[control_pb2.WhereIsRow]:
-        found = await self._dht.find(vnode_key(request.network_id, vnode), CONTROL_TIMEOUT_S)
+        found = await self._dht.find(vnode_key(request.network_id, vnode), FIND_TIMEOUT_S)
         rows = []
         for record in found[:1]:
             assert isinstance(record.content, records_pb2.Allocation)

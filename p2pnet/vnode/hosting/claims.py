@@ -138,7 +138,7 @@ def follow(
     return after, newest
 
 
-WAITING_MAX = 16  # calls per network
+WAITING_CALLS_MAX = 16  # calls per network
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +183,7 @@ class LogFollower:
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
         assert self.is_read or not (self._waiting or self._queued)
-        assert len(self._waiting) + len(self._queued) <= WAITING_MAX
+        assert len(self._waiting) + len(self._queued) <= WAITING_CALLS_MAX
         assert self.manifest is not None or not self.is_read
 
     # Reading
@@ -191,7 +191,7 @@ class LogFollower:
     @property
     def is_full(self) -> bool:
         """Whether the limit of waiting calls is reached."""
-        return len(self._waiting) + len(self._queued) >= WAITING_MAX
+        return len(self._waiting) + len(self._queued) >= WAITING_CALLS_MAX
 
     def start_read(self, call: Call | None = None) -> m.ReadLog:
         """Starts a read, for `call` if given; requires a manifest and no other read."""

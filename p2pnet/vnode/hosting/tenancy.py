@@ -49,10 +49,10 @@ from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 logger = logging.getLogger(__name__)
 
-KNOWN_MAX = 1024  # current and former networks whose log positions are kept on disk
+POSITIONS_MAX = 1024  # current and former networks whose log positions are kept on disk
 UNHOSTED_MAX = 32  # other networks whose logs were read recently
 READS_MAX = 32  # concurrent reads of logs
-LOOK_AGAIN_S = 10.0
+READ_AGAIN_S = 10.0
 ORPHANED_S = 600.0  # how long VNodes outlive their lease, in case the orchestrator returns
 
 
@@ -145,7 +145,7 @@ class Tenancy:
     def load(cls, limits: Limits, records: Mapping[str, bytes]) -> Self:
         """Loads the records after a restart. Damaged ones are ignored, since logs can be reread."""
         self = cls(limits)
-        for network_id in sorted(records)[:KNOWN_MAX]:
+        for network_id in sorted(records)[:POSITIONS_MAX]:
             try:
                 position, newest = unseal_position(network_id, records[network_id])
             except LocalError as error:
@@ -373,7 +373,7 @@ class Tenancy:
             return []
         self._networks[network_id] = self._networks.pop(network_id)  # most recently used
         waiting, queued = net.log.end_read()
-        net.look_at = max(net.look_at, now + LOOK_AGAIN_S)
+        net.look_at = max(net.look_at, now + READ_AGAIN_S)
         effects: list[m.Effect] = []
         for call in waiting:
             if failure and not isinstance(call.event.request, ReadyRequest):
@@ -446,7 +446,7 @@ class Tenancy:
             if now >= net.lease_until + ORPHANED_S or self._has_ended(net.tenant):
                 effects += self._end(net)
             elif now >= net.look_at and not net.log.is_read:
-                net.look_at = now + LOOK_AGAIN_S
+                net.look_at = now + READ_AGAIN_S
                 if self._reads() < READS_MAX:
                     effects.append(net.log.start_read())
         return effects
@@ -457,7 +457,7 @@ class Tenancy:
         return in_community and bool(limits.why_untrusted(tenant.manifest, [limits.me]))
 
     def _forget(self) -> list[m.Effect]:
-        """Evicts records beyond KNOWN_MAX and UNHOSTED_MAX, least recently used first."""
+        """Evicts records beyond POSITIONS_MAX and UNHOSTED_MAX, least recently used first."""
         idle = [
             network_id
             for network_id, net in self._networks.items()
@@ -465,7 +465,7 @@ class Tenancy:
         ]
         kept = [network_id for network_id in idle if self._networks[network_id].kept]
         unhosted = [network_id for network_id in idle if not self._networks[network_id].kept]
-        over = kept[: max(0, len(kept) - KNOWN_MAX)]
+        over = kept[: max(0, len(kept) - POSITIONS_MAX)]
         for network_id in (*over, *unhosted[: max(0, len(unhosted) - UNHOSTED_MAX)]):
             del self._networks[network_id]
         return [m.Persist(network_id, None) for network_id in over]

@@ -29,7 +29,7 @@ from p2pnet.vnode.hosting.tenancy import Tenancy
 
 logger = logging.getLogger(__name__)
 
-READ_TIMEOUT_S = 60.0
+READ_LOG_S = 60.0
 
 
 class Logs:
@@ -52,11 +52,11 @@ class Logs:
         """
         log = self._cache.open(wanted.network_id, wanted.manifest, wanted.log_replicas)
         try:
-            async with asyncio.timeout(READ_TIMEOUT_S):
+            async with asyncio.timeout(READ_LOG_S):
                 entries = await _read(log, wanted)
         except TimeoutError:
             raise UnreachableError(
-                f"reading it takes over {READ_TIMEOUT_S:g} s and continues: try again later"
+                f"reading it takes over {READ_LOG_S:g} s and continues: try again later"
             ) from None
         if log.genesis is not None and wanted.network_id not in self._frozen:
             self._frozen[wanted.network_id] = frozen_states(log.genesis)

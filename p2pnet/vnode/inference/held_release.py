@@ -21,8 +21,8 @@ from p2pnet.v1.pnode_pb2 import HeldReleaseReply
 
 logger = logging.getLogger(__name__)
 
-BYTES_MAX = 60 << 20  # it must fit into one reply
-LOOKUP_TIMEOUT_S = 10.0
+RELEASE_BYTES_MAX = 60 << 20  # it must fit into one reply
+SLOW_LOOKUP_S = 10.0
 SHARD_TIMEOUT_S = 300.0
 _KIND, _VERSION = b"rlog", 1
 
@@ -70,11 +70,14 @@ class HeldRelease:
     async def _download(self, dataset_id: str) -> HeldReleaseReply:
         community, key = self._swarm.community(), dataset_key(dataset_id)
         problem: P2PNetError = UnreachableError("no trusted node announces its tokenizer")
-        for record in await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S):
+        for record in await self._swarm.find_records(key, timeout_s=SLOW_LOOKUP_S):
             if community is None or record.author not in community.trusted:
                 continue
             dataset = open_dataset(common_pb2.Signed.FromString(record.body))
-            if dataset.dataset_id != dataset_id or dataset.about.size_bytes > BYTES_MAX // 4 * 3:
+            if (
+                dataset.dataset_id != dataset_id
+                or dataset.about.size_bytes > RELEASE_BYTES_MAX // 4 * 3
+            ):
                 raise LocalError("its tokenizer is too large, or not the one that it names")
             try:
                 shards = [
@@ -88,8 +91,8 @@ class HeldRelease:
 
     def _load(self) -> HeldReleaseReply:
         try:
-            if self._file is not None and (data := read_whole(self._file, BYTES_MAX)):
-                return unseal_message(HeldReleaseReply, _KIND, _VERSION, data, BYTES_MAX)
+            if self._file is not None and (data := read_whole(self._file, RELEASE_BYTES_MAX)):
+                return unseal_message(HeldReleaseReply, _KIND, _VERSION, data, RELEASE_BYTES_MAX)
         except LocalError as error:
             logger.warning("cannot read the release's log from %s: %s", self._file, error)
         return HeldReleaseReply()

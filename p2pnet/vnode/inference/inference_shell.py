@@ -49,7 +49,7 @@ from p2pnet.vnode.inference.request_validation import (
     validate_request,
     wanted,
 )
-from p2pnet.vnode.inference.sessions import NETWORKS_MAX, SESSIONS_MAX, Sessions
+from p2pnet.vnode.inference.sessions import SESSION_NETWORKS_MAX, SESSIONS_MAX, Sessions
 from p2pnet.vnode.inference.top_logits import TopLogits
 from p2pnet.vnode.router import HopFailed, HopRouter, TermEnded
 
@@ -232,7 +232,7 @@ class Inference:
         if key not in self._replica_stages:
             here = [v for v in loaded.vnodes if net.assignment.copy(v, replica) == self._me]
             found = inference_stages_of(net.graph, here)
-            keep_latest(self._replica_stages, key, found, NETWORKS_MAX)
+            keep_latest(self._replica_stages, key, found, SESSION_NETWORKS_MAX)
         return self._replica_stages[key]
 
     def _carry_out(self, effect: Effect) -> None:

@@ -11,8 +11,8 @@ from p2pnet.errors import P2PNetError, ResourceError
 from p2pnet.hops.tensors import Array
 
 OUTPUTS_MAX = 1024
-BYTES_MAX = 256 << 20
-KEPT_S = 60.0  # for the caller to collect an output
+OUTPUTS_BYTES_MAX = 256 << 20
+OUTPUT_KEPT_S = 60.0  # for the caller to collect an output
 
 
 @dataclass(slots=True)
@@ -56,7 +56,7 @@ class Outputs:
         entry.future.set_result(output)
         entry.size_bytes = output.nbytes
         self._size_bytes += output.nbytes
-        while self._size_bytes > BYTES_MAX and len(self._outputs) > 1:
+        while self._size_bytes > OUTPUTS_BYTES_MAX and len(self._outputs) > 1:
             self._evict(lambda output: output.size_bytes)
 
     def fail(self, key: Hashable, error: P2PNetError, group: str = "") -> None:
@@ -74,7 +74,7 @@ class Outputs:
             if len(self._outputs) >= OUTPUTS_MAX:
                 self._evict(lambda _: 1)
             loop = asyncio.get_running_loop()
-            timer = loop.call_later(KEPT_S, self._drop, key)
+            timer = loop.call_later(OUTPUT_KEPT_S, self._drop, key)
             self._outputs[key] = _Output(loop.create_future(), timer, group)
         return self._outputs[key]
 

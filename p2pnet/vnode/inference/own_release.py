@@ -35,10 +35,10 @@ from p2pnet.vnode.inference.serving import Serving
 logger = logging.getLogger(__name__)
 
 WANTED_S = 24 * 3600.0  # how long it stays in memory after the user's last request
-CHECK_EVERY_S = 5.0
-LOOKUP_TIMEOUT_S = 10.0
+RELEASE_EVERY_S = 5.0
+SLOW_LOOKUP_S = 10.0
 QUORUM_TIMEOUT_S = 2.0  # for the release's log, if this node has a copy
-FILE_BYTES_MAX = 64 << 10
+RELEASE_FILE_BYTES_MAX = 64 << 10
 _KIND, _VERSION = b"rels", 1
 _NODE = ""  # the holder of the long lease
 
@@ -152,7 +152,7 @@ class OwnRelease:
                 await self._replace_if_old(kept)
             except P2PNetError as error:  # the user's next request tries again, and reports it
                 logger.info("the community's new release is not loaded: %s", error)
-            await asyncio.sleep(CHECK_EVERY_S)
+            await asyncio.sleep(RELEASE_EVERY_S)
 
     async def _replace_if_old(self, kept: common_pb2.Signed) -> None:
         community = self._swarm.community()
@@ -162,7 +162,7 @@ class OwnRelease:
             await self._keep(None)
             return
         key = name_key(community.release.name)
-        for record in await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S):
+        for record in await self._swarm.find_records(key, timeout_s=SLOW_LOOKUP_S):
             found = record.content
             if isinstance(found, records_pb2.NetworkRecord) and self._is_latest(found.manifest):
                 request = pnode_pb2.ServeRequest(manifest=found.manifest, keepers=found.keepers)
@@ -173,9 +173,9 @@ class OwnRelease:
 
 def _load(file: Path) -> common_pb2.Signed | None:
     try:
-        data = read_whole(file, FILE_BYTES_MAX)
+        data = read_whole(file, RELEASE_FILE_BYTES_MAX)
         return (
-            unseal_message(common_pb2.Signed, _KIND, _VERSION, data, FILE_BYTES_MAX)
+            unseal_message(common_pb2.Signed, _KIND, _VERSION, data, RELEASE_FILE_BYTES_MAX)
             if data
             else None
         )

@@ -39,9 +39,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 SERVED_MAX = 16  # networks
-CALLERS_MAX = 16  # per network
-LEASE_S_MAX = 60
-WAITS_S = 3.0  # for a commit to load; loading then continues while the caller polls
+LESSEES_MAX = 16  # per network
+SERVING_LEASE_S_MAX = 60
+LOAD_WAIT_S = 3.0  # for a commit to load; loading then continues while the caller polls
 
 
 class Leases:
@@ -55,7 +55,7 @@ class Leases:
         if network_id not in self._until and len(self._until) >= SERVED_MAX:
             return False
         callers = self._until.setdefault(network_id, {})
-        if caller not in callers and len(callers) >= CALLERS_MAX:
+        if caller not in callers and len(callers) >= LESSEES_MAX:
             return False
         callers[caller] = until
         return True
@@ -155,7 +155,7 @@ class Serving:
             self.end_lease(network_id, caller)
             return pnode_pb2.ServeReply()
         log = self._logs.open(network_id, request.manifest, request.keepers)
-        until = until or loop_time() + min(request.lease_s, LEASE_S_MAX)
+        until = until or loop_time() + min(request.lease_s, SERVING_LEASE_S_MAX)
         if not self._leases.renew(network_id, caller, until):
             self._logs.evict(self._served.__contains__)
             raise RefusedError("this peer serves its maximum of networks or callers", code=BUSY)
@@ -166,7 +166,7 @@ class Serving:
             served.update = self._tasks.spawn(self._update(network_id, served))
         # A release never changes, and its user's next token may be waiting for this reply.
         if served.running is None or not _is_release(served.running.net):
-            await asyncio.wait([served.update], timeout=WAITS_S)
+            await asyncio.wait([served.update], timeout=LOAD_WAIT_S)
         if served.problem is not None:
             raise served.problem
         return pnode_pb2.ServeReply(ready=served.running is not None, step=served.commit[1])

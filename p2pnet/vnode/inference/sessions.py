@@ -19,7 +19,7 @@ from p2pnet.base.fair_table import fair_victim
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 SESSIONS_MAX = 64
-NETWORKS_MAX = 64
+SESSION_NETWORKS_MAX = 64
 SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
 IDLE_S = 120.0
 IN_USE_S = 30.0  # less than clients wait for a host that has no room

@@ -39,7 +39,7 @@ from p2pnet.vnode.training import step_events as m
 from p2pnet.vnode.training.shard_progress import Inbox, PipelineProgress, ShardProgress
 
 AHEAD_STEPS_MAX = 2  # messages are accepted up to this far beyond the present step
-QUEUE_MAX = 8  # waiting micro-batches per edge
+EDGE_QUEUE_MAX = 8  # waiting micro-batches per edge
 UNSENT_MAX = 4  # forward passes per stage with undelivered outputs; `ahead` if that is more
 # Computations given to the shell at a time: one runs and one is next, or one for each worker.
 # Stages that run on external systems do not count, so that local work never waits for them.
@@ -183,7 +183,7 @@ class StepCore:
             allowed = max(self.applied_step, self._began_after) + self._applying + pace.staleness
             assert state.begun == applied or before <= allowed
             for inbox in state.inboxes:
-                assert len(inbox.payloads) <= QUEUE_MAX
+                assert len(inbox.payloads) <= EDGE_QUEUE_MAX
                 assert len(inbox.digests) <= self._steps_accepted * self._pipeline.stride
 
     # Messages from peers. These methods raise RefusedError.
@@ -270,8 +270,8 @@ class StepCore:
         state, _ = self._place(event)
         begun = state.begun if isinstance(event, m.ActivationArrived) else state.turned
         # The next ones due are always accepted, so that no sender waits forever.
-        if self._pipeline.number(event) >= begun + QUEUE_MAX:
-            raise self._error(f"has {QUEUE_MAX} micro-batches waiting for {event.node}", BUSY)
+        if self._pipeline.number(event) >= begun + EDGE_QUEUE_MAX:
+            raise self._error(f"has {EDGE_QUEUE_MAX} micro-batches waiting for {event.node}", BUSY)
 
     def _store(self, event: m.Arrival) -> None:
         self._check_time(event)

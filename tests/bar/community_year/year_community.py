@@ -54,9 +54,9 @@ _TOKENS, _WIDTH, _LENGTH = 32_000, 2048, 2048
 _CALL_S = 0.05
 # Timers that would otherwise cause nearly all events of a year. None is a penalty or a deadline.
 _SELDOM = {
-    coordinator: {"IDLE_EVERY_S": 1200.0},
-    polls: {"IDLE_EVERY_S": 1200.0, "ASK_AGAIN_S": 1200.0},
-    roster: {"IDLE_EVERY_S": 1200.0},
+    coordinator: {"IDLE_POLL_S": 1200.0},
+    polls: {"IDLE_POLL_S": 1200.0, "STRANGER_POLL_S": 1200.0},
+    roster: {"IDLE_POLL_S": 1200.0},
     participants: {"REFUSED_S": 300.0},
     heartbeats: {"HEARTBEAT_S": 4 * HOUR_S, "IDLE_HEARTBEAT_S": 4 * 3600},
     controller: {"IMPROVE_S": 4 * HOUR_S},

@@ -23,7 +23,7 @@ from virtual_time import InlineCompute
 
 from p2pnet.features.verification.comparison import Task, do_recompute, input_names
 from p2pnet.features.verification.comparison_shell import Comparison
-from p2pnet.graph.attestations import DIGEST_BYTES, pack_result, result_name, sum_name
+from p2pnet.graph.attestations import SHORT_DIGEST_BYTES, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
@@ -140,7 +140,9 @@ async def differing(
             request = vnode_pb2.CompareRequest(
                 step=step.number,
                 parts=[vnode_pb2.ComparedPart(vnode=vnode, lanes=[0])],
-                stated={name: digest_of(tensor)[:DIGEST_BYTES] for name, tensor in tensors.items()}
+                stated={
+                    name: digest_of(tensor)[:SHORT_DIGEST_BYTES] for name, tensor in tensors.items()
+                }
                 | {result_name(0): step.result},
                 answers=step.answers,
             )

@@ -9,7 +9,7 @@ import pytest
 from community_answers import Club, X, a_club, factor, graph_of, router_of
 from memory_client import MemorySession
 
-from p2pnet.client.inference.own_node import RETRY_S
+from p2pnet.client.inference.own_node import OWN_NODE_RETRY_S
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.release_checks import committed
 from p2pnet.client.weights import fetch_weights
@@ -17,8 +17,8 @@ from p2pnet.errors import ForgedError
 from p2pnet.graph.memory import host_bytes
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.hosting.reservations import Use
-from p2pnet.vnode.inference.own_release import CHECK_EVERY_S, WANTED_S
-from p2pnet.vnode.inference.serving import LEASE_S_MAX
+from p2pnet.vnode.inference.own_release import RELEASE_EVERY_S, WANTED_S
+from p2pnet.vnode.inference.serving import SERVING_LEASE_S_MAX
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -57,7 +57,7 @@ async def test_prompts_stay_on_a_member_that_answers_nobody_else(tmp_path: Path)
             await stranger.try_once({"x": X})
 
         club.swarm.kill(club.swarm["a"].peer_id)
-        await asyncio.sleep(2 * LEASE_S_MAX)
+        await asyncio.sleep(2 * SERVING_LEASE_S_MAX)
         assert await factor(router) == 2, "it needs no trusted node any more"
 
 
@@ -89,9 +89,9 @@ async def test_new_release_replaces_the_old_one(tmp_path: Path, room_bytes: int)
         await club.release(2)
         assert await factor(await asking(club, "m")) == 2
         await club.release(3)
-        await asyncio.sleep(3 * CHECK_EVERY_S)
+        await asyncio.sleep(3 * RELEASE_EVERY_S)
         assert "model-3" in loaded(club, "m")
-        await asyncio.sleep(LEASE_S_MAX)
+        await asyncio.sleep(SERVING_LEASE_S_MAX)
         assert (loaded(club, "m"), stored(club, "m")) == (["model-3"], 2)
         assert await factor(await asking(club, "m")) == 3
         assert club.saw_inputs() == {"m"}
@@ -103,7 +103,7 @@ async def test_earlier_release_runs_here_only_while_it_is_used(tmp_path: Path) -
         await club.release(3)
         assert await factor(await asking(club, "x", "club@2")) == 2
         assert club.saw_inputs() == {"x"}
-        await asyncio.sleep(LEASE_S_MAX + 1)
+        await asyncio.sleep(SERVING_LEASE_S_MAX + 1)
         assert (loaded(club, "x"), stored(club, "x")) == ([], 0)
 
 
@@ -118,7 +118,7 @@ async def test_unused_release_leaves_the_memory_and_is_not_followed(
         await asyncio.sleep(101)
         assert (loaded(club, "x"), stored(club, "x")) == ([], 2)
         await club.release(3)
-        await asyncio.sleep(2 * CHECK_EVERY_S)
+        await asyncio.sleep(2 * RELEASE_EVERY_S)
         assert (loaded(club, "x"), stored(club, "x")) == ([], 0)
 
 
@@ -156,7 +156,7 @@ async def test_release_yields_and_returns_without_a_second_download(
         assert "trusted hosts answer, and see your prompts" in caplog.text
         host._memory.release(Use.ROUNDS, "tuned")
         host.accept_again()
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(OWN_NODE_RETRY_S)
         assert await factor(router) == 2
         assert not [call for call in club.swarm.sent_calls if call.method == "Blob/Get"]
         assert club.saw_inputs() == {"m"}
@@ -182,7 +182,7 @@ async def test_held_release_answers_a_new_client_while_the_trusted_node_is_off(
         host = club.swarm["x"].host
         host.pause()  # unloads it
         host.accept_again()
-        await asyncio.sleep(LEASE_S_MAX)
+        await asyncio.sleep(SERVING_LEASE_S_MAX)
         for name in ("club", "club@v1"):
             assert await factor(await asking(club, "x", name)) == 2
         for member in "xy":

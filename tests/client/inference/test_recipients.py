@@ -13,7 +13,7 @@ from memory_client import MemorySession
 from memory_swarm import NOTICE_S
 
 from p2pnet.client.inference import batched
-from p2pnet.client.inference.recipients import FRESH_S, Recipients
+from p2pnet.client.inference.recipients import CHARTER_FRESH_S, Recipients
 from p2pnet.client.inference.routing import TransientError
 from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.errors import UnreachableError
@@ -121,7 +121,7 @@ async def test_host_with_a_credential_answers_until_it_is_revoked(
             assert [await factor(router) for _ in range(4)] == [3] * 4
             assert club.saw_inputs() == {"a", "x"}
             await club.revoke("x")
-            await asyncio.sleep(FRESH_S)
+            await asyncio.sleep(CHARTER_FRESH_S)
             assert [await factor(router) for _ in range(4)] == [3] * 4
             assert club.saw_inputs() == {"a"}
             assert "only trusted nodes and hosts with" in (await until(0, 0)).refused

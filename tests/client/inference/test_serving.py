@@ -16,12 +16,12 @@ from small_network import plain_output, small_graph, submit, train
 
 from p2pnet.client import ownership
 from p2pnet.client.inference import batched, serving
-from p2pnet.client.inference.load_balancer import FAILED_S, LoadBalancer
+from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer
 from p2pnet.client.inference.routing import InferenceRouter
-from p2pnet.client.inference.serving import LEASE_S, Volunteer, choose
+from p2pnet.client.inference.serving import SERVING_LEASE_S, Volunteer, choose
 from p2pnet.errors import UsageError
 from p2pnet.graph.memory import host_bytes
-from p2pnet.vnode.inference.serving import CALLERS_MAX, SERVED_MAX, Leases
+from p2pnet.vnode.inference.serving import LESSEES_MAX, SERVED_MAX, Leases
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -111,7 +111,7 @@ async def test_dead_server_is_replaced_and_leases_expire_without_the_caller(tmp_
             assert swarm.nodes[other].host.serving == (network.network_id,)
             for node in swarm.nodes.values():  # the caller has died silently
                 node.methods.pop("PNode/Serve")
-            await asyncio.sleep(LEASE_S + 1)
+            await asyncio.sleep(SERVING_LEASE_S + 1)
             assert not any(node.host.serving for node in swarm.nodes.values() if not node.dead)
 
 
@@ -164,7 +164,7 @@ def test_numbers_of_networks_and_callers_are_bounded() -> None:
         assert leases.renew(f"n{number}", "caller", 10.0 + number)
     assert not leases.renew("one more", "caller", 99.0)
     assert leases.deadline() == 10.0
-    for number in range(1, CALLERS_MAX):
+    for number in range(1, LESSEES_MAX):
         assert leases.renew("n0", f"c{number}", 20.0)
     assert not leases.renew("n0", "one more", 99.0)
     leases.end("n1", "caller")
@@ -185,7 +185,7 @@ def test_all_callers_choose_the_same_peers() -> None:
 
 def test_slow_route_gets_fewer_requests_and_failed_route_is_retried() -> None:
     turns, routes = LoadBalancer(0), ["quick", "slow", "broken"]
-    took = {"quick": 0.01, "slow": 0.05, "broken": FAILED_S}
+    took = {"quick": 0.01, "slow": 0.05, "broken": FAILURE_LATENCY_S}
     chosen = []
     for _ in range(400):
         route = routes[turns.choose(routes)]

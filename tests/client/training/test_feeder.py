@@ -40,11 +40,11 @@ from p2pnet.client.training.feeder_events import (
 )
 from p2pnet.client.training.orchestrator_link import (
     BEGIN_S,
+    FIND_RETRY_MAX_S,
+    FIND_RETRY_S,
     OPEN_S,
     ORCHESTRATOR_GONE_S,
-    REPORT_AFTER_S,
-    RETRY_MAX_S,
-    RETRY_S,
+    REPORT_WAIT_S,
     SILENT_S,
 )
 from p2pnet.errors import RefusedError, RolledBackError, UnreachableError, UsageError
@@ -325,7 +325,7 @@ def test_commit_does_not_cover_steps_not_seen_as_decided() -> None:
 def test_step_committed_while_disconnected(notified: bool) -> None:
     run = training(3)
     run.take(StreamEnded(1, "the connection was lost"))
-    run.wait(RETRY_S)
+    run.wait(FIND_RETRY_S)
     run.take(OrchestratorFound(B, 2))
     assert only(FeedStep, run.take(ready(2, step=4))).step == 5
     assert run.delivered == [1, 2, 3]
@@ -363,7 +363,7 @@ def test_end_is_resent_on_every_stream_until_done() -> None:
     assert not run.take(BatchesEnded())
     assert not run.take(done(2))  # of another run
     run.take(StreamEnded(1, "lost"))
-    run.wait(RETRY_S)
+    run.wait(FIND_RETRY_S)
     assert commands(run.take(OrchestratorFound(B, 2))) == ["begin", "end"]
     assert only(FeedStep, run.take(ready(2, step=2))).step == 3
     run.take(decided(3, term=2))
@@ -405,7 +405,7 @@ def test_newer_term_from_a_host_only_triggers_a_search() -> None:
     assert only(FindOrchestrator, effects)
     assert not of(FindOrchestrator, run.take(FeedFailed(1, 2, "h", "stale", newer_term=10**9)))
     assert not run.take(OrchestratorFound(A, 1))  # unchanged: that orchestrator recovers on its own
-    run.now += RETRY_MAX_S
+    run.now += FIND_RETRY_MAX_S
     run.take(FeedFailed(1, 2, "h", "stale", newer_term=10**9))
     effects = run.take(OrchestratorFound(B, 2))
     assert only(CloseStream, effects).stream == 1
@@ -423,13 +423,13 @@ def test_lost_orchestrator_is_searched_until_one_is_found(how: str) -> None:
         run.take(refused(UNKNOWN))
     else:
         run.take(StreamEnded(1, "reset"))
-        run.wait(RETRY_S)
+        run.wait(FIND_RETRY_S)
         run.take(OrchestratorFound(A, 1))
         assert only(CloseStream, run.wait(OPEN_S)).stream == 2
-    assert only(FindOrchestrator, run.wait(RETRY_MAX_S))
+    assert only(FindOrchestrator, run.wait(FIND_RETRY_MAX_S))
     assert not of(FindOrchestrator, run.wait(60))  # one at a time
     run.take(NotFound("nobody knows it"))
-    only(FindOrchestrator, run.wait(RETRY_MAX_S))
+    only(FindOrchestrator, run.wait(FIND_RETRY_MAX_S))
     assert only(OpenStream, run.take(OrchestratorFound(B, 2))).peer == B
     run.take(StreamOpened(run.stream))
     effects = run.take(ready(2, step=1))
@@ -440,13 +440,13 @@ def test_lost_orchestrator_is_searched_until_one_is_found(how: str) -> None:
 
 def test_older_term_is_never_accepted_again() -> None:
     run = Run(OrchestratorFound(B, 5), ready(5), StreamEnded(1, "reset"))
-    run.wait(RETRY_S)
+    run.wait(FIND_RETRY_S)
     assert not of(OpenStream, run.take(OrchestratorFound(A, 4)))
-    only(FindOrchestrator, run.wait(RETRY_MAX_S))
+    only(FindOrchestrator, run.wait(FIND_RETRY_MAX_S))
     # The current orchestrator's DHT record may lag behind.
     assert only(OpenStream, run.take(OrchestratorFound(B, 4))).peer == B
     assert only(CloseStream, run.take(ready(4))).stream == 2
-    run.wait(RETRY_MAX_S)
+    run.wait(FIND_RETRY_MAX_S)
     run.take(OrchestratorFound(A, 6))
     assert not of(CloseStream, run.take(ready(6)))
 
@@ -454,9 +454,9 @@ def test_older_term_is_never_accepted_again() -> None:
 def test_superseded_orchestrator_needs_a_newer_term() -> None:
     run = training(2)
     assert not of(OpenStream, run.take(refused(STALE)))
-    only(FindOrchestrator, run.wait(RETRY_S))
+    only(FindOrchestrator, run.wait(FIND_RETRY_S))
     assert not of(OpenStream, run.take(OrchestratorFound(A, 1)))
-    run.wait(RETRY_MAX_S)
+    run.wait(FIND_RETRY_MAX_S)
     assert only(OpenStream, run.take(OrchestratorFound(A, 2))).peer == A  # it has a new claim
 
 
@@ -470,7 +470,7 @@ def test_redirect_starts_a_search_at_once_but_repeated_ones_back_off(code: int) 
     effects = [*run.take(refused(UNKNOWN, host=A)), *run.wait(0)]
     assert not of(FindOrchestrator, effects)
     assert not of(OpenStream, effects)
-    only(FindOrchestrator, run.wait(RETRY_MAX_S))
+    only(FindOrchestrator, run.wait(FIND_RETRY_MAX_S))
 
 
 def test_silent_stream_triggers_a_search() -> None:
@@ -552,7 +552,7 @@ def test_rollback_behind_a_commit_ends_the_run() -> None:
 def test_training_by_another_feeder_ends_the_run() -> None:
     run = training(2)
     run.take(StreamEnded(1, "reset"))
-    run.wait(RETRY_S)
+    run.wait(FIND_RETRY_S)
     run.take(OrchestratorFound(B, 2))
     error = only(GiveUp, run.take(ready(2, step=9))).error
     assert "somebody else has trained small" in str(error)
@@ -596,7 +596,7 @@ def test_uncommitted_batches_are_bounded(monkeypatch: pytest.MonkeyPatch, what: 
         assert "end" not in commands(run.take(decided(step)))
     only_end = run.take(decided(4))
     assert commands(only_end) == ["end"]  # otherwise no snapshot might ever be due
-    assert "training pauses" in only(Notice, run.wait(REPORT_AFTER_S)).text
+    assert "training pauses" in only(Notice, run.wait(REPORT_WAIT_S)).text
     effects = run.take(done(4))
     assert not of(Finished, effects)
     assert only(OpenStream, effects).peer == A
@@ -624,7 +624,7 @@ def states() -> dict[str, Run]:
     lost.take(StreamEnded(1, "reset"))
     looking = training(2)
     looking.take(StreamEnded(1, "reset"))
-    looking.wait(RETRY_S)
+    looking.wait(FIND_RETRY_S)
     ending = training(2, batches=2)
     ending.take(BatchesEnded())
     recovers = training(2)

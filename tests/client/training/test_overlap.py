@@ -31,7 +31,7 @@ def test_shared_samples_are_counted(form, monkeypatch):
     assert "has 3 of the 5 validation samples" in overlap_warning(
         train, form(ROWS[[8, 9, 9, 10, 11]])
     )
-    monkeypatch.setattr(overlap, "SAMPLES_MAX", 6)
+    monkeypatch.setattr(overlap, "COMPARED_MAX", 6)
     assert "has at least 2 of the 4" in overlap_warning(train, form(ROWS[:4]))
 
 

@@ -14,7 +14,7 @@ from small_network import small_graph, submit
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.graph.memory import host_bytes
 from p2pnet.log.jobs import DONE
-from p2pnet.orchestrator.training.repeated_failures import TRIES
+from p2pnet.orchestrator.training.repeated_failures import FAILURES_MIN
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -61,7 +61,9 @@ async def test_faulty_host_does_not_end_steps_while_others_pause(tmp_path: Path)
         info = await submit(User(swarm).session, swarm["b"].peer_id)
         network = AsyncNetwork(User(swarm), info)
         training = asyncio.ensure_future(outcome(network, "attached"))
-        await swarm.until(lambda: len(swarm.emitted("recovering")) > 2 * TRIES or training.done())
+        await swarm.until(
+            lambda: len(swarm.emitted("recovering")) > 2 * FAILURES_MIN or training.done()
+        )
         assert not training.done()
         swarm["b"].host.faults.make_runner = None
         assert await training == DONE

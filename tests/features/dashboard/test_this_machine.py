@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from p2pnet.features.dashboard.terminal.this_machine import NAMED_MAX, fit, rows_of
+from p2pnet.features.dashboard.terminal.this_machine import ITEMS_NAMED_MAX, fit, rows_of
 
 
 def member(name: str, **more: Any) -> dict[str, Any]:
@@ -78,7 +78,7 @@ def test_a_large_swarm_takes_one_line() -> None:
     others = [member(f"…{number:08}") for number in range(5000)]
     (_, text), *_ = [row for row in rows_of({"members": [ME, *others]}) if row[0] == "Swarm"]
     assert text.startswith("5,000 others: …00000000, ")
-    assert text.endswith(f" and {5000 - NAMED_MAX:,} more")
+    assert text.endswith(f" and {5000 - ITEMS_NAMED_MAX:,} more")
 
 
 def test_text_is_wrapped_and_the_last_rows_are_cut_first() -> None:

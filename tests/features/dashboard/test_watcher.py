@@ -13,7 +13,7 @@ import pytest
 from memory_wire import keypair_of
 
 from p2pnet.errors import UsageError
-from p2pnet.features.dashboard.watcher import LINGER_S, RETRY_S, Board, Watcher
+from p2pnet.features.dashboard.watcher import LINGER_S, VIEW_RETRY_S, Board, Watcher
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, orchestrator_pb2, pnode_pb2
 
@@ -82,7 +82,7 @@ async def test_the_node_is_polled_only_while_there_is_a_viewer() -> None:
 
     page = watch.changes()
     assert await following(page, 1) == [("trouble", "the local node does not answer")]
-    await asyncio.sleep(RETRY_S * 10)
+    await asyncio.sleep(VIEW_RETRY_S * 10)
     assert node.asked >= 20  # it keeps retrying
     await page.aclose()
     await asyncio.sleep(LINGER_S + 1)

@@ -193,7 +193,7 @@ async def test_attached_training_stops_with_its_program(tmp_path: Path) -> None:
 async def test_finished_network_is_evicted_before_its_lease_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(worker, "TRAINED_MAX", 1)
     async with FedSwarm(tmp_path, "a") as swarm:
         for name in ("first", "second"):
             network = await submitted(swarm, **ROUNDS, name=name)

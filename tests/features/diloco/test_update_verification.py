@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from p2pnet.features.diloco.community import trainer_slots, verification_queue
-from p2pnet.features.diloco.community.timed_round import SLOWER_MAX, WITHHELD, TimedRound
+from p2pnet.features.diloco.community.timed_round import SLOWDOWN_MAX, WITHHELD, TimedRound
 from p2pnet.features.diloco.community.verification_queue import (
     DroppedOut,
     Outcome,
@@ -237,7 +237,7 @@ def test_followers_mostly_stay_and_all_get_their_turn() -> None:
 
 def test_without_a_trusted_trainer_the_clock_follows_its_known_speed() -> None:
     assert TimedRound({"a": 1}, "T", 5.0, expected_s=1.0, trusted_s=10.0).usual_s == 10.0
-    assert TimedRound({"a": 1}, "T", 5.0, 1e9, trusted_s=10.0).usual_s == SLOWER_MAX * 10.0
+    assert TimedRound({"a": 1}, "T", 5.0, 1e9, trusted_s=10.0).usual_s == SLOWDOWN_MAX * 10.0
 
 
 def test_without_a_referee_nothing_counts_and_nobody_is_blamed() -> None:
@@ -284,7 +284,9 @@ def test_quick_volunteers_do_not_end_a_round_and_slow_ones_do_not_prolong_it() -
     assert (core.deadline(), core.tick(300.0), core.parts["c"].why) == (300.0, ["c"], WITHHELD)
 
 
-@pytest.mark.parametrize(("expected_s", "usual_s"), [(0.0, 2.0), (9.0, 9.0), (1e9, 2 * SLOWER_MAX)])
+@pytest.mark.parametrize(
+    ("expected_s", "usual_s"), [(0.0, 2.0), (9.0, 9.0), (1e9, 2 * SLOWDOWN_MAX)]
+)
 def test_the_clock_allows_for_slower_volunteers(expected_s: float, usual_s: float) -> None:
     core = TimedRound(dict.fromkeys("Ta", 1), "T", 0.0, expected_s)
     core.finished("T", 1, 1, 2.0)

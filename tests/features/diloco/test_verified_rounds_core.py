@@ -9,8 +9,8 @@ from collections import Counter
 import pytest
 
 from p2pnet.features.diloco.verified_rounds import (
-    NOT_REPRODUCED,
     OTHER_RESULT,
+    OTHER_ROUNDING,
     Finding,
     RoundVerification,
     SignedUpdate,
@@ -66,7 +66,7 @@ def test_a_minority_that_cannot_compare_does_not_verify_the_majority() -> None:
 def test_incomparable_update_is_accepted_only_if_reproduced() -> None:
     records = Reputation()
     core = RoundVerification(Arbiter(SOME, records, lambda: 0.0, me=ME))
-    for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", NOT_REPRODUCED, 1.0)):
+    for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", OTHER_ROUNDING, 1.0)):
         core.sample(made("z", b"1"), after, 10, PEERS)
         assert core.recomputed(core.tasks[0], made("a", result), PEERS) == Finding("z", after, why)
         assert records.rate("z") == pytest.approx(rate)

@@ -68,12 +68,12 @@ async def test_a_follower_continues_with_new_governors(tmp_path: Path) -> None:
         follower = policy_of(dhts[2], Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follower.run)
-            await trio.sleep(2 * shell.REFRESH_S)
+            await trio.sleep(2 * shell.LIST_REFRESH_S)
             assert follower.hosts(ONE, b"") == ""
             change = Changes(add=key_of("dora"), remove=key_of("ann"), networks=(TWO,))
             await decide(night, dhts[0], change, "bob", "cleo")
             await decide(night, dhts[0], Changes(drop=(ONE,)), "dora", "bob")
-            await trio.sleep(2 * shell.REFRESH_S)
+            await trio.sleep(2 * shell.LIST_REFRESH_S)
             assert follower.hosts(TWO, b"") == ""
             assert "does not list" in follower.hosts(ONE, b"")
             described = follower.describe()
@@ -97,7 +97,7 @@ async def test_a_node_keeps_running_after_its_proposal_is_decided(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # as if other nodes held the remaining copies
-    monkeypatch.setattr(list_store_shell, "COPIES_MIN", 0)
+    monkeypatch.setattr(list_store_shell, "LIST_REPLICAS_MIN", 0)
     monkeypatch.setattr(list_store_shell, "PUBLISHED_TTL_S", 600)
     night = FullShutdown(tmp_path)
     async with night.on(0, 1) as dhts:
@@ -123,7 +123,7 @@ async def test_a_proposal_waits_for_offline_governors_until_it_expires(tmp_path:
         follower = policy_of(dhts[1], Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follower.run)
-            await trio.sleep(2 * shell.REFRESH_S)
+            await trio.sleep(2 * shell.LIST_REFRESH_S)
             nursery.cancel_scope.cancel()
     async with night.on(1) as (follower_alone,):  # the proposer is offline
         seen = Governed(follower_alone.lists.known, ID)

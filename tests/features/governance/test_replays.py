@@ -412,7 +412,7 @@ def test_an_introduction_is_for_one_swarm_until_it_expires() -> None:
 # Charters
 
 
-@replays(keys.SERVICE, service.OBJECTION, "RECORD_KIND_SERVICE")
+@replays(keys.SERVICE_MANIFEST, service.OBJECTION, "RECORD_KIND_SERVICE")
 def test_old_decisions_signatures_and_objections_change_no_charter() -> None:
     first = initial_charter(["ann", "bob"], 2)
     ann, bob = Person("ann", first), Person("bob", first)
@@ -458,7 +458,7 @@ def test_an_old_display_name_does_not_replace_a_newer_one() -> None:
 # Datasets
 
 
-@replays(keys.DATASET, keys.DATASET_DROP, "RECORD_KIND_DATASET")
+@replays(keys.DATASET_DESCRIPTOR, keys.DATASET_DROP, "RECORD_KIND_DATASET")
 @in_virtual_time
 async def test_a_dropped_dataset_stays_dropped_and_its_tombstone_drops_no_other(
     tmp_path: Path,

@@ -109,7 +109,7 @@ async def a_world(directory: Path) -> AsyncIterator[World]:
 
 async def eventually_hosts(policy: ServicePolicy, network_id: str) -> bool:
     """Whether the policy accepts the network after its next refresh."""
-    await trio.sleep(2 * shell.REFRESH_S)
+    await trio.sleep(2 * shell.LIST_REFRESH_S)
     return not policy.hosts(network_id, OWNER)
 
 
@@ -173,7 +173,7 @@ async def test_an_old_manifest_is_refused_even_after_a_restart(tmp_path: Path) -
         )  # fmt: skip
         await world.dhts[1].put(old)
         world.nursery.start_soon(again.run)
-        await trio.sleep(3 * shell.REFRESH_S)
+        await trio.sleep(3 * shell.LIST_REFRESH_S)
         assert again.hosts(ONE, OWNER) != ""
 
 
@@ -226,7 +226,7 @@ async def test_conflicting_manifests_are_reported_once(
                 issued_at_ms=WALL_MS, body=signed(1, [TWO]).SerializeToString(deterministic=True),
             )  # fmt: skip
             await world.dhts[1].put(twin)
-            await trio.sleep(5 * shell.REFRESH_S)
+            await trio.sleep(5 * shell.LIST_REFRESH_S)
             assert policy.hosts(ONE, OWNER) == ""
     (message,) = caplog.messages
     assert "two different lists as version 1" in message
@@ -334,7 +334,7 @@ def test_neither_an_id_nor_a_file(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         service_file.read(tmp_path / "nothing")
     big = tmp_path / "big"
-    big.write_bytes(bytes(service_file.FILE_BYTES_MAX + 1))
+    big.write_bytes(bytes(service_file.SERVICE_FILE_BYTES_MAX + 1))
     with pytest.raises(UsageError):
         service_file.read(big)
 

@@ -7,8 +7,8 @@ import random
 import pytest
 
 from p2pnet.features.hivemind.experts.batching import (
-    BYTES_MAX,
     CALLS_MAX,
+    QUEUED_BYTES_MAX,
     Batching,
     BatchQueue,
     Call,
@@ -79,7 +79,7 @@ def test_the_number_of_waiting_calls_is_limited() -> None:
 def test_the_size_of_waiting_calls_is_limited() -> None:
     batching = Batching()
     for call in range(3):
-        batching.add(asked(call, size_bytes=BYTES_MAX))
+        batching.add(asked(call, size_bytes=QUEUED_BYTES_MAX))
     with pytest.raises(CallError, match="this gateway is busy"):
         batching.add(asked(3))
     batching.abandon(2)

@@ -6,10 +6,10 @@ from typing import Any
 
 from p2pnet.bootstrap.introduction import key_of
 from p2pnet.features.hivemind.swarm.dht_entries import (
+    ENTRY_REFRESH_S,
+    ENTRY_VALID_S,
     ITEMS_MAX,
-    REFRESH_S,
     STORES_AT_ONCE,
-    VALID_S,
     Directory,
     Place,
     Stored,
@@ -36,10 +36,10 @@ def located(directory: Directory, now: float, *places: Place) -> list[Stored]:
 
 def test_a_vnode_is_published_immediately_and_renewed() -> None:
     directory = Directory()
-    assert located(directory, 100, place()) == [Stored(KEY, "A", value(), 100 + VALID_S)]
+    assert located(directory, 100, place()) == [Stored(KEY, "A", value(), 100 + ENTRY_VALID_S)]
     assert located(directory, 101, place()) == []
-    assert directory.deadline() == 100 + REFRESH_S
-    assert located(directory, 103, place()) == [Stored(KEY, "A", value(), 103 + VALID_S)]
+    assert directory.deadline() == 100 + ENTRY_REFRESH_S
+    assert located(directory, 103, place()) == [Stored(KEY, "A", value(), 103 + ENTRY_VALID_S)]
 
 
 def test_nothing_outlives_the_allocation() -> None:
@@ -55,8 +55,8 @@ def test_a_relocation_updates_both_hosts_records_immediately() -> None:
     located(directory, 100, place("A"))
     moved = located(directory, 101, place("B", 2))
     assert sorted(moved, key=lambda one: str(one.subkey)) == [
-        Stored(KEY, "A", {"moved_to": "B", "epoch": 2}, 101 + VALID_S),
-        Stored(KEY, "B", value(2), 101 + VALID_S),
+        Stored(KEY, "A", {"moved_to": "B", "epoch": 2}, 101 + ENTRY_VALID_S),
+        Stored(KEY, "B", value(2), 101 + ENTRY_VALID_S),
     ]
     # Only the new host's record is renewed.
     assert [one.subkey for one in located(directory, 110, place("B", 2))] == ["B"]
@@ -134,8 +134,8 @@ def test_publishing_is_rate_limited() -> None:
         assert len(now) <= STORES_AT_ONCE
         stored += now
     assert len(stored) == len({one.key for one in stored}) == 6000
-    assert directory.deadline() == 10 * REFRESH_S
-    assert stored[0].expires_unix_s == 10 * VALID_S
+    assert directory.deadline() == 10 * ENTRY_REFRESH_S
+    assert stored[0].expires_unix_s == 10 * ENTRY_VALID_S
 
 
 def test_the_number_of_records_is_limited() -> None:

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from p2pnet.features.hivemind.swarm.dht_entries import (
+    ENTRY_REFRESH_S,
+    ENTRY_VALID_S,
     OUTLAST_S_MAX,
-    REFRESH_S,
     UIDS_AT_ONCE,
     UIDS_MAX,
-    VALID_S,
     Claims,
     Found,
     expert_records,
@@ -36,7 +36,7 @@ def renewed(claims: Claims, now: float, holder: str = "") -> bool:
     assert claims.due(now) == [UID]
     found = {UID: Found(holder, now + 1, {})} if holder else {}
     stored, _ = claims.resolve([UID], found, now)
-    assert stored in ([], expert_records(UID, B, now + VALID_S))
+    assert stored in ([], expert_records(UID, B, now + ENTRY_VALID_S))
     claims.check()
     return bool(stored)
 
@@ -45,7 +45,7 @@ def test_an_unclaimed_expert_is_claimed_and_renewed() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
     assert claims.due(101) == []
-    assert claims.deadline() == 100 + REFRESH_S
+    assert claims.deadline() == 100 + ENTRY_REFRESH_S
     assert renewed(claims, 103, B)
     assert renewed(claims, 106)  # the record was lost
 
@@ -80,7 +80,7 @@ def test_garbage_is_no_claim_and_is_overwritten(garbage: object) -> None:
     claims = offering(UID)
     claims.due(100)
     stored, lost = claims.resolve([UID], {UID: Found(garbage, 400, {})}, 100)
-    first, *rest = expert_records(UID, B, 100 + VALID_S)
+    first, *rest = expert_records(UID, B, 100 + ENTRY_VALID_S)
     assert stored == [replace(first, expires_unix_s=401), *rest]
     assert not lost
     assert renewed(claims, 103, B)
@@ -98,7 +98,7 @@ def test_sub_keys_under_a_uid_are_garbage_too() -> None:
 def test_garbage_with_a_near_or_distant_expiry_changes_nothing(expires: float) -> None:
     claims = offering(UID)
     found = {UID: Found("x", expires, {})}
-    assert claims.resolve([UID], found, 100) == (expert_records(UID, B, 100 + VALID_S), {})
+    assert claims.resolve([UID], found, 100) == (expert_records(UID, B, 100 + ENTRY_VALID_S), {})
 
 
 def test_garbage_under_one_uid_does_not_affect_others() -> None:
@@ -158,7 +158,7 @@ def test_lookups_are_rate_limited() -> None:
     assert len(asked) == len({*asked}) == UIDS_MAX
     deadline = claims.deadline()
     assert deadline is not None
-    assert deadline > 100 + 100 * REFRESH_S
+    assert deadline > 100 + 100 * ENTRY_REFRESH_S
 
 
 @pytest.mark.parametrize(

@@ -122,7 +122,7 @@ async def test_abandoned_calls_free_their_slots() -> None:
     neighbours = AttachedGateways()
     async with aclosing(neighbours.attach(KIND)) as stream:
         await anext(stream)
-        asking = [begin(neighbours) for _ in range(calls.CALLS_MAX)]
+        asking = [begin(neighbours) for _ in range(calls.PENDING_CALLS_MAX)]
         await asyncio.sleep(1)
         with pytest.raises(ResourceError, match="too many pending calls"):
             await begin(neighbours)
@@ -194,7 +194,7 @@ async def test_gateways_have_a_limit() -> None:
 
 
 async def test_the_bytes_of_pending_calls_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "BYTES_MAX", 2 * X.nbytes)
+    monkeypatch.setattr(calls, "PENDING_BYTES_MAX", 2 * X.nbytes)
     neighbours = AttachedGateways()
     async with aclosing(neighbours.attach(KIND)) as stream:
         await anext(stream)

@@ -377,7 +377,7 @@ async def test_a_stopping_host_does_not_wait_for_the_expert(tmp_path: Path) -> N
             await swarm.until(lambda: bool(gateway.calls))
             before = asyncio.get_running_loop().time()
             await node.run(node.host.close())
-            assert asyncio.get_running_loop().time() - before < remote_stages.PATIENCE_S / 2
+            assert asyncio.get_running_loop().time() - before < remote_stages.EXPERT_PATIENCE_S / 2
             step.cancel()
             await asyncio.gather(step, return_exceptions=True)
             await run.close()

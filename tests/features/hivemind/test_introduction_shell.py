@@ -16,10 +16,10 @@ from p2pnet.bootstrap.introduction import OpenIntroduction, make_introduction, o
 from p2pnet.errors import UsageError
 from p2pnet.features.hivemind.swarm.dht_entries import Stored
 from p2pnet.features.hivemind.swarm.introduction_shell import (
-    LOOK_S,
-    REFRESH_S,
-    RETRY_S,
-    VALID_S,
+    ADDRS_CHECK_S,
+    INTRODUCE_RETRY_S,
+    INTRODUCTION_TTL_S,
+    REINTRODUCE_S,
     run_introducing,
 )
 from p2pnet.v1 import control_pb2
@@ -92,18 +92,18 @@ async def test_introduction_is_renewed_well_before_it_expires() -> None:
         await asyncio.sleep(600)
         times = [at for at, _ in gateway.daemon.stored]
         gaps = [b - a for a, b in itertools.pairwise(times)]
-        assert 600 / (REFRESH_S + LOOK_S) - 1 <= len(gaps) <= 600 / REFRESH_S
-        assert max(gaps) <= REFRESH_S + LOOK_S < VALID_S / 2
+        assert 600 / (REINTRODUCE_S + ADDRS_CHECK_S) - 1 <= len(gaps) <= 600 / REINTRODUCE_S
+        assert max(gaps) <= REINTRODUCE_S + ADDRS_CHECK_S < INTRODUCTION_TTL_S / 2
 
 
 async def test_changes_are_published_immediately() -> None:
     async with Gateway() as gateway:
         gateway.node.addrs = ["/ip4/10.0.0.6/tcp/4001", "/ip4/127.0.0.1/tcp/1"]
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(ADDRS_CHECK_S)
         assert len(gateway.daemon.stored) == 2
         assert gateway.daemon.last().addrs == (f"/ip4/10.0.0.6/tcp/4001/p2p/{KEYPAIR.peer_id}",)
         gateway.daemon.starts = 2  # if it was the swarm's only peer, the record is lost
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(ADDRS_CHECK_S)
         assert len(gateway.daemon.stored) == 3
 
 
@@ -115,14 +115,14 @@ async def test_a_rejection_is_logged_once_and_retried(
         gateway.daemon.takes = False
         gateway.node.addrs = ["/ip4/10.0.0.7/tcp/4001"]
         await asyncio.sleep(100)
-        assert len(gateway.daemon.stored) >= 100 / (LOOK_S + RETRY_S)
+        assert len(gateway.daemon.stored) >= 100 / (ADDRS_CHECK_S + INTRODUCE_RETRY_S)
         messages = [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
         assert len(messages) == 1
         assert "did not accept" in messages[0]
         gateway.daemon.takes = True
-        await asyncio.sleep(LOOK_S + RETRY_S)
+        await asyncio.sleep(ADDRS_CHECK_S + INTRODUCE_RETRY_S)
         tries = len(gateway.daemon.stored)
-        await asyncio.sleep(REFRESH_S / 2)
+        await asyncio.sleep(REINTRODUCE_S / 2)
         assert len(gateway.daemon.stored) == tries
 
 
@@ -130,5 +130,5 @@ async def test_the_task_fails_with_the_reason_without_a_node() -> None:
     async with Gateway() as gateway:
         gateway.node.gone = True
         with pytest.raises(UsageError, match="does not answer"):
-            await asyncio.wait_for(asyncio.shield(gateway.task), 2 * LOOK_S)
+            await asyncio.wait_for(asyncio.shield(gateway.task), 2 * ADDRS_CHECK_S)
         gateway.task = asyncio.create_task(asyncio.sleep(0))

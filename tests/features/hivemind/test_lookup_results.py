@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from p2pnet.base.keys import KeyPair, sha256
-from p2pnet.bootstrap.introduction import SIGNED_BYTES_MAX, make_introduction
+from p2pnet.bootstrap.introduction import ENCODED_BYTES_MAX, make_introduction
 from p2pnet.features.hivemind.swarm.lookup import FOUND_MAX, introductions
 
 NOW_MS = 1_800_000_000_000
@@ -35,7 +35,7 @@ def test_only_valid_introductions_are_returned() -> None:
     good = [made(n) for n in range(3)]
     packed: list[object] = [b"\xc4" + raw for raw in good]
     packed += [b"\xc4" + good[0], b"bad", b"deep", b"else", None, 7, {"x": 1}, good[0].hex()]
-    packed += [b"\xc4" + made(9, name="other"), b"\xc4" + bytes(10 * SIGNED_BYTES_MAX)]
+    packed += [b"\xc4" + made(9, name="other"), b"\xc4" + bytes(10 * ENCODED_BYTES_MAX)]
     rng = random.Random(1)
     assert sorted(introductions(packed, unpack, "main", NOW_MS, rng)) == sorted(good)
     many = [b"\xc4" + made(n) for n in range(FOUND_MAX + 20)]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from p2pnet.features.hivemind.supervision import CANCEL_S, CLOSE_S, close_all
+from p2pnet.features.hivemind.supervision import CLOSE_S, UNWIND_S, close_all
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -62,6 +62,6 @@ async def test_a_task_that_ignores_cancellation_is_abandoned() -> None:
     began = loop.time()
     task = asyncio.ensure_future(stubborn(until := asyncio.Event()))
     await close_all([("deaf", task)])
-    assert loop.time() - began == pytest.approx(CLOSE_S + CANCEL_S, abs=0.1)
+    assert loop.time() - began == pytest.approx(CLOSE_S + UNWIND_S, abs=0.1)
     until.set()
     await task

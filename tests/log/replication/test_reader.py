@@ -14,8 +14,8 @@ from p2pnet.log.new_entries import new_commit
 from p2pnet.log.replication import replica as log_replica_module
 from p2pnet.log.replication.proposer import learn_requests
 from p2pnet.log.replication.reader import (
-    GRACE_S,
-    ROUNDS_MAX,
+    QUORUM_GRACE_S,
+    READ_ROUNDS_MAX,
     Answered,
     Ask,
     Begin,
@@ -110,7 +110,7 @@ def test_reader_waits_only_briefly_for_a_silent_minority() -> None:
     }
     _, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert end == Done()
-    assert now == pytest.approx(GRACE_S)
+    assert now == pytest.approx(QUORUM_GRACE_S)
 
 
 def test_read_without_a_quorum_fails_in_bounded_time_with_a_valid_prefix() -> None:
@@ -119,7 +119,7 @@ def test_read_without_a_quorum_fails_in_bounded_time_with_a_valid_prefix() -> No
     _, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert isinstance(end, Failed)
     assert "1 of 3 replicas answer, and it takes 2" in end.reason
-    assert now < ROUNDS_MAX * (ROUND_TIMEOUT_S + 1)
+    assert now < READ_ROUNDS_MAX * (ROUND_TIMEOUT_S + 1)
     assert history.entries == source_log.entries
 
 
@@ -156,7 +156,7 @@ def test_new_replicas_get_a_full_timeout() -> None:
     for ask, slots in zip(asks, (2, 2, 3), strict=True):
         reader.handle(answer(replica_with(ask.log_replica, source_log, slots), ask), 0.0)
     assert history.entries == source_log.entries
-    reader.handle(Tick(), GRACE_S)
+    reader.handle(Tick(), QUORUM_GRACE_S)
     assert reader.deadline() == ROUND_TIMEOUT_S
 
 

@@ -350,8 +350,8 @@ def test_the_same_schedules_catch_a_proposer_that_skips_reconfiguration() -> Non
 @pytest.fixture
 def tight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leaves space for only one log, and evicts unneeded ones immediately."""
-    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
-    monkeypatch.setattr(replica_store, "KEPT_S", 0.0)
+    monkeypatch.setattr(replica_store, "LOGS_MAX", 1)
+    monkeypatch.setattr(replica_store, "LOG_KEPT_S", 0.0)
 
 
 @pytest.mark.usefixtures("tight")

@@ -25,7 +25,7 @@ from p2pnet.log.replication.replica import (
     Reply,
     Requested,
 )
-from p2pnet.log.replication.replica_store import KEPT_S
+from p2pnet.log.replication.replica_store import LOG_KEPT_S
 from p2pnet.v1 import common_pb2, log_pb2
 
 ONE, TWO, THREE, FOUR = (given.key(number) for number in range(11, 15))
@@ -166,7 +166,7 @@ def test_first_acceptance_requires_the_owners_grant() -> None:
 def test_flood_of_promises_does_not_lock_others_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 8)
+    monkeypatch.setattr(replica_store, "LOGS_MAX", 8)
     monkeypatch.setattr(replica_store, "UNCLAIMED_MAX", 3)
     kept = DurableReplica()
     honest = network(0)
@@ -192,7 +192,7 @@ def test_flood_of_promises_does_not_lock_others_out(
 @pytest.mark.parametrize("restart", [False, True])
 def test_evicted_promise_remains_binding(monkeypatch: pytest.MonkeyPatch, restart: bool) -> None:
     """Its ballot raises the floor, below which no promise is made."""
-    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "LOGS_MAX", 1)
     first, second = network(1), network(2)
     low, high = OTHERS[0], OTHERS[1]
     kept = DurableReplica()
@@ -234,7 +234,7 @@ def full(monkeypatch: pytest.MonkeyPatch, *histories: History) -> DurableReplica
     kept = DurableReplica()
     for history in histories:
         kept(learn(history))
-    monkeypatch.setattr(replica_store, "NETWORKS_MAX", len(histories))
+    monkeypatch.setattr(replica_store, "LOGS_MAX", len(histories))
     return kept
 
 
@@ -243,11 +243,11 @@ def test_closed_log_stays_readable_for_a_while_then_is_evicted(
 ) -> None:
     ended, living = closed(network(1)), given.claimed(A, network(2))
     kept = full(monkeypatch, living, ended)
-    kept.now = KEPT_S - 1.0
+    kept.now = LOG_KEPT_S - 1.0
     with pytest.raises(RefusedError, match="maximum number of logs"):
         kept(prepare(network(3)))
     assert len(read(kept, ended.network_id).entries) == 2
-    kept.now = KEPT_S
+    kept.now = LOG_KEPT_S
     assert len(read(kept, ended.network_id).entries) == 2
     assert kept(prepare(network(3))).promised
     assert kept.kept() == sorted([living.network_id, given.network_of(network(3))])
@@ -263,7 +263,7 @@ def test_closed_log_stays_readable_for_a_while_then_is_evicted(
             with pytest.raises(RefusedError, match="owner has closed it") as refused:
                 kept(event)
             assert refused.value.code == common_pb2.REFUSAL_CODE_CLOSED
-    kept.now += 2 * KEPT_S
+    kept.now += 2 * LOG_KEPT_S
     kept(learn(given.claimed(A, network(4))))  # evicts the promise; the live log stays
     with pytest.raises(RefusedError, match="maximum number of logs"):
         kept(prepare(network(5), round_=9))
@@ -274,12 +274,12 @@ def test_moved_log_is_evicted_only_after_its_new_replicas_decide_a_slot(
 ) -> None:
     alone = moved(network(1), shown=False)
     kept = full(monkeypatch, alone)
-    kept.now = 5 * KEPT_S
+    kept.now = 5 * LOG_KEPT_S
     with pytest.raises(RefusedError, match="maximum number of logs"):
         kept(prepare(network(3)))
     shown = moved(network(1), shown=True)
     kept(learn(shown))
-    kept.now += KEPT_S
+    kept.now += LOG_KEPT_S
     assert kept(prepare(network(3))).promised
     assert kept.kept() == [given.network_of(network(3))]
     kept.again()
@@ -308,13 +308,13 @@ def test_evicting_an_undecided_entry_retires_its_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The entry may have been decided with this replica's vote, without its knowledge."""
-    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "LOGS_MAX", 1)
     kept, manifest = DurableReplica(), network(1)
     kept(prepare(manifest))
     kept(accept(first_claim(manifest)))
     with pytest.raises(RefusedError, match="maximum number of logs"):
         kept(prepare(network(2)))
-    kept.now = KEPT_S
+    kept.now = LOG_KEPT_S
     assert kept(prepare(network(2))).promised
     kept.again()
     for event in (
@@ -335,20 +335,20 @@ def test_space_is_freed_only_by_safe_evictions(
     kept = DurableReplica()
     kept(learn(ended))
     kept(learn(living))
-    monkeypatch.setattr(replica_store, "BYTES_MAX", ended.size_bytes + living.size_bytes)
+    monkeypatch.setattr(replica_store, "LOGS_BYTES_MAX", ended.size_bytes + living.size_bytes)
     more = given.claimed(A, network(2), commits=1)
     before = dict(kept.disk)
     with pytest.raises(RefusedError, match="no space left for logs"):
         kept(learn(more))
     assert kept.disk == before
-    kept.now = KEPT_S
+    kept.now = LOG_KEPT_S
     kept(learn(more))
     assert kept.kept() == [living.network_id]
 
 
 def test_one_network_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     greedy = given.claimed(A, network(1), commits=30)
-    monkeypatch.setattr(replica_store, "BYTES_MAX", greedy.size_bytes)
+    monkeypatch.setattr(replica_store, "LOGS_BYTES_MAX", greedy.size_bytes)
     kept = DurableReplica()
     kept(learn(greedy))  # learns as much as fits
     took = kept.core.history(greedy.network_id)
@@ -370,9 +370,9 @@ def prepare_and_accept(kept: DurableReplica, history: History, slot: int) -> Req
 def test_number_of_tombstones_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(replica_store, "GONE_MAX", 1)
+    monkeypatch.setattr(replica_store, "GONE_LOGS_MAX", 1)
     kept = full(monkeypatch, closed(network(1)), closed(network(2)))
-    kept.now = KEPT_S
+    kept.now = LOG_KEPT_S
     assert kept(prepare(network(3))).promised
     kept(accept(first_claim(network(3))))
     with pytest.raises(RefusedError, match="maximum number of logs"):
@@ -412,9 +412,9 @@ def test_reader_with_only_the_manifest_finds_the_current_replicas(
     peers = {pair.peer_id: DurableReplica(pair) for pair in (*LOG_REPLICAS, FOUR)}
     for peer in peers.values():
         peer(learn(shown))
-    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "LOGS_MAX", 1)
     for pair in LOG_REPLICAS:
-        peers[pair.peer_id].now = KEPT_S
+        peers[pair.peer_id].now = LOG_KEPT_S
         peers[pair.peer_id](prepare(network(2)))
         assert read(peers[pair.peer_id], shown.network_id).keepers
     history = History(shown.network_id)
@@ -430,8 +430,8 @@ def test_evicted_log_is_not_reported_as_empty(monkeypatch: pytest.MonkeyPatch) -
         with monkeypatch.context() as patch:
             kept = DurableReplica(pair)
             kept(learn(closed(network(1))))
-            patch.setattr(replica_store, "NETWORKS_MAX", 1)
-            kept.now = KEPT_S
+            patch.setattr(replica_store, "LOGS_MAX", 1)
+            kept.now = LOG_KEPT_S
             kept(prepare(network(2)))
             peers[pair.peer_id] = kept
     history = History(given.network_of(network(1)))
@@ -458,4 +458,4 @@ def test_endless_redirects_are_cut_off(faulty: str) -> None:
         named = sorted(KeyPair.from_seed(rng.randbytes(32)).peer_id for _ in range(9))
         reply = log_pb2.ReadLogReply(keepers=named if faulty == "endless" else ["x"])
         queue += reader.handle(reading.Answered(effect.log_replica, reply), 0.0)
-    assert asked == (3 + reading.NAMED_MAX if faulty == "endless" else 3)
+    assert asked == (3 + reading.FOLLOWED_MAX if faulty == "endless" else 3)

@@ -212,7 +212,7 @@ async def test_damage_is_reported_and_nothing_is_deleted(
     elif damage == "gap":
         (folder / "1").rename(folder / "2")
     else:
-        monkeypatch.setattr(replica_shell, "_FILE_BYTES_MAX", 10)
+        monkeypatch.setattr(replica_shell, "_SLOT_BYTES_MAX", 10)
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     with pytest.raises(LocalError, match=r"damaged|does not belong"):
         log_replica.again()
@@ -229,7 +229,7 @@ async def test_eviction_persists_its_marker_before_deleting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One promise is evicted for another; after a crash in between, both still hold."""
-    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "LOGS_MAX", 1)
     other = given.manifest(anybody=True, log_replicas=[ME.peer_id], nonce=b"2")
     request = log_pb2.PrepareRequest(
         network_id=given.network_of(other), slot=1, ballot=ballot(1, ONE), manifest=other

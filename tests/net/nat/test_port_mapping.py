@@ -13,7 +13,7 @@ import trio
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.nat import port_requests as requests
 from p2pnet.net.nat.pcp import PcpClient, find_router
-from p2pnet.net.nat.port_mapping import LEASE_S, Mapped, Router
+from p2pnet.net.nat.port_mapping import MAPPING_LEASE_S, Mapped, Router
 from p2pnet.platforms.routes import Route
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.runs_on("trio")
 HERE = "192.168.1.7"
 ADDRS = (f"/ip4/{HERE}/tcp/4001",)
 NONCE = bytes(range(12))
-# miniupnpd's replies to `ask_pcp(HERE, 4001, 4001, LEASE_S, NONCE)` and to NAT-PMP.
+# miniupnpd's replies to `ask_pcp(HERE, 4001, 4001, MAPPING_LEASE_S, NONCE)` and to NAT-PMP.
 PCP = bytes.fromhex(
     "02810000 00000e10 00000005 000000000000000000000000"
     "000102030405060708090a0b 06000000 0fa1 0fa2 00000000000000000000ffff0b000909"
@@ -80,7 +80,7 @@ async def test_taken_ports_are_skipped_and_all_mappings_are_released(upnp: Any) 
     upnp.taken = frozenset({4001})
     router = upnp_alone()
     assert await router.map([4001, 4002]) == Mapped("11.0.9.9", (4002, 4003))
-    assert upnp.mapped == {4002: (4001, LEASE_S), 4003: (4002, LEASE_S)}
+    assert upnp.mapped == {4002: (4001, MAPPING_LEASE_S), 4003: (4002, MAPPING_LEASE_S)}
     assert await router.map([4001, 4002]) == Mapped("11.0.9.9", (4002, 4003)), "it is renewed"
     await router.close()
     assert upnp.mapped == {}
@@ -104,9 +104,9 @@ async def test_reasons_why_mapping_fails(upnp: Any) -> None:
 
 
 async def test_pcp_and_nat_pmp_replies_are_parsed() -> None:
-    assert len(requests.ask_pcp(HERE, 4001, 4001, LEASE_S, NONCE)) == 60
-    assert requests.read_pcp(PCP, 4001, NONCE) == requests.Port(4002, "11.0.9.9", LEASE_S)
-    assert requests.read_pmp(PMP, 4001) == requests.Port(4002, lease_s=LEASE_S)
+    assert len(requests.ask_pcp(HERE, 4001, 4001, MAPPING_LEASE_S, NONCE)) == 60
+    assert requests.read_pcp(PCP, 4001, NONCE) == requests.Port(4002, "11.0.9.9", MAPPING_LEASE_S)
+    assert requests.read_pmp(PMP, 4001) == requests.Port(4002, lease_s=MAPPING_LEASE_S)
     assert requests.read_pmp_address(PMP_ADDRESS) == "11.0.9.9"
     assert requests.speaks_pmp_only(bytes.fromhex("00810001 00000005"))
     for nonce, port in ((bytes(12), 4001), (NONCE, 4003)):
@@ -137,7 +137,7 @@ async def test_restarted_node_keeps_its_mappings() -> None:
 
     async def router(udp: trio.socket.SocketType) -> None:
         while True:
-            asked, sender = await udp.recvfrom(requests.ANSWER_BYTES_MAX)
+            asked, sender = await udp.recvfrom(requests.PCP_BYTES_MAX)
             nonce, port = asked[24:36], asked[40:42]
             refusal = 2 * (owners.setdefault(port, nonce) != nonce)
             answer = bytes([2, 129, 0, refusal]) + (600).to_bytes(4, "big") + bytes(16)
@@ -153,5 +153,5 @@ async def test_restarted_node_keeps_its_mappings() -> None:
                 mapped = await node.map([4001, 4002])
                 assert (mapped, mapped.lease_s) == (Mapped("11.0.9.9", (4001, 4002)), 600)
             with pytest.raises(UnreachableError, match="not allowed"):
-                await PcpClient(lambda: here, secret=b"other").map([4001], LEASE_S)
+                await PcpClient(lambda: here, secret=b"other").map([4001], MAPPING_LEASE_S)
             nursery.cancel_scope.cancel()

@@ -12,7 +12,7 @@ from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionErro
 from p2pnet.net.rpc.authentication import (
     NONCE_LIFE_S,
     SESSION_LIFE_S,
-    TICKET_BYTES_MAX,
+    SIGNED_TICKET_BYTES_MAX,
     TICKETS_MAX,
     SessionTable,
     choose_version,
@@ -63,7 +63,7 @@ def test_a_caller_proves_further_keys() -> None:
 def test_presented_tickets_are_bounded() -> None:
     table = SessionTable(DIGEST)
     shown = [bytes([number]) for number in range(TICKETS_MAX + 1)]
-    shown[1] = b"x" * (TICKET_BYTES_MAX + 1)
+    shown[1] = b"x" * (SIGNED_TICKET_BYTES_MAX + 1)
     request = make_proof(ALICE, challenge(table, 0.0), DIGEST, tickets=shown)
     request.tickets.extend(shown)
     table.open(request, 1.0, TOKEN)

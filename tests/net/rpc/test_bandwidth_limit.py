@@ -11,7 +11,7 @@ import pytest
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.net.identity import make_certificate
-from p2pnet.net.rpc.bandwidth_limit import BURST_S, SMALL_BYTES, Bandwidth, Rate
+from p2pnet.net.rpc.bandwidth_limit import BURST_S, URGENT_BYTES, Bandwidth, Rate
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.methods import Caller, method_for
 from p2pnet.net.rpc.server import RpcServer
@@ -27,7 +27,7 @@ def test_messages_queue_behind_earlier_ones() -> None:
     rate = Rate(1e6)
     assert rate.pass_on(50_000, 10.0) == 0  # a burst
     assert rate.pass_on(1_000_000, 10.0) == pytest.approx(1.05 - BURST_S)
-    assert rate.pass_on(SMALL_BYTES, 10.0) == 0  # the size of a heartbeat
+    assert rate.pass_on(URGENT_BYTES, 10.0) == 0  # the size of a heartbeat
     assert rate.pass_on(90_000, 20.0) == 0
     assert Rate(math.inf).pass_on(1 << 30, 0.0) == 0
 

@@ -116,7 +116,7 @@ async def test_a_tunnel_is_requested_by_http_connect(
             relayed = PeerContact(contact.peer_id, (target,), contact.certificate_der, relays=1)
             assert await ask(dialer, relayed) == ALICE.peer_id
         await asyncio.wait_for(over.wait(), LONG_S)
-    assert requested == [(HOST.peer_id, tunnel.GRPC)]
+    assert requested == [(HOST.peer_id, tunnel.GRPC_LISTENER)]
 
 
 async def test_a_wrong_pin_is_refused() -> None:

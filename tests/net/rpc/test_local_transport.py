@@ -163,7 +163,7 @@ async def test_oversized_message_is_refused_by_its_header() -> None:
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     with closing(local.LocalSocket(ours)) as reader, theirs:
-        theirs.send((local.MESSAGE_BYTES_MAX + 1).to_bytes(4, "big"))
+        theirs.send((local.LOCAL_BYTES_MAX + 1).to_bytes(4, "big"))
         async with asyncio.timeout(LIMIT_S):
             with pytest.raises(MalformedError, match="too large"):
                 await reader.read()

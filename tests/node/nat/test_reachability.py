@@ -15,10 +15,10 @@ import trio.lowlevel
 
 from p2pnet.errors import UnreachableError
 from p2pnet.net.nat.port_mapping import Mapped
-from p2pnet.net.nat.relay import RELAY, RELAYED, RelayClient
+from p2pnet.net.nat.relay import RELAY, RELAYED_PROTOCOL, RelayClient
 from p2pnet.net.network import ConnectionChange
 from p2pnet.node.nat import dial_back
-from p2pnet.node.nat.dial_back import REACH
+from p2pnet.node.nat.dial_back import REACH_PROTOCOL
 from p2pnet.node.nat.reachability import BY_RELAY, DIRECT, Reachability
 from p2pnet.v1 import reach_pb2
 
@@ -83,13 +83,13 @@ class Members:
         self.notify = callback
 
     def serve(self, protocol: str, handler: object) -> None:
-        assert protocol == RELAYED
+        assert protocol == RELAYED_PROTOCOL
 
     async def request(
         self, peer_id: str, protocol: str, message: bytes, *, timeout_s: float
     ) -> bytes:
         self.asked.add((protocol, peer_id))
-        if protocol == REACH:
+        if protocol == REACH_PROTOCOL:
             ports = reach_pb2.ReachRequest.FromString(message).ports
             reached = [port for port in ports if port in self.open_ports or peer_id == "beside"]
             return reach_pb2.ReachReply(reached=reached).SerializeToString()
@@ -152,7 +152,7 @@ def at_home(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_only_members_outside_the_local_network_test_and_relay() -> None:
     members = Members()
     found = await settled(members, Router(None), BY_RELAY, 2)
-    assert {peer for what, peer in members.asked if what == REACH} == {"far", "farther"}
+    assert {peer for what, peer in members.asked if what == REACH_PROTOCOL} == {"far", "farther"}
     assert {route.relay for route in found.ways} == {"far", "farther"}
     assert found.meets
     assert set(found.addrs()) == {"/ip4/11.0.1.2/tcp/6001", "/ip4/11.0.2.2/tcp/6001"}
@@ -204,7 +204,7 @@ async def test_members_that_are_reached_through_a_relay_do_not_dial_back() -> No
     members = Members()
     members.relayed = {"farther": SEEN["farther"]}
     await settled(members, Router(None), BY_RELAY, 1)
-    assert {peer for what, peer in members.asked if what == REACH} == {"far"}
+    assert {peer for what, peer in members.asked if what == REACH_PROTOCOL} == {"far"}
 
 
 @pytest.mark.runs_on("virtual trio", limit_s=7200)

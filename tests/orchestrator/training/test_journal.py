@@ -24,7 +24,7 @@ def steps_in(data: bytes) -> list[int]:
 
 def test_without_commits_the_first_steps_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "WAITING_BYTES_MAX", 10 * statement(1).signed.ByteSize())
-    monkeypatch.setattr(journal, "WAITING_MAX", 10)
+    monkeypatch.setattr(journal, "WAITING_STEPS_MAX", 10)
     kept = Journal()
     for step in range(1, 21):
         kept.stated(step, statement(step), 0)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import pytest
 
 from p2pnet.graph.data_parallel import ReplicaAssignment
-from p2pnet.orchestrator.training.shard_balancing import STEPS, Pace, ShardBalance
+from p2pnet.orchestrator.training.shard_balancing import BALANCE_STEPS, Pace, ShardBalance
 
 
 def after(
@@ -43,7 +43,7 @@ def after(
     ],
 )
 def test_shards_move_to_the_faster_replica(speeds: tuple[float, ...], shares: list[int]) -> None:
-    assignment = after(10 * STEPS, {f"h{at}": speed for at, speed in enumerate(speeds)})
+    assignment = after(10 * BALANCE_STEPS, {f"h{at}": speed for at, speed in enumerate(speeds)})
     assert [assignment.rows.count(row) for row in range(len(speeds))] == shares
 
 
@@ -55,7 +55,7 @@ def test_host_that_claims_others_are_late_only_gets_more_work() -> None:
 
 def test_reports_with_nan_or_unknown_hosts_are_ignored() -> None:
     balance = ShardBalance(ReplicaAssignment(4, {"fc1": ("a", "b")}))
-    for step in range(3 * STEPS):
+    for step in range(3 * BALANCE_STEPS):
         balance.late_reported("a", {"b": float("nan"), "c": 5.0})
         balance.late_reported("c", {"b": 5.0})
         assert balance.decided(0.1 * step) is None

@@ -21,8 +21,8 @@ from p2pnet.log.timings import ALLOCATE_WAIT_S, PREFETCH_WAIT_S, QUIET_S
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
 from p2pnet.vnode.hosting import claims as standing
 from p2pnet.vnode.hosting.admission import Limits
-from p2pnet.vnode.hosting.claims import WAITING_MAX, unseal_position
-from p2pnet.vnode.hosting.tenancy import LOOK_AGAIN_S, ORPHANED_S, READS_MAX, UNHOSTED_MAX, Tenancy
+from p2pnet.vnode.hosting.claims import WAITING_CALLS_MAX, unseal_position
+from p2pnet.vnode.hosting.tenancy import ORPHANED_S, READ_AGAIN_S, READS_MAX, UNHOSTED_MAX, Tenancy
 from p2pnet.vnode.hosting.tenancy_events import (
     Asked,
     Begin,
@@ -629,7 +629,7 @@ def test_calls_waiting_for_reads_are_limited() -> None:
     claims = [log.claim("boss", HERE) for log in logs]
     asks = [rig.allocate(log, claim) for log, claim in zip(logs, claims, strict=True)]
     assert list(rig.replies) == asks[-1:]
-    asks = [rig.allocate(logs[0], claims[0]) for _ in range(WAITING_MAX)]
+    asks = [rig.allocate(logs[0], claims[0]) for _ in range(WAITING_CALLS_MAX)]
     assert list(rig.replies) == [asks[0] - 1, asks[-1]]
     assert all(refusal.code == common_pb2.REFUSAL_CODE_BUSY for refusal in rig.replies.values())  # type: ignore[union-attr]
     rig.answer_reads()
@@ -727,13 +727,13 @@ def test_host_without_heartbeats_checks_the_log_for_a_newer_claim() -> None:
     assert rig.do(Tick()) == [read]
     assert rig.do(Tick()) == [], "one at a time"
     rig.answer_reads()
-    assert rig.core.deadline() == rig.now + LOOK_AGAIN_S
-    rig.now += LOOK_AGAIN_S
+    assert rig.core.deadline() == rig.now + READ_AGAIN_S
+    rig.now += READ_AGAIN_S
     assert rig.do(Tick()) == [read]
     rig.reads.clear()
     rig.do(LogReadFailed(log.network_id, "no majority"))
     assert called(rig, log, 1)[0] in ("", "LEASE_EXPIRED"), "who knows"
-    rig.now += LOOK_AGAIN_S
+    rig.now += READ_AGAIN_S
     log.claim("rival", AWAY)
     ask = rig.allocate(log, log.claim("third", AWAY | {"out": ME}), "third")
     assert rig.do(Tick()) == [], "it is being read"
@@ -884,7 +884,7 @@ def schedule(seed: int) -> Sequence[str]:
         elif what == "restart":
             rig.restart()
         elif what == "tick":
-            rig.now += 2 * rng.random() * LOOK_AGAIN_S
+            rig.now += 2 * rng.random() * READ_AGAIN_S
             rig.do(Tick())
         elif what in ("beat", "drop") and log.history.term:
             (beat if what == "beat" else drop)(rig, log, rng.randint(1, log.history.term), by=who)

@@ -53,7 +53,7 @@ async def test_first_result_wins() -> None:
 
 
 async def test_bytes_and_time_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outputs, "BYTES_MAX", 100)
+    monkeypatch.setattr(outputs, "OUTPUTS_BYTES_MAX", 100)
 
     table = Outputs()
     waiting = asyncio.ensure_future(table.wait("waited for", 300))
@@ -65,7 +65,7 @@ async def test_bytes_and_time_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
     with pytest.raises(TimeoutError):
         await table.wait(0, 1)
     assert len(await table.wait(3, 1)) == 10
-    await asyncio.sleep(outputs.KEPT_S + 1)
+    await asyncio.sleep(outputs.OUTPUT_KEPT_S + 1)
     with pytest.raises(TimeoutError):
         await table.wait(2, 1)
 
@@ -85,7 +85,7 @@ async def test_waiting_callers_fail_when_the_output_vnode_moves() -> None:
     assert (await other).sum() == 4
 
 
-@pytest.mark.parametrize("count", [1, outputs.BYTES_MAX // 400])
+@pytest.mark.parametrize("count", [1, outputs.OUTPUTS_BYTES_MAX // 400])
 async def test_subnet_with_too_many_outputs_loses_only_its_own(count: int) -> None:
     table, output = Outputs(), ones(count)
     table.settle("chat", ones(), "home")

@@ -21,7 +21,13 @@ from p2pnet.graph.draft import IN_FLIGHT_MAX, Draft, Settings, TensorSpec
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
 from p2pnet.testing.nodes.compute import Golden, Hosted, batch_of, initial
 from p2pnet.v1 import common_pb2 as pb
-from p2pnet.vnode.training.step import AHEAD_STEPS_MAX, QUEUE_MAX, RUNNING_MAX, UNSENT_MAX, StepCore
+from p2pnet.vnode.training.step import (
+    AHEAD_STEPS_MAX,
+    EDGE_QUEUE_MAX,
+    RUNNING_MAX,
+    UNSENT_MAX,
+    StepCore,
+)
 from p2pnet.vnode.training.step_events import (
     ActivationArrived,
     ApplyDone,
@@ -552,7 +558,7 @@ def test_stage_stops_under_backpressure(sent: bool, most: int) -> None:
             if sent:
                 handle(Sent(0, 1, done.micro_batch))
     assert begun == most
-    assert part == most + QUEUE_MAX  # these were queued for their forward pass
+    assert part == most + EDGE_QUEUE_MAX  # these were queued for their forward pass
 
 
 def test_duplicates_are_ignored_and_contradictions_are_refused() -> None:
@@ -578,9 +584,9 @@ def test_late_is_dropped_early_is_kept_and_too_early_is_busy() -> None:
 
 def test_queue_is_bounded_but_accepts_the_next_micro_batches() -> None:
     handle = a_core(PipelineConfig(micro_batches=32))
-    for part in range(1, QUEUE_MAX):
+    for part in range(1, EDGE_QUEUE_MAX):
         assert handle(activation(1, 0, micro_batch=part)) == []
-    late = handle(activation(1, 0, micro_batch=QUEUE_MAX))
+    late = handle(activation(1, 0, micro_batch=EDGE_QUEUE_MAX))
     assert refusal(late) == pb.REFUSAL_CODE_BUSY
     assert handle(activation(1, 0, micro_batch=0)) == []
 

@@ -13,8 +13,8 @@ from p2pnet.errors import ResourceError, UsageError
 
 logger = logging.getLogger(__name__)
 
-FILE = "index.html"
-HEAD_BYTES = 256
+PAGE_FILE = "index.html"
+SNIFFED_BYTES = 256
 
 
 def _parse_source(text: str) -> str:
@@ -55,12 +55,12 @@ def page(
     from p2pnet.base.clock import wall_ms
     from p2pnet.base.datadir import write_whole
     from p2pnet.features.dashboard.page.rendering import render
-    from p2pnet.features.dashboard.page.snapshot import READ_S, snapshot
+    from p2pnet.features.dashboard.page.snapshot import READ_VIEW_S, snapshot
 
-    file = output.expanduser().absolute() / FILE
+    file = output.expanduser().absolute() / PAGE_FILE
     check_replaceable(file)
     with query(common.data_dir, common.bootstrap, common.kad_protocol) as client:
-        view = client.run(snapshot(client.session, common.data_dir, dnsaddr), 2 * READ_S)
+        view = client.run(snapshot(client.session, common.data_dir, dnsaddr), 2 * READ_VIEW_S)
     html = render(view, wall_ms(), about=about, source=source or "")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -89,7 +89,7 @@ def check_replaceable(file: Path) -> None:
     try:
         if file.is_file() and not file.is_symlink():
             with file.open("rb") as earlier:
-                if GENERATOR.encode() in earlier.read(HEAD_BYTES):
+                if GENERATOR.encode() in earlier.read(SNIFFED_BYTES):
                     return
         others = [path for path in file.parent.iterdir() if not path.name.startswith(".")]
     except FileNotFoundError:

@@ -19,7 +19,7 @@ from p2pnet.platforms.processes import on_signal
 if TYPE_CHECKING:
     from p2pnet.client.session import Session
 
-SNAPSHOT_TIMEOUT_S = 15.0  # for networks whose orchestrator does not answer
+VIEW_TIMEOUT_S = 15.0  # for networks whose orchestrator does not answer
 
 
 @click.command()
@@ -75,7 +75,7 @@ async def _snapshot(session: Session) -> Mapping[str, Any]:
 
     view: Mapping[str, Any] = {}
     try:
-        async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
+        async with asyncio.timeout(VIEW_TIMEOUT_S):
             async for view in Watcher(session).views():
                 if is_complete(view):
                     break

@@ -20,7 +20,7 @@ from p2pnet.features.governance import communities
 
 logger = logging.getLogger(__name__)
 
-READ_S = 90.0
+READ_VIEW_S = 90.0
 _NEEDED = "decisions", "networks", "trainers", "data", "state"
 
 
@@ -36,7 +36,7 @@ async def snapshot(session: Session, data_dir: Path, dnsaddr: Sequence[str]) -> 
     view: Mapping[str, Any] = {}
     try:
         with suppress(TimeoutError), waiting("the trusted nodes"):
-            async with asyncio.timeout(READ_S), aclosing(watcher.views()) as views:
+            async with asyncio.timeout(READ_VIEW_S), aclosing(watcher.views()) as views:
                 async for view in views:
                     _check_state(view.get("community/state"))
                     if not any(_missing(view)) and not any(_missing_details(view)):

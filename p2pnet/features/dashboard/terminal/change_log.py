@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 DELAY_S_MIN, DELAY_S_MAX = 30.0, 3600.0
-KNOWN_MAX = 64  # states of one topic in one job; further ones count as returns
-TRAFFIC_EVERY_S = 86_400
+TOPIC_STATES_MAX = 64  # states of one topic in one job; further ones count as returns
+TRAFFIC_LOGGED_S = 86_400
 PROGRESS_LINES = 10  # per job
 OVER = {"left_out": "no longer"}  # what is printed when a topic disappears
 
@@ -30,7 +30,7 @@ class _Topic:
     def is_due(self, state: object, now: float) -> bool:
         if state == self.last:
             return False
-        if state not in self.known and len(self.known) < KNOWN_MAX:
+        if state not in self.known and len(self.known) < TOPIC_STATES_MAX:
             self.known.append(state)
         elif now < self.printed_at + self.delay_s:
             return False
@@ -63,7 +63,7 @@ class ChangeLog:
         for name in sorted(texts, key=lambda name: (name != "cost", name != "job")):
             if name == "share" and "job" not in due:
                 continue
-            state = now // TRAFFIC_EVERY_S if name == "traffic" else _state(name, texts, status)
+            state = now // TRAFFIC_LOGGED_S if name == "traffic" else _state(name, texts, status)
             if self._topics.setdefault(name, _Topic()).is_due(state, now):
                 due[name] = texts[name]
         return due

@@ -29,7 +29,7 @@ from p2pnet.client.inspection.event_messages import ROUTINE, with_names
 from p2pnet.client.inspection.timeline import parse_event
 from p2pnet.client.inspection.trace import FOLLOW_TIMEOUT_S, since_of
 from p2pnet.features.dashboard import local_view
-from p2pnet.features.dashboard.terminal.this_machine import EVENTS_SHOWN, INDENT, Row, fit, rows_of
+from p2pnet.features.dashboard.terminal.this_machine import INDENT, LAST_EVENTS, Row, fit, rows_of
 from p2pnet.net.bridge import AsyncioThread
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.control_socket import control_channel
@@ -203,7 +203,7 @@ def live_view(out: TextIO) -> LiveView:
 async def _watch(socket: Path, peer_id: str, rows: LiveRows, view: dict[str, Any]) -> None:
     """Keeps the rows up to date. Avoids `Watcher`, which would load the whole client."""
     control = control_channel(socket)
-    events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
+    events: deque[dict[str, Any]] = deque(maxlen=LAST_EVENTS)
     changed = asyncio.Event()
 
     async def ask(request: Asks[ReplyT]) -> ReplyT:

@@ -9,8 +9,8 @@ from typing import Any
 from p2pnet.base.text import clock_time, counted, printable
 from p2pnet.base.units import format_duration, format_size
 
-EVENTS_SHOWN = 3
-NAMED_MAX = 4  # peers, networks or VNodes listed by name; the rest are only counted
+LAST_EVENTS = 3
+ITEMS_NAMED_MAX = 4  # peers, networks or VNodes listed by name; the rest are only counted
 INDENT = 14
 TEXT_MIN = 8
 
@@ -98,10 +98,10 @@ _DONE: Mapping[str, Callable[[float], str]] = {
 
 
 def _events(events: Sequence[Mapping[str, Any]]) -> list[Row]:
-    last = [event for event in events if not event["routine"]][-EVENTS_SHOWN:]
+    last = [event for event in events if not event["routine"]][-LAST_EVENTS:]
     return [(clock_time(event["ms"]), event["text"]) for event in last]
 
 
 def _listed(names: Sequence[str], between: str = ", ") -> str:
-    more = len(names) - NAMED_MAX
-    return between.join(names[:NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
+    more = len(names) - ITEMS_NAMED_MAX
+    return between.join(names[:ITEMS_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")

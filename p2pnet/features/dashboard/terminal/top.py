@@ -21,7 +21,7 @@ from p2pnet.features.dashboard.terminal import swarm
 Views = Callable[[], AsyncGenerator[Mapping[str, Any], None]]
 Explain = Callable[[str], Awaitable[Mapping[str, Any]]]
 
-EVERY_S = 0.2  # the minimum time between redraws
+FRAME_S = 0.2  # the minimum time between redraws
 
 Place = tuple[str, str]
 """A network's id and a VNode; the VNode is "" for the network's own line and its remarks."""
@@ -176,7 +176,7 @@ class Top(App[None]):
     def on_mount(self) -> None:
         """Starts following the view model."""
         self.run_worker(self._follow())
-        self.set_interval(EVERY_S, self._draw)
+        self.set_interval(FRAME_S, self._draw)
 
     async def _follow(self) -> None:
         async for view in self._views():

@@ -20,7 +20,7 @@ from p2pnet.net.origins import VIA
 from p2pnet.v1.common_pb2 import Notice
 from p2pnet.v1.orchestrator_pb2 import VolunteerStatus
 
-LISTED_MAX = 1024  # live peers in a status, and as many absent ones in quarantine
+ROWS_LISTED_MAX = 1024  # live peers in a status, and as many absent ones in quarantine
 
 NO_VOLUNTEERS = (
     "only trusted nodes train it: volunteers would need its weights, and `export` is restricted"
@@ -109,8 +109,8 @@ class Notices:
         rows = [self._row(peer, self._roster.status(peer)) for peer in self._roster.by_peer]
         order = TRUSTED, STANDING, NEWCOMER, QUARANTINED, SUSPENDED, NONE
         rows.sort(key=lambda row: (order.index(row.standing), row.peer_id))
-        listed = {row.peer_id: row for row in rows[:LISTED_MAX]}
-        for penalty in self._standings.quarantines()[:LISTED_MAX]:
+        listed = {row.peer_id: row for row in rows[:ROWS_LISTED_MAX]}
+        for penalty in self._standings.quarantines()[:ROWS_LISTED_MAX]:
             if (peer := penalty.peer_id) not in listed:
                 listed[peer] = self._row(peer, QUARANTINED)
         return list(listed.values())

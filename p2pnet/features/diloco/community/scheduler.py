@@ -18,7 +18,7 @@ from p2pnet.orchestrator.controller_state import ControllerState
 FREE_MIN = 0.25  # the share of a round that a verifier must have left to train in it too
 CAPACITY_MIN = 0.6  # of the usual trainers' speed, which a round waits for
 # Rounds overlap while the moving average of the share with a rejection is below the limit.
-REJECTED_MAX, REJECTED_WEIGHT = 0.15, 0.1
+REJECTED_SHARE_MAX, REJECTED_WEIGHT = 0.15, 0.1
 
 UNSTABLE_JOB = (
     "the job is unstable: rounding alone changes its updates, so only machines that round like a "
@@ -54,7 +54,7 @@ class Scheduler:
     @property
     def overlaps(self) -> bool:
         """Whether a round may start before the last one is verified."""
-        return self._network.graph.training_version > 1 and self._rejected < REJECTED_MAX
+        return self._network.graph.training_version > 1 and self._rejected < REJECTED_SHARE_MAX
 
     def round_ended(self, *, has_rejection: bool) -> None:
         """Counts a round whose verification is over."""

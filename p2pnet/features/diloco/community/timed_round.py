@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.features.diloco.rounds import GRACE_S, STALL_S, Contribution
 
-SLOWER_MAX = 16.0  # the most by which volunteers' usual time may exceed a trusted node's
+SLOWDOWN_MAX = 16.0  # the most by which volunteers' usual time may exceed a trusted node's
 WRAP_UP, CLOSE, REPLAY = 1.25, 2.0, 3.0  # deadlines, as multiples of the usual time
 # Times the planned time, before and after half of the peers have finished. A wrap-up costs nobody
 # the steps that are done.
@@ -134,4 +134,4 @@ class TimedRound:
     def _set_clock(self, now: float) -> None:
         if self.usual_s == math.inf:
             took_s = now - self.began
-            self.usual_s = min(max(took_s, self.expected_s), SLOWER_MAX * took_s)
+            self.usual_s = min(max(took_s, self.expected_s), SLOWDOWN_MAX * took_s)

@@ -22,13 +22,13 @@ from itertools import islice, pairwise
 from p2pnet.graph.attestations import may_compare
 from p2pnet.v1 import common_pb2
 
-LOSS_DISTANCE_MAX, LOSS_NOISE = 0.05, 1e-3  # relative, and absolute
+LOSS_DISTANCE_MAX, LOSS_SLACK = 0.05, 1e-3  # relative, and absolute
 # How many must agree in place of one verifier, by the least share of the pool that is able to.
 # The fewer are, the more of them may be accomplices, who agree without computing.
 SUBSTITUTES = {0.8: 2, 0.65: 3}
 REDRAWS_MAX = 4  # in one task
 REFEREE_QUEUE_MAX = 2  # replays, beyond which substitutes are preferred to a trusted node
-PATIENCE = 2.0  # a slow verifier gets this multiple of its expected time
+REPLAY_PATIENCE = 2.0  # a slow verifier gets this multiple of its expected time
 CORRECT_NOISE = 2  # predictions that rounding may flip in any case
 
 FALSE = "a trusted node got a different result"
@@ -54,7 +54,7 @@ class Result:
 
     def has_metrics_of(self, other: Result) -> bool:
         """Whether the stated metrics agree, which the update's digest does not cover."""
-        is_near = math.isclose(self.loss, other.loss, rel_tol=LOSS_DISTANCE_MAX, abs_tol=LOSS_NOISE)
+        is_near = math.isclose(self.loss, other.loss, rel_tol=LOSS_DISTANCE_MAX, abs_tol=LOSS_SLACK)
         most = CORRECT_NOISE + LOSS_DISTANCE_MAX * self.answers
         return (
             is_near and self.answers == other.answers and abs(self.correct - other.correct) <= most
@@ -341,7 +341,9 @@ class VerificationQueue:
         if peer in self._trusted:
             return task.patience_s + self._referee_s
         expected_s = self._replay_s(peer, task)
-        return max(task.patience_s, PATIENCE * expected_s if expected_s <= task.limit_s else 0.0)
+        return max(
+            task.patience_s, REPLAY_PATIENCE * expected_s if expected_s <= task.limit_s else 0.0
+        )
 
     def _queues(self, now: float) -> defaultdict[str, list[float]]:
         """The time that each peer still needs for each of its replays."""

@@ -14,7 +14,7 @@ from p2pnet.base.units import format_size
 from p2pnet.features.hivemind.experts.uids import CallError
 
 CALLS_MAX = 256  # waiting, over all queues
-BYTES_MAX = 256 << 20
+QUEUED_BYTES_MAX = 256 << 20
 BATCHES_MAX = 2  # in flight, per queue
 
 
@@ -51,11 +51,11 @@ class Batching:
     def add(self, call: Call) -> list[int]:
         """Queues a call. Raises CallError if too many calls or bytes are waiting."""
         waiting_bytes = sum(other.size_bytes for other in self._waiting.values())
-        if len(self._waiting) >= CALLS_MAX or waiting_bytes + call.size_bytes > BYTES_MAX:
+        if len(self._waiting) >= CALLS_MAX or waiting_bytes + call.size_bytes > QUEUED_BYTES_MAX:
             raise CallError(
                 f"this gateway is busy: {len(self._waiting)} calls of {format_size(waiting_bytes)} "
-                f"are waiting, the limit is {CALLS_MAX} of {format_size(BYTES_MAX)}. Try again in "
-                "a moment"
+                f"are waiting, the limit is {CALLS_MAX} of {format_size(QUEUED_BYTES_MAX)}. Try "
+                "again in a moment"
             )
         self._waiting[call.number] = call
         return self._next_batch(call.queue)
@@ -75,7 +75,7 @@ class Batching:
         """Raises AssertionError if an invariant does not hold."""
         waiting = self._waiting.values()
         assert len(waiting) <= CALLS_MAX
-        assert sum(call.size_bytes for call in waiting) <= BYTES_MAX
+        assert sum(call.size_bytes for call in waiting) <= QUEUED_BYTES_MAX
         assert all(self._in_flight[call.queue] == call.queue.batches_max for call in waiting)
         assert all(0 < count <= queue.batches_max for queue, count in self._in_flight.items())
 

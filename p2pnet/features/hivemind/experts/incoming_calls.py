@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from p2pnet.base.units import format_size
-from p2pnet.features.hivemind.experts.batching import BYTES_MAX
+from p2pnet.features.hivemind.experts.batching import QUEUED_BYTES_MAX
 from p2pnet.features.hivemind.experts.uids import CallError, Expert
 from p2pnet.graph.draft import DTYPE, DTYPE_BYTES, TensorSpec
 
@@ -178,7 +178,7 @@ CALLS_MAX = 256  # open at a time
 class AdmissionControl:
     """Admission control for streamed calls. One caller gets at most half of the capacity."""
 
-    def __init__(self, bytes_max: int = BYTES_MAX, calls_max: int = CALLS_MAX) -> None:
+    def __init__(self, bytes_max: int = QUEUED_BYTES_MAX, calls_max: int = CALLS_MAX) -> None:
         self.bytes_max = bytes_max
         self._calls_max = calls_max
         self.open: list[Reservation] = []

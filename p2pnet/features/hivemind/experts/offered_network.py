@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-TURN_S = 20.0  # time to wait while another client trains the network
+WAIT_FOR_TURN_S = 20.0  # time to wait while another client trains the network
 COMMIT_IDLE_S = 5.0  # commit when nobody has trained for this long
 COMMIT_S = 60.0
 PARTS_BYTES_MAX = 128 << 20  # per step; the rest waits for the next one
@@ -160,7 +160,7 @@ class Trainer:
 
     async def _when_free(self, take: Callable[[], Awaitable[T]]) -> T:
         """Runs a step, retrying while another client is training the network."""
-        patience = RetryBudget(f"its turn to train {self._info.name}", TURN_S)
+        patience = RetryBudget(f"its turn to train {self._info.name}", WAIT_FOR_TURN_S)
         while True:
             try:
                 return await take()

@@ -19,7 +19,7 @@ from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS
 from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
 from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler
 from p2pnet.features.hivemind.experts.uids import Expert, external_uids
-from p2pnet.features.hivemind.supervision import CANCEL_S, close_all
+from p2pnet.features.hivemind.supervision import UNWIND_S, close_all
 from p2pnet.features.hivemind.swarm.daemon_shell import Daemon
 from p2pnet.features.hivemind.swarm.dht_entries import Claims, Directory, Place
 from p2pnet.graph.compiled import CompiledGraph
@@ -27,14 +27,14 @@ from p2pnet.graph.compiler import from_json
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 2.0  # interval between searches for networks
+SEARCH_EVERY_S = 2.0  # interval between searches for networks
 MISSED_S = 30.0  # a network that is missing for this long is withdrawn
 LOCATE_S = 1.0  # minimum interval between lookups of all VNodes' hosts
 LOCATED_AT_ONCE = 8  # networks
 LOCATED_A_SECOND = 200  # rate limit in VNodes, since each lookup queries several peers
 GRAPH_S = 10.0
 WARNINGS_MAX = 256
-_IDLE_S = 60.0
+_SLEEP_MAX_S = 60.0
 
 
 class Offering:
@@ -70,7 +70,7 @@ class Offering:
                 tasks.create_task(self._locate())
                 tasks.create_task(self._store())
         finally:
-            await asyncio.wait([asyncio.ensure_future(self._batcher.close())], timeout=CANCEL_S)
+            await asyncio.wait([asyncio.ensure_future(self._batcher.close())], timeout=UNWIND_S)
             closing = [(network.info.name, network.close()) for network in self._offered.values()]
             await close_all([*closing, *((name, task) for task, name in self._closing.items())])
 
@@ -82,7 +82,7 @@ class Offering:
                 await self._offer(await self._finder.find())
             except P2PNetError as error:
                 logger.info("the search for networks failed: %s", error)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(SEARCH_EVERY_S)
 
     async def _offer(self, found: Sequence[NetworkInfo]) -> None:
         now = time.monotonic()
@@ -215,5 +215,5 @@ class Offering:
         deadlines = (self._directory.deadline(), self._claims.deadline())
         due = min((one for one in deadlines if one is not None), default=math.inf)
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(_IDLE_S, max(0.0, due - time.time()))):
+            async with asyncio.timeout(min(_SLEEP_MAX_S, max(0.0, due - time.time()))):
                 await self._changed.wait()

@@ -41,14 +41,14 @@ from p2pnet.v1 import common_pb2, control_pb2
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
-STREAM_S = 24 * 3600.0
-AT_ONCE = 16  # concurrent calls to servers
+ATTACHED_S = 24 * 3600.0
+CALLS_AT_ONCE = 16  # concurrent calls to servers
 FOUND_S = 5.0  # how long an expert's server is cached
-INFO_TIMEOUT_S = 5.0
-ANSWER_TIMEOUT_S = 10.0
-REPLY_S = 0.2  # the part of a caller's timeout that is reserved for reporting a failure
+EXPERT_INFO_S = 5.0
+FORWARD_ANSWER_S = 10.0
+FAILURE_REPLY_S = 0.2  # the part of a caller's timeout that is reserved for reporting a failure
 EXPERTS_KEPT = 1024
-RETRY_S, RETRY_MAX_S = 0.5, 5.0
+ATTACH_RETRY_S, ATTACH_RETRY_MAX_S = 0.5, 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,19 +63,19 @@ class _Remote:
 async def run_outbound(session: Session, daemon: Daemon) -> None:
     """Performs the node's calls until cancelled, reconnecting if the node goes away."""
     outward, attaching = _Outbound(session, daemon), control_pb2.NeighbourRequest(kind=HIVEMIND)
-    backoff = Backoff(RETRY_S, RETRY_MAX_S)
+    backoff = Backoff(ATTACH_RETRY_S, ATTACH_RETRY_MAX_S)
     while True:
         await daemon.up()
         try:
             async with (
-                session.control_stream(attaching, STREAM_S) as stream,
+                session.control_stream(attaching, ATTACHED_S) as stream,
                 asyncio.TaskGroup() as tasks,
             ):
                 attached = b""
                 async for call in stream:
                     if not attached:
                         attached = call.attached
-                        backoff = Backoff(RETRY_S, RETRY_MAX_S)
+                        backoff = Backoff(ATTACH_RETRY_S, ATTACH_RETRY_MAX_S)
                         logger.info("this node's VNodes can call hivemind's experts")
                         continue
                     tasks.create_task(outward.carry_out(attached, call))
@@ -90,14 +90,14 @@ class _Outbound:
     def __init__(self, session: Session, daemon: Daemon) -> None:
         self._session = session
         self._daemon = daemon
-        self._semaphore = asyncio.Semaphore(AT_ONCE)
+        self._semaphore = asyncio.Semaphore(CALLS_AT_ONCE)
         self._remotes: dict[str, _Remote] = {}
         self._failed: dict[str, None] = {}  # uids to look up again
 
     async def carry_out(self, attached: bytes, call: control_pb2.NeighbourCall) -> None:
         """Performs one call, and sends the result or refusal to the node."""
         answer = control_pb2.NeighbourAnswer(attached=attached, id=call.id)
-        limit_s = max(REPLY_S, call.timeout_ms / 1000 - REPLY_S)
+        limit_s = max(FAILURE_REPLY_S, call.timeout_ms / 1000 - FAILURE_REPLY_S)
         try:
             async with asyncio.timeout(limit_s), self._semaphore:
                 answer.tensors.append(pack_inline(await self._make(call, limit_s)))
@@ -116,7 +116,7 @@ class _Outbound:
         if answer.HasField("refusal"):
             logger.info("a call to %s failed: %s", call.expert, answer.refusal.detail)
         try:
-            await self._session.ask_node(answer, ANSWER_TIMEOUT_S)
+            await self._session.ask_node(answer, FORWARD_ANSWER_S)
         except P2PNetError as error:  # the node will repeat the call
             logger.info("the answer of %s did not reach the node: %s", call.expert, error)
 
@@ -174,7 +174,7 @@ class _Outbound:
         if peer_id == self._daemon.peer_id:
             raise RefusedError(f"{uid} is offered by this gateway, not by a hivemind server")
         if known is None or known.peer_id != peer_id or latest:
-            info = await self._through(uid, lambda p2p: ask_info(p2p, peer_id, uid), INFO_TIMEOUT_S)
+            info = await self._through(uid, lambda p2p: ask_info(p2p, peer_id, uid), EXPERT_INFO_S)
             schema = read_schema(uid, info)
         else:
             schema = known.schema

@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pnet.errors import MalformedError, RefusedError
 
-DTYPE, DTYPE_BYTES = "float32", 4
+DTYPE, FLOAT_BYTES = "float32", 4
 DIMS_MAX = 8
 LENGTH_MAX = 2**31 - 1
 COMPRESSION_MAX = 64
@@ -29,7 +29,7 @@ class TensorFormat:
     @property
     def size_bytes(self) -> int:
         """Size of one uncompressed sample."""
-        return math.prod(self.shape) * DTYPE_BYTES
+        return math.prod(self.shape) * FLOAT_BYTES
 
 
 @dataclass(frozen=True, slots=True)

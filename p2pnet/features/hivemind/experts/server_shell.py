@@ -40,9 +40,9 @@ from p2pnet.hops.tensors import Array
 
 logger = logging.getLogger(__name__)
 
-READ_S = 60.0  # to receive a whole call
+READ_CALL_S = 60.0  # to receive a whole call
 WRITE_S = 60.0
-DRAIN_S = 5.0  # for a refused caller to read the refusal and stop sending
+REFUSAL_S = 5.0  # for a refused caller to read the refusal and stop sending
 DRAIN_BYTES_MAX = 64 << 20
 FRAME_BYTES_MAX = 2 * DEFAULT_MAX_MSG_SIZE  # callers send half of it
 
@@ -72,7 +72,7 @@ async def answer_stream(
 async def _read(reader: asyncio.StreamReader, call: _Stream) -> None:
     """Passes messages to `call` until the caller ends the stream."""
     try:
-        async with asyncio.timeout(READ_S):
+        async with asyncio.timeout(READ_CALL_S):
             while await reader.readexactly(1) == P2P.MESSAGE_MARKER:
                 header = await reader.readexactly(P2P.HEADER_LEN)
                 size_bytes = int.from_bytes(header, P2P.BYTEORDER)
@@ -87,7 +87,7 @@ async def _read(reader: asyncio.StreamReader, call: _Stream) -> None:
                     runtime_pb2.ExpertRequest.FromString(await reader.readexactly(size_bytes))
                 )
     except TimeoutError:
-        raise CallError(f"the call was not complete within {READ_S:g} s") from None
+        raise CallError(f"the call was not complete within {READ_CALL_S:g} s") from None
     except DecodeError:
         raise CallError("a message is not a valid hivemind message") from None
 
@@ -101,20 +101,20 @@ async def _write(
 
 
 async def _refuse(writer: asyncio.StreamWriter, error: CallError) -> None:
-    async with asyncio.timeout(DRAIN_S):
+    async with asyncio.timeout(REFUSAL_S):
         await P2P.send_protobuf(RPCError(message=redacted(str(error))), writer)
 
 
 async def _discard(reader: asyncio.StreamReader) -> None:
     """Reads until the caller hangs up; closing earlier could discard the refusal."""
     discarded = 0
-    async with asyncio.timeout(DRAIN_S):
+    async with asyncio.timeout(REFUSAL_S):
         while discarded < DRAIN_BYTES_MAX and (data := await reader.read(1 << 16)):
             discarded += len(data)
 
 
 UIDS_LISTED = 5
-HEAD_BYTES_MAX = 64 << 10  # allowed per message on top of a tensor's bytes
+OVERHEAD_BYTES_MAX = 64 << 10  # allowed per message on top of a tensor's bytes
 _KINDS = (("forward", False), ("backward", True))
 # hivemind silently drops larger answers.
 ANSWER_BYTES_MAX = DEFAULT_MAX_MSG_SIZE - (64 << 10)
@@ -245,7 +245,7 @@ class _Stream:
         held_bytes = 0
         if self._found is not None:
             assembler = self._found[2]
-            if size_bytes > assembler.room_bytes + HEAD_BYTES_MAX:
+            if size_bytes > assembler.room_bytes + OVERHEAD_BYTES_MAX:
                 raise CallError(
                     f"a message has {format_size(size_bytes)}, but the tensors of this call to "
                     f"{self._uid} need only {format_size(assembler.room_bytes)} more"

@@ -13,7 +13,7 @@ from p2pnet.base.text import printable
 
 REINSTALL = "reinstall it with `pip install --force-reinstall 'p2pnet[hivemind]'`"
 _LINE_CHARS_MAX = 200
-_SHOWN_MAX = 3
+_PROBLEMS_SHOWN_MAX = 3
 _TAKEN_TRIES = 3  # a killed process may hold its port for another moment
 
 _LISTENING = re.compile(r"listen (?:tcp|udp)[46]? (\S+): (?:bind: )?(.+?)\]?$")
@@ -81,9 +81,9 @@ def silent(lines: Sequence[str], timeout_s: float) -> Problem:
 
 def unreached(problems: Mapping[str, str]) -> Problem:
     """No initial peer could be reached. `problems`: the reason by address."""
-    shown = [f"{addr}: {why}" for addr, why in list(problems.items())[:_SHOWN_MAX]]
-    if len(problems) > _SHOWN_MAX:
-        shown.append(f"{len(problems) - _SHOWN_MAX} more")
+    shown = [f"{addr}: {why}" for addr, why in list(problems.items())[:_PROBLEMS_SHOWN_MAX]]
+    if len(problems) > _PROBLEMS_SHOWN_MAX:
+        shown.append(f"{len(problems) - _PROBLEMS_SHOWN_MAX} more")
     return Problem(
         f"no peer of the hivemind swarm can be reached ({', '.join(shown)}): check the addresses "
         "given with --initial-peers, and that one of these peers is running"

@@ -38,9 +38,9 @@ from p2pnet.features.hivemind.swarm.swarm_shell import DaemonLink
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
-LOOK_S = 5.0  # between health checks of daemon and swarm
-WARN_EVERY_S = 60.0  # interval between warnings while no peer of the swarm answers
-STORE_TIMEOUT_S = 15.0
+DAEMON_CHECK_S = 5.0  # between health checks of daemon and swarm
+WARN_ALONE_S = 60.0  # interval between warnings while no peer of the swarm answers
+DHT_STORE_S = 15.0
 GET_TIMEOUT_S = 10.0
 NEVER = float("-inf")
 
@@ -170,7 +170,7 @@ class Daemon:
         expiries = [float(item.expires_unix_s) for item in items]
         subkeys = [item.subkey for item in items]
         accepted: dict[Any, bool] = await self.through(
-            lambda _: node.store_many(keys, values, expiries, subkeys=subkeys), STORE_TIMEOUT_S
+            lambda _: node.store_many(keys, values, expiries, subkeys=subkeys), DHT_STORE_S
         )
         return sum(accepted.values())
 
@@ -244,14 +244,14 @@ class Daemon:
         """Checks daemon and swarm until the daemon dies; raises DaemonError."""
         warned_at = NEVER
         while not link.daemon.ended.done():
-            await asyncio.wait({link.daemon.ended}, timeout=LOOK_S)
+            await asyncio.wait({link.daemon.ended}, timeout=DAEMON_CHECK_S)
             self.addrs = await link.addrs()
             problem = await swarm_shell.stay(link, self._settings.initial_peers, self._rng)
             now = time.monotonic()
             if problem is None and warned_at > NEVER:
                 warned_at = NEVER
                 logger.warning("reconnected to the hivemind swarm")
-            elif problem is not None and now - warned_at >= WARN_EVERY_S:
+            elif problem is not None and now - warned_at >= WARN_ALONE_S:
                 warned_at = now
                 logger.warning("lost the hivemind swarm: %s; retrying", problem.text)
         raise DaemonError(link.daemon.how_it_ended())

@@ -44,7 +44,7 @@ class Found:
     subkeys: Mapping[Any, Found]
 
 
-REFRESH_S, VALID_S = 3.0, 12.0
+ENTRY_REFRESH_S, ENTRY_VALID_S = 3.0, 12.0
 STORES_A_SECOND = 200  # limit for all renewals; with more records, each is renewed less often
 STORES_AT_ONCE = 256
 ITEMS_MAX = 50_000
@@ -155,7 +155,7 @@ class Directory:
 
     def due(self, now: float) -> list[Stored]:
         """Returns the records to store now, at most STORES_AT_ONCE, and schedules their renewal."""
-        slower = max(1.0, self._count() / (STORES_A_SECOND * REFRESH_S))
+        slower = max(1.0, self._count() / (STORES_A_SECOND * ENTRY_REFRESH_S))
         due: list[tuple[float, str, _Name]] = []
         for network, items in list(self._items.items()):
             for name, item in list(items.items()):
@@ -169,12 +169,12 @@ class Directory:
         stored = []
         for _, network, name in due[:STORES_AT_ONCE]:
             item = self._items[network][name]
-            expires = min(item.until, now + slower * VALID_S)
+            expires = min(item.until, now + slower * ENTRY_VALID_S)
             if item.changed:  # otherwise hivemind would keep the old value
                 expires = max(expires, item.stored_until + 1)
             stored.append(Stored(*name, item.value, expires))
             item.stored_until, item.changed = expires, False
-            item.due = now + slower * REFRESH_S
+            item.due = now + slower * ENTRY_REFRESH_S
             if item.last:
                 del self._items[network][name]
                 if not self._items[network]:
@@ -225,7 +225,7 @@ class Claims:
         due = [uid for uid, claim in self._claims.items() if claim.due <= now]
         due.sort(key=lambda uid: self._claims[uid].due)  # stable
         for uid in due[:UIDS_AT_ONCE]:
-            self._claims[uid].due = now + self._slower() * REFRESH_S
+            self._claims[uid].due = now + self._slower() * ENTRY_REFRESH_S
         return due[:UIDS_AT_ONCE]
 
     def deadline(self) -> float | None:
@@ -260,14 +260,14 @@ class Claims:
         return items, lost
 
     def _records(self, uid: str, found: Found | None, now: float) -> list[Stored]:
-        first, *rest = expert_records(uid, self._peer_id, now + self._slower() * VALID_S)
+        first, *rest = expert_records(uid, self._peer_id, now + self._slower() * ENTRY_VALID_S)
         if found is not None and not holder(found) and found.expires_unix_s < now + OUTLAST_S_MAX:
             expires = max(first.expires_unix_s, found.expires_unix_s + 1)
             first = replace(first, expires_unix_s=expires)
         return [first, *rest]
 
     def _slower(self) -> float:
-        return max(1.0, len(self._claims) / (CLAIMS_A_SECOND * REFRESH_S))
+        return max(1.0, len(self._claims) / (CLAIMS_A_SECOND * ENTRY_REFRESH_S))
 
 
 def holder(found: Found | None) -> str:

@@ -17,9 +17,9 @@ from hivemind.dht.validation import RecordValidatorBase
 from hivemind.utils import MSGPackSerializer
 from hivemind.utils.timed_storage import TimedStorage, ValueWithExpiration, get_dht_time
 
-HELD_BYTES_MAX = 32 << 20  # hivemind sends all of it to each new peer
+TABLE_BYTES_MAX = 32 << 20  # hivemind sends all of it to each new peer
 CACHED_BYTES_MAX = 16 << 20
-VALUE_BYTES_MAX = 64 << 10
+ITEM_BYTES_MAX = 64 << 10
 SUBKEY_BYTES_MAX = 1024  # hivemind's own sub-keys contain an RSA key
 TTL_S_MAX = 24 * 3600.0
 ENTRY_BYTES = 1024  # memory per entry on top of its value: objects, dicts and a heap
@@ -112,7 +112,7 @@ class BoundedStorage(DHTLocalStorage):  # type: ignore[misc]
         values = [value]
         if isinstance(value, DictionaryDHTValue):  # the result of a lookup, for the cache
             values = [inner for _, (inner, _) in value.items()]
-        if not all(isinstance(one, bytes) and len(one) <= VALUE_BYTES_MAX for one in values):
+        if not all(isinstance(one, bytes) and len(one) <= ITEM_BYTES_MAX for one in values):
             return False
         if not -math.inf < expiration_time <= get_dht_time() + TTL_S_MAX:  # also rejects NaN
             return False

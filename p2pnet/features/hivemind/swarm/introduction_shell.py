@@ -17,10 +17,10 @@ if TYPE_CHECKING:  # it imports hivemind, which is not needed here
 
 logger = logging.getLogger(__name__)
 
-VALID_S = 120  # short, so that dead nodes soon disappear
-REFRESH_S = 40.0
-LOOK_S = 5.0  # between checks whether the node's addresses have changed
-RETRY_S = 5.0  # after the swarm has rejected the introduction
+INTRODUCTION_TTL_S = 120  # short, so that dead nodes soon disappear
+REINTRODUCE_S = 40.0
+ADDRS_CHECK_S = 5.0  # between checks whether the node's addresses have changed
+INTRODUCE_RETRY_S = 5.0  # after the swarm has rejected the introduction
 
 
 async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
@@ -37,7 +37,9 @@ async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
     due_at = 0.0
     warned = False
     while True:
-        reply = await session.ask_node(control_pb2.IntroduceRequest(name=name, valid_s=VALID_S))
+        reply = await session.ask_node(
+            control_pb2.IntroduceRequest(name=name, valid_s=INTRODUCTION_TTL_S)
+        )
         raw = reply.introduction.SerializeToString(deterministic=True)
         introduction = open_introduction(raw, name, wall_ms())
         # After a restart of the daemon the introduction may be lost.
@@ -46,7 +48,7 @@ async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
             expires_s = introduction.expires_unix_ms / 1000
             if await daemon.store([Stored(key_of(name), introduction.peer_id, raw, expires_s)]):
                 published, warned = current, False
-                due_at = now() + REFRESH_S
+                due_at = now() + REINTRODUCE_S
             else:
                 if not warned:
                     logger.warning(
@@ -55,5 +57,5 @@ async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
                         key_of(name),
                     )
                 warned = True
-                due_at = now() + RETRY_S
-        await asyncio.sleep(LOOK_S)
+                due_at = now() + INTRODUCE_RETRY_S
+        await asyncio.sleep(ADDRS_CHECK_S)

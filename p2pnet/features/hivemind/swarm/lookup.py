@@ -31,8 +31,8 @@ from typing import TYPE_CHECKING
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import SOCKET_PATH_BYTES_MAX
 from p2pnet.bootstrap.introduction import (
+    ENCODED_BYTES_MAX,
     MAIN,
-    SIGNED_BYTES_MAX,
     check_name,
     key_of,
     open_introduction,
@@ -45,9 +45,9 @@ from p2pnet.features.hivemind.swarm import daemon_errors
 if TYPE_CHECKING:
     from p2pnet.features.hivemind.swarm.p2pd_shell import GoDaemon
 
-USAGE, NO_HIVEMIND, UNREACHED, NOTHING, BROKEN = 2, 3, 4, 5, 6
-DEADLINE_S = 20.0  # once hivemind is loaded
-DIAL_TIMEOUT_S = 6.0
+USAGE, NO_HIVEMIND, UNREACHED, EXIT_NOTHING, BROKEN = 2, 3, 4, 5, 6
+LOOKUP_DEADLINE_S = 20.0  # once hivemind is loaded
+LOOKUP_DIAL_S = 6.0
 SUBKEYS_MAX = 4096  # checked per peer's answer
 FOUND_MAX = 64
 _SOCKET_NAME_BYTES = 40
@@ -123,7 +123,7 @@ async def _find(name: str, addrs: Sequence[str]) -> list[bytes]:
         P2P.generate_identity(str(identity))
         daemon: GoDaemon | None = None
         try:
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(LOOKUP_DEADLINE_S):
                 flags = address_flags(["/ip4/127.0.0.1/tcp/0"])
                 daemon = await GoDaemon.start(Path(folder), identity, flags)
                 return await _ask(daemon, name, addrs)
@@ -131,7 +131,7 @@ async def _find(name: str, addrs: Sequence[str]) -> list[bytes]:
             raise Failed(BROKEN, error.problem.text) from None
         except TimeoutError:
             raise Failed(
-                UNREACHED, f"the hivemind swarm did not answer within {DEADLINE_S:g} s"
+                UNREACHED, f"the hivemind swarm did not answer within {LOOKUP_DEADLINE_S:g} s"
             ) from None
         finally:
             if daemon is not None:
@@ -162,7 +162,7 @@ async def _ask(daemon: GoDaemon, name: str, addrs: Sequence[str]) -> list[bytes]
                 cache_locally=False,
                 cache_nearest=0,
             ),
-            DEADLINE_S,
+            LOOKUP_DEADLINE_S,
         )
     except RuntimeError:
         raise Failed(
@@ -171,13 +171,13 @@ async def _ask(daemon: GoDaemon, name: str, addrs: Sequence[str]) -> list[bytes]
         ) from None
     key = DHTID.generate(key_of(name))
     nearest = await daemon.while_it_runs(
-        node.find_nearest_nodes([key], exclude_self=True), DEADLINE_S
+        node.find_nearest_nodes([key], exclude_self=True), LOOKUP_DEADLINE_S
     )
     # Not hivemind's own `get`: one invalid value makes it fail entirely, and a plain value
     # hides all sub-keys.
     answers = await asyncio.gather(
         *(
-            daemon.while_it_runs(node.protocol.call_find(peer, [key]), DEADLINE_S)
+            daemon.while_it_runs(node.protocol.call_find(peer, [key]), LOOKUP_DEADLINE_S)
             for peer in nearest[key].values()
         )
     )
@@ -191,7 +191,7 @@ async def _ask(daemon: GoDaemon, name: str, addrs: Sequence[str]) -> list[bytes]
     found = introductions(packed, MSGPackSerializer.loads, name, wall_ms(), rng)
     if not found:
         raise Failed(
-            NOTHING,
+            EXIT_NOTHING,
             f"the hivemind swarm has no introduction under {key_of(name)}: check the name, and "
             "that a gateway with this --name is running there (`p2pnet gateway hivemind`)",
         )
@@ -202,7 +202,7 @@ async def _connect(daemon: GoDaemon, addrs: Sequence[str]) -> list[str]:
     """Connects to all addresses; returns those that were reached."""
     from p2pnet.features.hivemind.swarm.swarm_shell import dial
 
-    problems = await dial(daemon, addrs, DIAL_TIMEOUT_S)
+    problems = await dial(daemon, addrs, LOOKUP_DIAL_S)
     reached = [addr for addr in addrs if addr not in problems]
     if not reached:
         each = "; ".join(f"{addr}: {problems[addr]}" for addr in addrs)
@@ -224,7 +224,7 @@ def introductions(
     """
     good: dict[bytes, None] = {}
     for value in packed:
-        if not isinstance(value, bytes) or len(value) > SIGNED_BYTES_MAX + _PACKING_BYTES:
+        if not isinstance(value, bytes) or len(value) > ENCODED_BYTES_MAX + _PACKING_BYTES:
             continue
         try:
             raw = unpack(value)

@@ -19,7 +19,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.hivemind.swarm import daemon_errors
 from p2pnet.features.hivemind.swarm.dht_storage import (
     CACHED_BYTES_MAX,
-    HELD_BYTES_MAX,
+    TABLE_BYTES_MAX,
     BoundedStorage,
     Readable,
 )
@@ -66,7 +66,7 @@ class DaemonLink:
 
 logger = logging.getLogger(__name__)
 
-DIAL_TIMEOUT_S = 10.0
+SWARM_DIAL_S = 10.0
 JOIN_TIMEOUT_S = 20.0
 
 
@@ -114,7 +114,7 @@ async def join(daemon: GoDaemon, peers: Sequence[str], held: BoundedStorage | No
     except (RuntimeError, ValidationError) as error:
         addrs = [str(addr) for addr in await daemon.p2p.get_visible_maddrs()]
         raise DaemonError(daemon_errors.not_joined(str(error), addrs)) from error
-    storage = BoundedStorage(HELD_BYTES_MAX) if held is None else held
+    storage = BoundedStorage(TABLE_BYTES_MAX) if held is None else held
     storage.copy_from(node.protocol.storage)  # what peers have already sent
     node.protocol.storage, node.protocol.cache = storage, BoundedStorage(CACHED_BYTES_MAX)
     return node
@@ -173,7 +173,7 @@ async def _dial(daemon: GoDaemon, addrs: Sequence[str]) -> list[str]:
     """Connects to the initial peers; returns the ids of those reached."""
     if not addrs:
         return []
-    problems = await dial(daemon, addrs, DIAL_TIMEOUT_S)
+    problems = await dial(daemon, addrs, SWARM_DIAL_S)
     if len(problems) == len(addrs):
         raise DaemonError(daemon_errors.unreached(problems))
     for addr, why in problems.items():

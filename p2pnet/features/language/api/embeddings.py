@@ -13,7 +13,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.language.api.fields import RequestModel
 from p2pnet.hops.tensors import Array
 
-TEXTS_MAX = 2048  # in one request
+EMBEDDED_MAX = 2048  # in one request
 
 
 class EmbeddingRequest(RequestModel):
@@ -29,8 +29,8 @@ class EmbeddingRequest(RequestModel):
         given = [self.input] if isinstance(self.input, str) else self.input
         if not given or "" in given:
             raise UsageError("input must be one or more texts, none of them empty")
-        if len(given) > TEXTS_MAX:
-            raise UsageError(f"input has {len(given)} texts: at most {TEXTS_MAX} at a time")
+        if len(given) > EMBEDDED_MAX:
+            raise UsageError(f"input has {len(given)} texts: at most {EMBEDDED_MAX} at a time")
         found = [text for text in given if isinstance(text, str)]
         if len(found) < len(given):
             # Clients send ids of OpenAI's tokenizer, which are wrong for every other model.

@@ -15,7 +15,7 @@ from p2pnet.features.language.generation.sampling import TOP_LOGPROBS_MAX, Sampl
 from p2pnet.features.language.text.encoding import within
 from p2pnet.features.language.text.reasoning import ReplyReader
 from p2pnet.features.language.text.tokenizer import Tokenizer
-from p2pnet.features.language.text.tool_calls import CALLS_MAX, CallFormat, CallReader
+from p2pnet.features.language.text.tool_calls import TOOL_CALLS_MAX, CallFormat, CallReader
 
 CHOICES_MAX = 8
 UNLIMITED = -1  # `max_tokens` from llama.cpp's clients
@@ -300,7 +300,7 @@ class ChatRequest(GenerationRequest):
         """The parser for reasoning and tool calls; None if neither is requested."""
         functions = (tool["function"] for tool in self.offered)
         offered = {function["name"]: function.get("parameters", {}) for function in functions}
-        most = CALLS_MAX if self.parallel_tool_calls else 1
+        most = TOOL_CALLS_MAX if self.parallel_tool_calls else 1
         separate = self.include_reasoning or self.reasoning_effort not in ("", NO_REASONING)
         if not offered and not separate:
             return None

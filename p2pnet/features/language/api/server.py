@@ -50,7 +50,7 @@ __all__ = ["Api", "listen", "serve", "url_of"]
 
 logger = logging.getLogger(__name__)
 
-BODY_BYTES_MAX = 16 << 20
+HTTP_BODY_BYTES_MAX = 16 << 20
 LIST_S = 10.0  # how long the model list is cached
 NETWORKS_MAX = 256
 UNUSED_S = 300.0  # after this long, a model and its tokenizer are dropped when another is loaded
@@ -74,7 +74,7 @@ class Api:
 
     def app(self) -> web.Application:
         """The server's routes."""
-        app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._guard])
+        app = web.Application(client_max_size=HTTP_BODY_BYTES_MAX, middlewares=[self._guard])
         app.on_response_prepare.append(self._access.add_cors_headers)
         app.router.add_get("/", _page)
         app.router.add_get("/health", _health)

@@ -11,7 +11,7 @@ from p2pnet.errors import SpecError
 from p2pnet.hops.tensors import Array
 
 # The config.json keys for quantization in transformers, older compressed-tensors, and MLX.
-KEYS = ("quantization_config", "compression_config", "quantization")
+QUANT_KEYS = ("quantization_config", "compression_config", "quantization")
 # Suffixes of an FP8 weight's scale tensor. Despite the names, both are multipliers.
 FP8_SCALES = ("_scale_inv", "_scale")
 ADVICE = "use the unquantized checkpoint, an FP8 one, or a GGUF file"
@@ -24,7 +24,7 @@ _FOUR_BITS = np.concatenate([_FOUR_BITS, -_FOUR_BITS])
 
 def check_quantization(config: Mapping[str, Any]) -> None:
     """Raises SpecError, with the method's name, for weights that cannot be dequantized."""
-    for key in KEYS:
+    for key in QUANT_KEYS:
         if config.get(key) and (name := _unsupported(config[key], config.get("model_type"))):
             raise SpecError(
                 f"the weights are quantized with {name} ({key}), which is not supported: {ADVICE}"
@@ -70,7 +70,7 @@ def fp8_block(
     """
     down, across = (*scales, 1, 1)[:2]
     declared = []
-    for settings in (_object(config.get(key)) for key in KEYS):
+    for settings in (_object(config.get(key)) for key in QUANT_KEYS):
         declared.append(settings.get("weight_block_size"))
         for weights in _groups(settings):
             declared += [weights.get("block_structure"), [1, weights.get("group_size")]]

@@ -18,7 +18,7 @@ import numpy as np
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints.gguf_config import ARCHITECTURES, Metadata, config_of
 from p2pnet.features.language.checkpoints.gguf_header import Header, Tensor, damaged, read_header
-from p2pnet.features.language.checkpoints.gguf_names import BLOCK, reordered, source_of
+from p2pnet.features.language.checkpoints.gguf_names import BLOCK_NAME, reordered, source_of
 from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
 from p2pnet.features.language.checkpoints.model_files import check_files
 from p2pnet.features.language.models.architecture import Source
@@ -102,7 +102,7 @@ class GgufFile:
         """Ignores the layers for multi-token prediction."""
         known = {*tensors, *self._meta.used}
         drafts = range(self._meta.layers, self._meta.whole("block_count"))
-        blocks = {name: BLOCK.fullmatch(name) for name in self._tensors if name not in known}
+        blocks = {name: BLOCK_NAME.fullmatch(name) for name in self._tensors if name not in known}
         return [name for name, block in blocks.items() if not (block and int(block[1]) in drafts)]
 
     def _blocks(self, tensor: str, part: int | None, columns: range | None) -> tuple[Array, slice]:

@@ -13,7 +13,7 @@ from p2pnet.features.language.models.architecture import Source
 from p2pnet.hops.tensors import Array
 
 _EXPERT = re.compile(r"layers\.(\d+)\..*experts\d+\.(\d+)\.(gate|up|down)_proj\.(weight|bias)")
-BLOCK = re.compile(r"blk\.(\d{1,9})\.(\w+).*")
+BLOCK_NAME = re.compile(r"blk\.(\d{1,9})\.(\w+).*")
 _LAYER = re.compile(r"(?:layers|h|encoder\.layer)\.(\d+)\.(.+)")
 # Module names; the suffixes ".weight" and ".bias" stay.
 _MODULES = {
@@ -120,7 +120,7 @@ def name_of(tensor: str, architecture: str) -> str:
 
 def reordered(tensor: str, array: Array, config: Mapping[str, Any]) -> Array:
     """Permutes rows and columns into transformers' order."""
-    block = BLOCK.fullmatch(tensor)
+    block = BLOCK_NAME.fullmatch(tensor)
     name = block[2] if block else ""
     if name in ("attn_q", "attn_k") and config["model_type"] in ("llama", "smollm3"):
         # llama.cpp interleaves the two values of each RoPE pair.

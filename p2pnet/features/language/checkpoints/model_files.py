@@ -21,7 +21,7 @@ _INDEX, _TEMPLATES = "model.safetensors.index.json", "additional_chat_templates"
 _MODULES, _PROMPTS = "modules.json", "config_sentence_transformers.json"
 TEXT_FILE_PATTERNS = (*FILES, _INDEX, f"{_TEMPLATES}/*.jinja", _MODULES, _PROMPTS, ADAPTER_CONFIG)
 IGNORED_WEIGHTS = ("consolidated", "adapter_model")  # prefixes of weight files to ignore
-FILE_BYTES_MAX = 64 << 20
+SMALL_FILE_BYTES_MAX = 64 << 20
 _TOKENIZER_CONFIG = "tokenizer_config.json"
 
 
@@ -107,8 +107,8 @@ def _check_embedding(path: Path) -> None:
 def read_text(path: Path) -> str | None:
     """A text file's content, or None if it does not exist; raises UsageError."""
     try:
-        if path.stat().st_size > FILE_BYTES_MAX:
-            raise UsageError(f"{path} is larger than {FILE_BYTES_MAX >> 20} MiB")
+        if path.stat().st_size > SMALL_FILE_BYTES_MAX:
+            raise UsageError(f"{path} is larger than {SMALL_FILE_BYTES_MAX >> 20} MiB")
         return decode_text(path.read_bytes())
     except FileNotFoundError:
         return None

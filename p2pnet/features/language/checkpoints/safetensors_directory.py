@@ -123,7 +123,7 @@ class Directory:
             )
         if scales := self._scales(name):
             self._block(name, scales)
-        elif dtype in _FP8 and any(map(self.config.get, dequantization.KEYS)):
+        elif dtype in _FP8 and any(map(self.config.get, dequantization.QUANT_KEYS)):
             raise SpecError(f"the checkpoint lacks the FP8 scales of {name}: is it complete?")
         return self._shape(name)
 

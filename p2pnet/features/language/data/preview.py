@@ -14,11 +14,11 @@ import numpy as np
 from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
-from p2pnet.client.training.data_sources import KEPT, TrainingData
+from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
 from p2pnet.data import hub as dataset_hub
 from p2pnet.data.arrays import Array
 from p2pnet.data.column_selection import ALL
-from p2pnet.data.corpora import TEXT, is_text
+from p2pnet.data.corpora import TEXT_PREFIX, is_text
 from p2pnet.data.corpus_files import Corpus, corpus_of, names_text_column, open_corpus
 from p2pnet.data.datasets import is_local
 from p2pnet.data.fitting import sample_limit, sequence_length
@@ -98,7 +98,7 @@ async def preview(
 
 async def _open(session: Session | None, ref: str) -> RecordSource | Corpus | None:
     """The records or documents that a reference names; None for other data."""
-    name = parse_reference(ref).place.removeprefix(KEPT)
+    name = parse_reference(ref).place.removeprefix(MEM_SCHEME)
     if is_text(ref) or is_local(ref) or session is None:
         return await cancellable(_open_files, ref)
     if dataset_hub.is_name(rows_of(ref)[0]) and not (await datasets.look_up(session, name))[0]:
@@ -109,7 +109,11 @@ async def _open(session: Session | None, ref: str) -> RecordSource | Corpus | No
 
 def _open_files(ref: str) -> RecordSource | Corpus | None:
     if is_text(ref):
-        return open_corpus(rows_of(ref)[0].removeprefix(TEXT)) if ref.startswith(TEXT) else None
+        return (
+            open_corpus(rows_of(ref)[0].removeprefix(TEXT_PREFIX))
+            if ref.startswith(TEXT_PREFIX)
+            else None
+        )
     named = with_files(parse_reference(ref))
     if names_text_column(named):
         return corpus_of(named)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from p2pnet.base.text import counted, printable
 
 SKIPPED, SHORTENED, CHANGED = "skipped", "shortened", "changed"
-PLACES_MAX, FILES_MAX = 5000, 50  # per remark
+PLACES_MAX, FILES_NAMED_MAX = 5000, 50  # per remark
 PLACES_SHOWN = 8
 KEYS_MAX = 16
 
@@ -66,7 +66,7 @@ class Report:
         """Notes a remark on a record."""
         tally = self._tallies.setdefault(remark, _Tally())
         tally.count += 1
-        if tally.count <= PLACES_MAX and len(tally.first) < FILES_MAX:
+        if tally.count <= PLACES_MAX and len(tally.first) < FILES_NAMED_MAX:
             tally.first.setdefault(place[:2], []).append(place.number)
 
     def add_unused(self, keys: list[str]) -> None:

@@ -28,7 +28,7 @@ from p2pnet.features.language.data.records import TEXT, form_of
 from p2pnet.features.language.data.report import Place
 
 JSON, CSV, PARQUET = JSON_SUFFIXES, (".csv", ".tsv"), ".parquet"
-SUFFIXES = (*JSON, *CSV, PARQUET)
+RECORD_SUFFIXES = (*JSON, *CSV, PARQUET)
 
 
 class Row(NamedTuple):

@@ -29,7 +29,7 @@ from p2pnet.base.redaction import public_name
 from p2pnet.base.text import printable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
-from p2pnet.data.arrays import SUFFIXES as TABLES
+from p2pnet.data.arrays import ARRAY_SUFFIXES as TABLES
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.downloads import URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.files import read_errors
@@ -44,7 +44,7 @@ from p2pnet.features.language.data.report import Place
 from p2pnet.features.language.data.rows import (
     JSON,
     PARQUET,
-    SUFFIXES,
+    RECORD_SUFFIXES,
     Row,
     are_record_columns,
     has_record_columns,
@@ -211,12 +211,12 @@ def _is_remote_table_of_records(url: str) -> bool:
 def _record_files(pattern: str) -> list[Path]:
     """The files that match a pattern, if they hold records; else none."""
     try:
-        found = map(Path, files_of(pattern, (*SUFFIXES, *COMPRESSED, *TABLES)))
+        found = map(Path, files_of(pattern, (*RECORD_SUFFIXES, *COMPRESSED, *TABLES)))
     except UsageError:
         if plain_suffix(Path(pattern)) in JSON:
             raise
         return []
-    paths = [path for path in found if plain_suffix(path) in (*SUFFIXES, *TABLES)]
+    paths = [path for path in found if plain_suffix(path) in (*RECORD_SUFFIXES, *TABLES)]
     # A .json file beside other data usually describes it.
     paths = [path for path in paths if plain_suffix(path) != ".json"] or paths
     return paths if paths and all(map(has_records, paths)) else []

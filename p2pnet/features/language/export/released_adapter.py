@@ -33,7 +33,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import States
 from p2pnet.vnode.state import decode_state, encode_state, model_digest
 
-BYTES_MAX = 1 << 30  # a release with a larger adapter exports only merged
+LORA_BYTES_MAX = 1 << 30  # a release with a larger adapter exports only merged
 _KEY_LABEL = b"p2pnet released adapter 1\0"  # the state's plain SHA-256 is public
 _TAG_BYTES = 16
 
@@ -101,7 +101,7 @@ class ReleasedAdapter:
             raise forged
         state = await session.fetch(states[self.key_vnode], release.state_url)
         try:
-            padded = await download_bytes(session, self.dataset, 2 * BYTES_MAX, "the adapter")
+            padded = await download_bytes(session, self.dataset, 2 * LORA_BYTES_MAX, "the adapter")
         except NotFoundError:
             raise NotFoundError(
                 f"no online peer stores the adapter of {release.name}: export it with --merge"
@@ -140,7 +140,7 @@ async def prepare_adapter(
 async def _describe(merge: Merge) -> tuple[ReleasedAdapter, bytes] | None:
     """A commit's adapter and its encoded weights; None if it is too large, or not for PEFT."""
     adapters, files = adapters_of(merge.graph), await files_of(merge.session, merge.graph)
-    if CONFIG not in files or sum(node.param_bytes for node in adapters.values()) > BYTES_MAX:
+    if CONFIG not in files or sum(node.param_bytes for node in adapters.values()) > LORA_BYTES_MAX:
         return None
     states = {node.id: merge.states[node.id] for node in adapters.values()}
     weights = await fetch_weights(merge.session, merge.network, states)

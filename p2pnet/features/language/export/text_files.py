@@ -29,7 +29,9 @@ _IDS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
 def exported_config(given: Mapping[str, Any], dtype: str) -> dict[str, Any]:
     """The config.json of a checkpoint that has only the text model, unquantized."""
-    config = {key: given[key] for key in without_name(given) if key not in dequantization.KEYS}
+    config = {
+        key: given[key] for key in without_name(given) if key not in dequantization.QUANT_KEYS
+    }
     config["dtype" if "dtype" in config else "torch_dtype"] = dtype
     return completed_config(config)
 

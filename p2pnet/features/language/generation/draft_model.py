@@ -25,11 +25,11 @@ from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.serving import LEASE_S_MAX
+from p2pnet.vnode.inference.serving import SERVING_LEASE_S_MAX
 from p2pnet.vnode.inference.top_logits import TopLogits
 
-LOADING_S = 0.5  # between polls while the node loads the model
-FAILED_S = 30.0  # before retrying after a failure
+LOAD_POLL_S = 0.5  # between polls while the node loads the model
+DRAFT_RETRY_S = 30.0  # before retrying after a failure
 DRAFT_S = 2.0  # a draft that takes longer is useless
 _TOP_LOGITS = TopLogits(best=256)  # the draft model samples among these
 BEHIND_MAX = 2 * DRAFT_TOKENS_MAX  # tokens that it may prefill while drafting
@@ -60,7 +60,7 @@ async def find_draft_model(
 
 
 def serve_locally(session: Session, name: str, tokenizer: Tokenizer) -> Load:
-    """A function that makes the user's own node serve a network for another LEASE_S_MAX.
+    """A function that makes the user's own node serve a network for another SERVING_LEASE_S_MAX.
 
     That function returns the route to the network, or None while it is still loading.
     """
@@ -162,7 +162,7 @@ class DraftModel:
         return text[max(0, -((self._context - len(text)) // half)) * half :]
 
     async def _keep_loaded(self) -> None:
-        self._load_at = loop_time() + LOADING_S
+        self._load_at = loop_time() + LOAD_POLL_S
         try:
             router = await self._load()
         except P2PNetError as error:
@@ -172,11 +172,11 @@ class DraftModel:
             if self._session is None:
                 self._context = router.graph.context_tokens
                 self._session = TextSession(router, together=True)
-            self._load_at = loop_time() + LEASE_S_MAX / 2
+            self._load_at = loop_time() + SERVING_LEASE_S_MAX / 2
 
     def _failed(self, why: str) -> None:
         """Disables drafting until the model is loaded again."""
-        self._session, self._load_at = None, loop_time() + FAILED_S
+        self._session, self._load_at = None, loop_time() + DRAFT_RETRY_S
         if why != self._problem and self._is_wanted:
             self._problem = why
             logger.warning("generating without the draft model %s: %s", self._name, why)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pnet.features.language.inference.graph_capture import Call, Dispatch, run_eagerly
-from p2pnet.features.language.kernels.attention import KEPT, SIZE_MAX, Attention, Heads
+from p2pnet.features.language.kernels.attention import CACHE_FIELDS, HEAD_SIZE_MAX, Attention, Heads
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Elementwise, Gate, Norm, activation
 from p2pnet.features.language.kernels.launch import Plan, floats
@@ -41,10 +41,10 @@ def kernel_forward(module: nn.Module) -> KernelForward | None:
     if isinstance(module, Add):
         return partial(_added, Elementwise(operator.add, 2))
     if isinstance(module, RotaryAttention | MultiheadAttention):
-        return _attention(module) if module.head_dim <= SIZE_MAX else None
+        return _attention(module) if module.head_dim <= HEAD_SIZE_MAX else None
     if isinstance(module, SharedKVAttention):
-        return _shared_attention(module) if module.head_dim <= SIZE_MAX else None
-    if isinstance(module, GatedDeltaNet) and max(module.sizes) <= SIZE_MAX:
+        return _shared_attention(module) if module.head_dim <= HEAD_SIZE_MAX else None
+    if isinstance(module, GatedDeltaNet) and max(module.sizes) <= HEAD_SIZE_MAX:
         recur = _DeltaNet(module)
         return _with_cache(1, lambda do, caches, x: do(recur, x, caches=caches))
     if isinstance(module, Experts):
@@ -206,7 +206,7 @@ class _CachedAttention:
         self, found: Array, x: Array
     ) -> tuple[Plan, Callable[[KVCacheBatch], None]]:
         (samples, tokens, _), heads = x.shape, self._attention.heads
-        kept, tables = np.empty((samples, KEPT), np.int64), list[tuple[int, object]]()
+        kept, tables = np.empty((samples, CACHE_FIELDS), np.int64), list[tuple[int, object]]()
 
         def bind(caches: KVCacheBatch) -> None:
             places = caches.places(samples, heads.keys, tokens, heads.size)

@@ -28,8 +28,8 @@ from p2pnet.features.language.kernels.launch import Plan, with_columns
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.hops.tensors import Array
 
-SIZE_MAX = 512  # the largest head size; a head is computed in registers
-KEPT = 5  # the integers that describe a sequence's cache, see `Attention.plan`
+HEAD_SIZE_MAX = 512  # the largest head size; a head is computed in registers
+CACHE_FIELDS = 5  # the integers that describe a sequence's cache, see `Attention.plan`
 _QUERIES = 6  # computed at once
 _KEYS_ASSUMED = 256  # the keys per query that `Plan.work` assumes
 _LOWEST = -3e38
@@ -82,7 +82,7 @@ class Attention:
     def plan(self, found: Array, x: Array, kept: Array) -> Plan:
         """Like `Operation.plan`.
 
-        `kept` is int64 [sequences, KEPT], filled before each run with the addresses of the keys and
+        `kept` is int64 [sequences, CACHE_FIELDS], set for each run to the addresses of the keys and
         values, their capacity, the first token's position, and the address of the RoPE table:
         float32 [tokens, turned], each token's cosines followed by its sines.
         """
@@ -99,7 +99,7 @@ class _Head:
 
     def __init__(self, code: Code, heads: Heads, kept: Memory, sequence: Value, head: Value):
         keys, values, room, self.begin, turns = (
-            (kept + (sequence * KEPT + field)).load() for field in range(KEPT)
+            (kept + (sequence * CACHE_FIELDS + field)).load() for field in range(CACHE_FIELDS)
         )
         before = head * room * heads.size
         self.keys, self.values = (code.memory(address, F32) + before for address in (keys, values))

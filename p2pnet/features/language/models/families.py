@@ -46,7 +46,8 @@ def text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
     if family not in DEFAULTS:
         return config
     shared = (
-        "tie_word_embeddings", "eos_token_id", "bos_token_id", "pad_token_id", *dequantization.KEYS,
+        "tie_word_embeddings", "eos_token_id", "bos_token_id", "pad_token_id",
+        *dequantization.QUANT_KEYS,
     )  # fmt: skip
     found = {**part, "model_type": family}
     dequantization.check_quantization(found)

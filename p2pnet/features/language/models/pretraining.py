@@ -24,7 +24,7 @@ from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 PADDING_MAX = 1024  # unused tokens, with which a vocabulary is rounded up for faster products
 
 # These describe the weights or the code of the model that the config came from.
-_NOT_INHERITED = (*dequantization.KEYS, "_name_or_path", "auto_map", "transformers.js_config")
+_NOT_INHERITED = (*dequantization.QUANT_KEYS, "_name_or_path", "auto_map", "transformers.js_config")
 
 
 def pretraining_files(config: Mapping[str, Any], tokenizer: Mapping[str, str]) -> dict[str, str]:

@@ -27,10 +27,10 @@ from jinja2.visitor import NodeTransformer
 
 from p2pnet.errors import SpecError
 
-SOURCE_CHARS_MAX = 1 << 20
+TEMPLATE_CHARS_MAX = 1 << 20
 CPU_S_MAX = 10.0
 # One value has about this many characters, plus a multiple of what the template was given.
-SIZE_MAX, SIZE_PER_INPUT = 1 << 22, 4
+VALUE_SIZE_MAX, SIZE_PER_INPUT = 1 << 22, 4
 BYTES_PER_SIZE = 64  # all values together have that many times as many bytes
 _LONG_TEXT, _LONG_TEXTS_WATCHED = 1024, 16  # characters; texts
 _ITEM_SIZE = 16  # of a number, and of a container without its items
@@ -53,7 +53,7 @@ class _Budget:
 
     def __init__(self, variables: Mapping[str, Any]) -> None:
         self._variables: Mapping[str, Any] | None = variables  # None: they have been measured
-        self._size_max, self._bytes = SIZE_MAX, 0
+        self._size_max, self._bytes = VALUE_SIZE_MAX, 0
         self._sizes: dict[int, tuple[int, object]] = {}  # by id; the reference keeps it unique
         self._long_texts = deque[str]()
         self._cpu_deadline = time.thread_time() + CPU_S_MAX
@@ -403,8 +403,8 @@ class Sandbox(ImmutableSandboxedEnvironment):
 
     def load(self, source: str) -> tuple[Template, set[str]]:
         """Returns a compiled template, and the variables that it reads."""
-        if len(source) > SOURCE_CHARS_MAX:
-            raise TemplateError(f"it has over {SOURCE_CHARS_MAX:,} characters")
+        if len(source) > TEMPLATE_CHARS_MAX:
+            raise TemplateError(f"it has over {TEMPLATE_CHARS_MAX:,} characters")
         tree = _Instrumenter().visit(self.parse(source))
         tree.set_environment(self)
         template = self.from_string(tree)

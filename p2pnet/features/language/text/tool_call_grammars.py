@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pnet.features.language.generation.constrained_decoding import embedded
 from p2pnet.features.language.text import xml_tool_calls
-from p2pnet.features.language.text.tool_calls import CALLS_MAX, TAG, TAGGED, CallFormat
+from p2pnet.features.language.text.tool_calls import TAG, TAGGED, TOOL_CALLS_MAX, CallFormat
 from p2pnet.features.language.text.xml_tool_calls import Schema
 
 _TEXT = r"TEXT: /(.|\n)*/"
@@ -44,7 +44,7 @@ def tool_call_grammar(
     before, between, after = map(
         _literal, (call_format.before, call_format.between, call_format.after)
     )
-    more = f"({between} call){{0,{CALLS_MAX - 1}}}" if many and call_format.several else ""
+    more = f"({between} call){{0,{TOOL_CALLS_MAX - 1}}}" if many and call_format.several else ""
     rules.append(f"calls: {before} call {more} {after}")
     if must:
         start = ["start: calls"]

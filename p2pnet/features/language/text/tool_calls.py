@@ -17,7 +17,7 @@ from p2pnet.features.language.text import xml_tool_calls
 
 Message = Mapping[str, Any]
 
-CALLS_MAX = 32  # per reply; further calls are dropped
+TOOL_CALLS_MAX = 32  # per reply; further calls are dropped
 _TOOLS_PROMPT = """You can call functions. These are there:
 <tools>
 {tools}
@@ -145,7 +145,9 @@ class CallReader:
         most: the maximum number of calls; further ones are dropped.
     """
 
-    def __init__(self, offered: Mapping[str, xml_tool_calls.Schema], most: int = CALLS_MAX) -> None:
+    def __init__(
+        self, offered: Mapping[str, xml_tool_calls.Schema], most: int = TOOL_CALLS_MAX
+    ) -> None:
         self._offered, self._most = offered, most
         self._text, self._ended = "", False  # the text that is not parsed yet
         self._found: list[str | CallPart] = []

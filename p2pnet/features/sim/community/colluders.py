@@ -30,8 +30,8 @@ from p2pnet.vnode.state import decode_state, encode_state
 INVENTED = "f" * 16  # a fingerprint that no machine has, or a version
 ROUND = "PNode/Round"
 _ODDS_MIN = 0.1  # the coalition's share of all standing, from which cheating seems worthwhile
-_LATE_S = 20.0  # the latest that an update is held back, unless the round is wrapping up
-_PAUSE_S = 5.0
+_HELD_BACK_S = 20.0  # the latest that an update is held back, unless the round is wrapping up
+_PAUSED_S = 5.0
 _CONTRADICTING_MIN = 3  # the fewest that contradict the referees together
 
 
@@ -150,12 +150,12 @@ class Colluder(MemberNode):
         if self.tactic is Tactic.NEVER_READY:
             if self._paused_until:  # a pause has made it load again
                 return RoundReply(fingerprint=self.capabilities().fingerprint).SerializeToString()
-            self._paused_until = now + _PAUSE_S
+            self._paused_until = now + _PAUSED_S
         elif self.tactic is Tactic.PAUSE_LATE and has_work:
-            if now > self._since.setdefault(request.base + request.replay.base, now) + _LATE_S:
-                self._paused_until = now + _PAUSE_S
+            if now > self._since.setdefault(request.base + request.replay.base, now) + _HELD_BACK_S:
+                self._paused_until = now + _PAUSED_S
         elif self.tactic is Tactic.CHEAT_AND_PAUSE and request.HasField("replay"):
-            self._paused_until = self._paused_until if is_for_accomplice else now + _PAUSE_S
+            self._paused_until = self._paused_until if is_for_accomplice else now + _PAUSED_S
         refusal = common_pb2.Refusal(code=DRAINING, detail="this peer has paused")
         return RoundReply(refusal=refusal).SerializeToString() * (now < self._paused_until)
 
@@ -179,7 +179,7 @@ class Colluder(MemberNode):
             reply.steps, reply.micro_batches = 0, self._polls % 2
             await asyncio.sleep(1.0)
             return
-        is_early = now < self._since.setdefault(true, now) + _LATE_S
+        is_early = now < self._since.setdefault(true, now) + _HELD_BACK_S
         waits = self.tactic is Tactic.CHEAT_LATE and self.has_standing and true not in self._sent
         if waits and is_early and self._wraps_up != request.after_step:
             reply.ClearField("unit")
@@ -209,7 +209,7 @@ class Colluder(MemberNode):
             elif self.tactic is Tactic.CHEAT_UPGRADING:
                 unit.software = INVENTED[1:]
             elif self.tactic is Tactic.CHEAT_AND_PAUSE:
-                self._paused_until = self.now() + _PAUSE_S
+                self._paused_until = self.now() + _PAUSED_S
         elif self.tactic is Tactic.WITHHOLD and self.has_standing:
             self.store.drop(unit.update.digest.hex())
         return self._signed(unit)

@@ -16,7 +16,7 @@ from p2pnet.dht import dht_events as ev
 from p2pnet.features.diloco.inner_loop import _micro_batches
 from p2pnet.features.governance.community_policy import CommunityPolicy
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import REFRESH_S
+from p2pnet.features.governance.service_policy import LIST_REFRESH_S
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.hops.peers import MemberView
@@ -37,7 +37,7 @@ from p2pnet.vnode.executor import ComputePool
 T = TypeVar("T")
 
 FINGERPRINT = "0" * 16  # of all simulated machines
-NOTICE_S = 5.0  # the failure detector's delay
+DETECTION_S = 5.0  # the failure detector's delay
 _SURROUND_S = 1.0  # until new DHT peers are in routing tables
 _GOSSIP_S = 2.0  # until a changed member record is known
 
@@ -77,7 +77,7 @@ class Roster:
     def kill(self, node: MemberNode) -> None:
         """Kills a node's process, which the others notice later."""
         node.machine.kill()
-        self._world.after(NOTICE_S, self._failed, node)
+        self._world.after(DETECTION_S, self._failed, node)
 
     def _failed(self, node: MemberNode) -> None:
         self._set(node, State.FAILED)
@@ -189,12 +189,12 @@ class MemberNode(SimulatedPNode):
 
     async def _follow_charter(self, draw: Callable[[], float]) -> None:
         """Like `ServicePolicy.run`, which needs trio."""
-        due = self.now() + REFRESH_S * (1 + draw() / 2)
+        due = self.now() + LIST_REFRESH_S * (1 + draw() / 2)
         while True:
             await asyncio.sleep(_GOSSIP_S)
             if self.now() >= due or self.policy.follow_hints(self.now()):
                 await self.policy.refresh()
-                due = self.now() + REFRESH_S * (1 + draw() / 2)
+                due = self.now() + LIST_REFRESH_S * (1 + draw() / 2)
 
 
 class _Dht(NodeDht):

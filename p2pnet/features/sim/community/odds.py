@@ -26,7 +26,7 @@ from p2pnet.features.verification.standings import Standings
 from p2pnet.graph.draft import UPDATES_VERIFIED_MIN
 from p2pnet.v1 import records_pb2
 
-TRUSTED = 5
+TRUSTED_NODES = 5
 _SILENCED = 0.25  # the share of honest verifiers that an attacker keeps from answering
 _SLOW = 1e-6  # samples per second
 _TRUE, _FALSE = b"true", b"false"
@@ -88,7 +88,7 @@ class Rounds:
     ) -> None:
         self.counts = Counts()
         self._rng, self._all = rng, [str(number) for number in range(peers)]
-        self._trusted = tuple(self._all[:TRUSTED])
+        self._trusted = tuple(self._all[:TRUSTED_NODES])
         self._colluders = dict.fromkeys(self._all[peers - round(share * peers) :])
         self._reputation = Reputation()
         self._slow = dict.fromkeys(self._all[: round(slow * peers)], _SLOW)
@@ -99,7 +99,7 @@ class Rounds:
         )
         verifier = SimpleNamespace(
             reputation=self._reputation,
-            standings=SimpleNamespace(table=_Unlimited(self.counts, self._all[TRUSTED:])),
+            standings=SimpleNamespace(table=_Unlimited(self.counts, self._all[TRUSTED_NODES:])),
             community=lambda: community,
         )
         roster = SimpleNamespace(

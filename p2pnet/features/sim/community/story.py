@@ -12,24 +12,24 @@ import numpy as np
 
 from p2pnet.errors import NotFoundError, P2PNetError
 from p2pnet.features.sim.community.colluders import Tactic
-from p2pnet.features.sim.community.swarm import NAME, TRUSTED, CommunitySwarm
+from p2pnet.features.sim.community.swarm import COMMUNITY_NAME, TRUSTED_NODES, CommunitySwarm
 from p2pnet.features.sim.community.users import User
 from p2pnet.features.sim.scenario import Report, share
 from p2pnet.records.keyspace import network_key
 from p2pnet.testing.environment.world import World
 
 MODEL = "model"
-STEPS = 2  # of a round
+INNER_STEPS = 2  # of a round
 SPEC = {
     "name": MODEL,
     "inputs": {"x": {"shape": [8], "dtype": "float32"}},
     "nodes": [{"id": "fc", "type": "Linear", "config": {"in_features": 8, "out_features": 4}}],
     "loss": {"id": "loss", "type": "CrossEntropyLoss"},
     "optimizer": {"type": "SGD", "lr": 0.05},
-    "rounds": {"steps": STEPS},
+    "rounds": {"steps": INNER_STEPS},
     "batch_max": 1024,
 }
-ROUND_S_MAX = 180.0
+COMMIT_GAP_S_MAX = 180.0
 _SAMPLES, _SHARE, _SLOTS = 1024, 4, 64
 _READERS, _READ_S = 16, 10.0
 _ASK_S = 5.0  # between a user's questions
@@ -60,7 +60,7 @@ class Story:
             list(Tactic)[int(options["first_tactic"]) - 1 : int(options["last_tactic"])],
         )
         self._world, self._observer = world, self._swarm.observer
-        self._batch_size = _SHARE * min(_SLOTS, TRUSTED + untrusted)
+        self._batch_size = _SHARE * min(_SLOTS, TRUSTED_NODES + untrusted)
         rng = np.random.default_rng(0)
         y = rng.integers(0, 4, _SAMPLES)
         x = rng.standard_normal((_SAMPLES, 8)).astype(np.float32)
@@ -140,8 +140,8 @@ class Story:
         rounds, since = self._observer.rounds, self._world.now
         wanted = len(rounds) + self._rounds
         while len(rounds) < wanted:
-            if self._world.now - max(since, rounds[-1].at_s if rounds else 0.0) > ROUND_S_MAX:
-                raise _StuckError(f"{failure}: none was committed for {ROUND_S_MAX:g} s")
+            if self._world.now - max(since, rounds[-1].at_s if rounds else 0.0) > COMMIT_GAP_S_MAX:
+                raise _StuckError(f"{failure}: none was committed for {COMMIT_GAP_S_MAX:g} s")
             await asyncio.sleep(1.0)
 
     async def _use_release(self, user: User) -> tuple[str, bytes]:
@@ -166,7 +166,7 @@ class Story:
             except P2PNetError:
                 answer = b""
             if answer and answer != self._released[1]:
-                self._observer.violated("an answer is not the release's", NAME)
+                self._observer.violated("an answer is not the release's", COMMUNITY_NAME)
             if self._has_majority:
                 self._answered.append(bool(answer))
 

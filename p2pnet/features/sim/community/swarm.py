@@ -21,7 +21,7 @@ from p2pnet.features.sim.community.members import MemberNode, Roster
 from p2pnet.features.sim.community.observer import Observer
 from p2pnet.features.sim.community.sybils import Sybils
 from p2pnet.features.sim.community.users import MemberSession, User
-from p2pnet.features.sim.sample_networks import OWNER
+from p2pnet.features.sim.sample_networks import OWNER_KEY
 from p2pnet.features.sim.swarm_builder import fill_routing_tables
 from p2pnet.features.sim.training_swarm import ErrorCollector
 from p2pnet.hops.frames import Request
@@ -34,12 +34,12 @@ from p2pnet.testing.environment.world import Machine, World
 from p2pnet.testing.nodes.rpc import clocks_of
 from p2pnet.v1 import pnode_pb2
 
-NAME = "club"
-TRUSTED = 5
+COMMUNITY_NAME = "club"
+TRUSTED_NODES = 5
 SPEED = 8.0  # samples per second
 _SHARING = 8  # one in this many untrusted nodes has another in its subnet
 _FAST, _SLOW = 8.0, 1 / 16  # a colluder's machine, relative to the others
-_LOOK_S = 5.0  # how often a colluder checks whether it was caught
+_CHECK_CAUGHT_S = 5.0  # how often a colluder checks whether it was caught
 _PATIENCE_S = 90.0  # how long a returning colluder waits for standing in its old subnet
 
 
@@ -98,7 +98,7 @@ class CommunitySwarm:
         self, act: Callable[[User], Coroutine[Any, Any, None]], *, governor: bool
     ) -> Any:
         """Runs a user's program, and returns its task. The user's node cannot answer by itself."""
-        machine = self.world.machine(key=OWNER if governor else None)
+        machine = self.world.machine(key=OWNER_KEY if governor else None)
         user = User(machine, self._router, self._directory / str(machine.number))
         return ProcessLoop(machine, self.errors).create_task(act(user))
 
@@ -108,18 +108,20 @@ class CommunitySwarm:
         return [*dict.fromkeys((*self.errors, *errors)), *self.observer.violations.values()]
 
     def _found(self) -> None:
-        machines = [self.world.machine() for _ in range(TRUSTED)]
+        machines = [self.world.machine() for _ in range(TRUSTED_NODES)]
         trusted = tuple(machine.peer_id for machine in machines)
         self.observer.trusted |= dict.fromkeys(trusted)
-        governors = [OWNER.public_key]
-        self.community_id = service_id_of(NAME, 1, governors, WALL_MS)
+        governors = [OWNER_KEY.public_key]
+        self.community_id = service_id_of(COMMUNITY_NAME, 1, governors, WALL_MS)
         changes = Changes(
             community=self.community_id,
             trust=trusted,
             access={"train": "owner"},
             verifiers=self._verifiers,
         )
-        charter = charter_actions.begin(NAME, governors, 1, OWNER, WALL_MS, changes=changes)
+        charter = charter_actions.begin(
+            COMMUNITY_NAME, governors, 1, OWNER_KEY, WALL_MS, changes=changes
+        )
         self._pin = Pin(self.community_id, charter)
         self.trusted = [self._start(MemberNode, machine) for machine in machines]
         self._router = self._start(MemberNode, self.world.machine(), 0.0)
@@ -180,12 +182,12 @@ class CommunitySwarm:
         elif colluder.peer_id in self.observer.caught:
             self._replace(colluder, self._beside(colluder.machine), self.world.now + _PATIENCE_S)
         else:
-            self.world.after(_LOOK_S, self._watch, colluder, moves_at)
+            self.world.after(_CHECK_CAUGHT_S, self._watch, colluder, moves_at)
 
     def _replace(self, old: Colluder, machine: Machine, moves_at: float | None) -> None:
         self.roster.kill(old)
         new = self._collude(old.tactic, machine)
         self.roster.add(new, announce=True)
-        for other in self._rng.sample(self.running_nodes(), TRUSTED):
+        for other in self._rng.sample(self.running_nodes(), TRUSTED_NODES):
             new.dht.meet(other.machine)
-        self.world.after(_LOOK_S, self._watch, new, moves_at)
+        self.world.after(_CHECK_CAUGHT_S, self._watch, new, moves_at)

@@ -23,11 +23,11 @@ from p2pnet.testing.environment.world import Machine, World
 from p2pnet.testing.nodes.gossip_node import GossipNode
 from p2pnet.v1 import common_pb2, gossip_pb2
 
-_SETTLE_S = 1.0
+_BEFORE_ATTACK_S = 1.0
 _DEAD = 2
 _TARGETS = 8  # honest members that a colluder contacts in each round
 _AHEAD = 1000  # added to the incarnation in forged member records
-_GRIND_MAX = 1_000_000
+_KEYS_TRIED_MAX = 1_000_000
 
 
 class _Collusion:
@@ -64,7 +64,7 @@ class _Collusion:
         here = position(victim.peer_id)
         places = sorted(position(peer.peer_id) for peer in self.honest)
         behind = places[(places.index(here) + 1) % len(places)]
-        for _ in range(_GRIND_MAX):
+        for _ in range(_KEYS_TRIED_MAX):
             key = KeyPair.from_seed(self.rng.randbytes(32))
             there = position(key.peer_id)
             if here < there < behind or (behind < here and (there > here or there < behind)):
@@ -138,7 +138,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
     """Runs the scenario."""
     collusion = _Collusion(report.nodes, report.seed, options)
     world = collusion.world
-    world.run_for(_SETTLE_S)
+    world.run_for(_BEFORE_ATTACK_S)
     before = sum(peer.machine.sent_bytes for peer in collusion.honest)
     collusion.begin()
     world.run_for(options["lasts_s"])

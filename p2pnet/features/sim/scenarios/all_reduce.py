@@ -23,7 +23,7 @@ from p2pnet.vnode.training.all_reduce import AllReduce, Send
 _VNODE = "fc"
 _WIDTH = 1024  # large enough to be partitioned among 100 replicas, like a real network
 _PACKET_BYTES = 1 << 16
-_LIMIT_S = 1e6
+_STEP_LIMIT_S = 1e6
 _OVERHEAD = 1.25  # allowed ratio of the step time to the analytic estimate
 
 
@@ -127,7 +127,7 @@ class _Step:
 def _run(report: Report, options: Mapping[str, float]) -> None:
     nodes = report.nodes
     step = _Step(nodes, report.seed, options)
-    step.world.run(lambda: len(step.done_s) == nodes, _LIMIT_S)
+    step.world.run(lambda: len(step.done_s) == nodes, _STEP_LIMIT_S)
     took_s = max(step.done_s.values(), default=0.0)
     transfer_s = 2 * options["mbytes"] * 8 / options["mbit_s"] * (nodes - 1) / nodes
     calculated_s = options["compute_s"] / nodes + transfer_s

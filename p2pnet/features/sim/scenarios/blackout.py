@@ -13,7 +13,7 @@ from functools import partial
 
 from p2pnet.base.keys import sha256
 from p2pnet.dht import dht_events as ev
-from p2pnet.features.sim.sample_networks import OWNER
+from p2pnet.features.sim.sample_networks import OWNER_KEY
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.features.sim.training_simulation import TrainingSimulation
@@ -29,7 +29,7 @@ _BEFORE_S = 10.0
 _LEAVE_S = 10.0
 _GOODBYE_S = 1.0
 _SAVE_S = 2.0
-_LOOK_S = 0.25
+_CHECK_EVERY_S = 0.25
 _CALL_TIMEOUT_S = 5.0
 
 
@@ -56,7 +56,7 @@ class Blackout(TrainingSimulation):
         for _ in range(nights):
             self.world.run_for(self.rng.uniform(0.5, 2.0) + self.rng.choice((0.0, 5.0)))
             # A lost message may delay the submission, and only a network that exists can return.
-            self.world.run(lambda: self.job.claims > 0, _LIMIT_S, every_s=_LOOK_S)
+            self.world.run(lambda: self.job.claims > 0, _LIMIT_S, every_s=_CHECK_EVERY_S)
             self._stop(self.peers)
             self.world.run_for(self.options["off_s"])
             away = self._away()
@@ -83,7 +83,7 @@ class Blackout(TrainingSimulation):
             columns=[records_pb2.Column(dtype="float32"), records_pb2.Column(dtype="int64")],
             created_at_ms=node.machine.wall_ms,
         )
-        dataset = self.dataset = sign_dataset(OWNER, about)
+        dataset = self.dataset = sign_dataset(OWNER_KEY, about)
         node.register(dataset, part)
         self.world.run_for(_CALL_TIMEOUT_S)
 
@@ -130,7 +130,7 @@ class Blackout(TrainingSimulation):
         self.world.run_for(self.options["over_s"])
 
     def _ready(self, report: Report, when: str) -> None:
-        took_s = self.world.run(lambda: not self._missing(), READY_S, every_s=_LOOK_S)
+        took_s = self.world.run(lambda: not self._missing(), READY_S, every_s=_CHECK_EVERY_S)
         if took_s is None:
             report.failures.append(f"{READY_S:g} s {when}: {self._missing()}")
         else:

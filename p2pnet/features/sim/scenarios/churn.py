@@ -22,7 +22,7 @@ from p2pnet.testing.nodes.gossip_node import GossipNode
 
 _DETECTED_S = 30.0  # every member must detect a failure within this time
 _SETTLED_S = 10.0  # a peer must be findable this long after it starts
-_TIMEOUT_S = 10.0
+_FIND_TIMEOUT_S = 10.0
 _NEAREST = 8  # a lookup must return this many of the nearest peers
 _UNUSED_IDS = 256  # the number of unused ids to look up
 _OFF_S_MIN = 5.0
@@ -143,7 +143,7 @@ class _Churn(Simulation):
             elif self._settled(sought) and self.up_since[sought.peer_id] <= since:
                 self._check_found(sought, result)
 
-        requester.dht.start(lambda op: ev.FindNode(op, peer_id, _TIMEOUT_S), done)
+        requester.dht.start(lambda op: ev.FindNode(op, peer_id, _FIND_TIMEOUT_S), done)
 
     def _settled(self, peer: Peer) -> bool:
         lasts_s = self.world.now - self.up_since[peer.peer_id]

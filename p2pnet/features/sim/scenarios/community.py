@@ -13,7 +13,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
     # Imported here because it loads gRPC and torch, which other scenarios do not need.
     from p2pnet.features.sim.community.colluders import Tactic
     from p2pnet.features.sim.community.story import Story
-    from p2pnet.features.sim.community.swarm import TRUSTED
+    from p2pnet.features.sim.community.swarm import TRUSTED_NODES
 
     if not 0 <= options["colluders"] <= 0.5:
         raise UsageError("colluders is a share of the untrusted nodes, from 0 to 0.5")
@@ -26,7 +26,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
     if not 1 <= options["first_tactic"] <= options["last_tactic"] <= len(Tactic):
         raise UsageError(f"first_tactic and last_tactic are numbers from 1 to {len(Tactic)}")
     world = World(report.seed)
-    Story(world, report.nodes - TRUSTED, options).play(report)
+    Story(world, report.nodes - TRUSTED_NODES, options).play(report)
     report.trace = world.trace
 
 

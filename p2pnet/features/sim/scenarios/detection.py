@@ -17,7 +17,7 @@ from p2pnet.testing.environment.world import World
 from p2pnet.testing.nodes.gossip_node import GossipNode
 
 _SETTLE_S = 3.0
-_IDLE_S = 4.0
+_QUIET_RUN_S = 4.0
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
@@ -44,8 +44,8 @@ def run(report: Report, options: Mapping[str, float]) -> None:
         peer.gossip.watchers.append(changed)
     world.run_for(_SETTLE_S)
     before = sum(world.wire.bytes.values())
-    world.run_for(_IDLE_S)
-    idle = (sum(world.wire.bytes.values()) - before) / _IDLE_S / nodes
+    world.run_for(_QUIET_RUN_S)
+    idle = (sum(world.wire.bytes.values()) - before) / _QUIET_RUN_S / nodes
     before, start = sum(world.wire.bytes.values()), world.now
     for peer in vanished:
         dead_since[peer.peer_id] = world.now

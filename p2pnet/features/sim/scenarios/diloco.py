@@ -37,7 +37,7 @@ from p2pnet.v1 import common_pb2
 
 _DETECTION_S = 12.0  # failure detection time
 _PROGRESS_S = 60.0  # interval between a worker's progress reports
-_RETRY_S = 5.0
+_ROUND_RETRY_S = 5.0
 _LEAST = 0.9  # minimum fraction of the computed samples that must count
 _HONEST_UPDATES = 3  # correct updates before a faulty worker turns
 _FALSE_MAX, _REPEATED_MAX = 0.03, 0.17  # upper bounds while no worker has a reputation
@@ -116,7 +116,7 @@ class _Swarm:
             name: self.workers[name].known for name in here if self.workers[name].repeats is None
         }
         if not speeds:
-            self.world.after(_RETRY_S, self._begin)
+            self.world.after(_ROUND_RETRY_S, self._begin)
             return
         shares = rounds.divide_batch(int(self.options["batch"]), speeds, most=len(speeds))
         self.number += 1
@@ -226,7 +226,7 @@ class _Swarm:
                     self._commit(core)
                 case GiveUp():
                     self.round = None
-                    self.world.after(_RETRY_S, self._begin)
+                    self.world.after(_ROUND_RETRY_S, self._begin)
         if not isinstance(event, Tick):
             self._wake()
 

@@ -29,12 +29,12 @@ from p2pnet.v1.vnode_pb2 import BlobChunk, ChunksRequest
 
 SCALE = 8192  # a chunk has 64 bytes
 FAULTS = ("forges", "stalls", "vanishes")
-COPIES_MAX, TIMES_MAX, REPEATED_BYTES_MAX = 3.0, 4.0, 32 << 20
+SENT_RATIO_MAX, TIMES_MAX, REPEATED_BYTES_MAX = 3.0, 4.0, 32 << 20
 TIMED_MAX = 64  # volunteers; with more, a chunk needs more hops to reach all
 _NETWORK = "0" * 32
-_RETRY_S = 2.0
+_FETCH_RETRY_S = 2.0
 # Llama 3 8B in 5.7 GB: each layer's seven projections, and the embedding and the head.
-LAYERS, _LAYER_MBYTES, _ENDS_MBYTES = 32, (10.2, 2.6, 2.6, 10.2, 35.9, 35.9, 35.9), (1051, 383)
+BLOCKS, _LAYER_MBYTES, _ENDS_MBYTES = 32, (10.2, 2.6, 2.6, 10.2, 35.9, 35.9, 35.9), (1051, 383)
 
 
 class _Community(Community):
@@ -80,7 +80,7 @@ class _Member(Process):
                     try:
                         await self.blobs.hold(ref, _NETWORK)
                     except RemoteError:
-                        await asyncio.sleep(_RETRY_S)
+                        await asyncio.sleep(_FETCH_RETRY_S)
 
         await all_of(fetch_some() for _ in range(self._run.at_once))
         self.done_s = self.machine.world.now
@@ -114,7 +114,7 @@ class Distribution(Simulation):
         self.community = _Community([machine.peer_id for machine in machines[:count]])
         mbytes = [options["mbytes"]]
         if layers := int(options["layers"]):
-            embedding, head = (each * layers / LAYERS for each in _ENDS_MBYTES)
+            embedding, head = (each * layers / BLOCKS for each in _ENDS_MBYTES)
             mbytes = [embedding, *_LAYER_MBYTES * layers, head]
         sizes = (round(each * 1e6 / SCALE) for each in mbytes)
         self.blobs = {sha256(data).hex(): data for data in map(self.rng.randbytes, sizes)}
@@ -141,7 +141,7 @@ class Distribution(Simulation):
         machine = member.machine
         if member.done_s is None:
             machine.kill()
-            self.world.after(_RETRY_S, machine.restart)
+            self.world.after(_FETCH_RETRY_S, machine.restart)
 
     def play(self, report: Report) -> None:
         world, copy_s = self.world, self._copy_s
@@ -177,7 +177,7 @@ class Distribution(Simulation):
         }
         wrong = sum(member.machine.disk["blobs"] != self.blobs for member in self._honest)
         report.expect(not wrong, f"{wrong} honest volunteers lack the right blobs")
-        report.expect(copies <= COPIES_MAX, f"the trusted nodes sent {copies:.1f} copies")
+        report.expect(copies <= SENT_RATIO_MAX, f"the trusted nodes sent {copies:.1f} copies")
         times = most_s / self._copy_s
         is_timely = times <= TIMES_MAX or len(self._members) > TIMED_MAX
         report.expect(is_timely, f"95 % have it after {times:.1f} times one copy's time")
@@ -207,10 +207,10 @@ SCENARIO = Scenario(
 )
 
 
-def base_seconds(volunteers: int = 100, layers: int = LAYERS, seed: int = 0) -> float:
+def base_seconds(volunteers: int = 100, layers: int = BLOCKS, seed: int = 0) -> float:
     """The time until the last volunteer has an 8B base, with no faults; infinity if one has not.
 
     With fewer `layers` it is extrapolated: volunteers fetch the states one after the other.
     """
     report = SCENARIO.play(volunteers, seed, {"layers": layers, "faulty": 0, "killed": 0})
-    return float(report.figures["last s"]) * LAYERS / layers
+    return float(report.figures["last s"]) * BLOCKS / layers

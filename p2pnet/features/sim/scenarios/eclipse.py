@@ -27,7 +27,7 @@ from p2pnet.testing.environment.world import Machine, World
 
 _NAME = "digits"
 _TIMEOUT_S = 20.0
-_SETTLE_S = 30.0
+_FILL_TABLES_S = 30.0
 _LIFE_S = 3600
 _VISITS = 40  # honest peers near the key that each Sybil contacts
 _GRIND_MAX = 4_000_000
@@ -97,9 +97,9 @@ class _Eclipse(Simulation):
     def play(self, report: Report) -> None:
         self._put()
         self._attack()
-        self.world.run_for(_SETTLE_S)
+        self.world.run_for(_FILL_TABLES_S)
         newcomer = self._join()
-        self.world.run_for(_SETTLE_S)
+        self.world.run_for(_FILL_TABLES_S)
         self._put()  # under attack
         sybil_ids = {sybil.peer_id: None for sybil in self.sybils}
         group_sizes: list[int] = []

@@ -22,7 +22,7 @@ _BASELINE_LIMIT_S = 600.0
 _LATER = 3.0  # wait this many baseline durations for the last jobs
 _IN_TIME = 2.0
 _IN_TIME_SHARE = 0.99
-_CANCEL_S = 5.0
+_CANCEL_AFTER_S = 5.0
 _MINUTE_S = 60.0
 
 
@@ -74,7 +74,7 @@ class _Jobs(TrainingSimulation):
             cut_every=5,
             orchestrators=(self.rng.choice(up),),
         )
-        self.world.after(_CANCEL_S, self._cancel, job)
+        self.world.after(_CANCEL_AFTER_S, self._cancel, job)
         return job
 
     def _cancel(self, job: Job) -> None:
@@ -83,7 +83,7 @@ class _Jobs(TrainingSimulation):
             self.swarm.cancel(job)
             if not self.swarm.controllers(job):
                 return
-        self.world.after(_CANCEL_S, self._cancel, job)
+        self.world.after(_CANCEL_AFTER_S, self._cancel, job)
 
     # Sessions
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from p2pnet.testing.nodes.pnode import LogNode
 
 _LOG_REPLICAS = 3
-_PAUSE_S = 0.3  # mean time between a writer's attempts
+_WRITE_EVERY_S = 0.3  # mean time between a writer's attempts
 _GRAPH = b"{}"
 _STORM_PAUSE_S = 0.06
 _DIE_ON_DECISION = 0.2  # probability that a writer dies on learning that its entry is decided
@@ -51,7 +51,7 @@ class _Writer:
         self._later()
 
     def _later(self) -> None:
-        pause_s = self._rng.expovariate(1.0 / _PAUSE_S)
+        pause_s = self._rng.expovariate(1.0 / _WRITE_EVERY_S)
         self._node.machine.after(pause_s, lambda: self._node.begin(self._write()))
 
     async def _write(self) -> None:

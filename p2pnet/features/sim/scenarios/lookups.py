@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from p2pnet.base.keys import peer_id_bytes, peer_id_from_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.request_handler import REPLICAS
-from p2pnet.dht.wire import PEERS_MAX
+from p2pnet.dht.wire import SENT_PEERS_MAX
 from p2pnet.features.sim.byzantine_nodes import (
     MisroutingPeer,
     SilentPeer,
@@ -30,7 +30,7 @@ from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import World
 
 _TIMEOUT_S = 20.0
-_PAUSE_S = 0.05
+_LOOKUP_EVERY_S = 0.05
 _INVENTED = 200_000
 _INVENTED_NEAR = 400  # each reply samples from this many invented ids nearest to the key
 
@@ -54,7 +54,7 @@ class _Inventor:
             last = bisect_left(self._pool, ((target // size + 1) * size,))
             if last - first >= _INVENTED_NEAR:
                 break
-        chosen = self._rng.sample(self._pool[first:last], PEERS_MAX)
+        chosen = self._rng.sample(self._pool[first:last], SENT_PEERS_MAX)
         addr = f"/ip4/9.{self._rng.randrange(256)}.{self._rng.randrange(256)}.1/tcp/4001"
         return [PeerInfo(peer_id_from_bytes(raw), (addr,)) for _, raw in chosen]
 
@@ -74,7 +74,7 @@ class _Lookups(Simulation):
         self.requests: list[float] = []
         self.took_s: list[float] = []
         for number in range(int(options["lookups"])):
-            self.world.after(number * _PAUSE_S, self._look_up)
+            self.world.after(number * _LOOKUP_EVERY_S, self._look_up)
 
     def _corrupt(self, byzantine: list[Peer], counts: list[int]) -> None:
         silent, friends, _ = counts
@@ -114,7 +114,7 @@ class _Lookups(Simulation):
 
     def play(self, report: Report) -> None:
         wanted = int(self.options["lookups"])
-        self.world.run(lambda: self.lookups == wanted, wanted * _PAUSE_S + _TIMEOUT_S + 5.0)
+        self.world.run(lambda: self.lookups == wanted, wanted * _LOOKUP_EVERY_S + _TIMEOUT_S + 5.0)
         right = share(self.right, wanted)
         hops, requests = quantile(self.hops, 0.99), quantile(self.requests, 0.99)
         report.figures = {

@@ -15,8 +15,8 @@ from p2pnet.features.sim.faults import Faults, random_clock, random_world
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.training_simulation import TrainingSimulation
 
-_NODES_MIN = 5
-_PAUSE_S = 0.7  # between two faults, on average
+_SWARM_MIN = 5
+_FAULT_EVERY_S = 0.7  # between two faults, on average
 
 
 class _Storm(TrainingSimulation):
@@ -26,7 +26,7 @@ class _Storm(TrainingSimulation):
         wrong = rng.random() < 0.5
         super().__init__(
             world,
-            min(rng.randint(_NODES_MIN, nodes) for _ in range(2)),
+            min(rng.randint(_SWARM_MIN, nodes) for _ in range(2)),
             options,
             clock=lambda number: random_clock(rng, wrong=wrong),
             gossip=rng.random() < options["gossip"],
@@ -59,7 +59,7 @@ class _Storm(TrainingSimulation):
             byzantine = ByzantineOrchestrator(self.rng.choice(self.swarm.nodes), self.job)
         end = self.world.now + self.options["storm_s"]
         while self.world.now < end:
-            self.world.run_for(self.rng.expovariate(1.0 / _PAUSE_S))
+            self.world.run_for(self.rng.expovariate(1.0 / _FAULT_EVERY_S))
             if self.rng.random() < self.options["faults"]:
                 self.faults.inject()
             elif self.rng.random() < self.options["drains"]:
@@ -83,7 +83,7 @@ SCENARIO = Scenario(
     "training under all kinds of random faults: one history, and do jobs finish?",
     _Storm.run,
     nodes=8,
-    nodes_min=_NODES_MIN,
+    nodes_min=_SWARM_MIN,
     nodes_max=64,
     options={
         "storm_s": 12.0,

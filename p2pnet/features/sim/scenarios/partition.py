@@ -17,7 +17,7 @@ from p2pnet.testing.environment.world import Machine, World
 
 _BEGIN_S = 3.0
 _ONE_LEADER_S = 30.0
-_LIMIT_S = 300.0
+_PARTITION_LIMIT_S = 300.0
 _HALVES, _ALONE, _RING, _ASYMMETRIC, _PAIR = range(5)
 
 
@@ -46,7 +46,7 @@ class _Partition(TrainingSimulation):
         took_s = self.world.run(self._has_one_leader, _ONE_LEADER_S, every_s=0.2)
         report.expect(took_s is not None, f"{_ONE_LEADER_S:g} s after healing, no single leader")
         report.figures["one view after s"] = took_s if took_s is not None else -1.0
-        done_s = self.finish(report, _LIMIT_S)
+        done_s = self.finish(report, _PARTITION_LIMIT_S)
         report.figures["done after s"] = done_s if done_s is not None else -1.0
 
     def _has_one_leader(self) -> bool:

@@ -16,7 +16,7 @@ from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import World
 from p2pnet.testing.nodes.gossip_node import GossipNode
 
-_SETTLE_S = 2.0
+_BEFORE_PAUSE_S = 2.0
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
@@ -71,8 +71,8 @@ def run(report: Report, options: Mapping[str, float]) -> None:
         peer.gossip.watchers.append(changed)
         count_accusations(peer.gossip)
     for peer in pausing:
-        world.after(_SETTLE_S + rng.uniform(0.0, options["pause_s"] / 2), pause, peer)
-    world.run_for(_SETTLE_S + options["lasts_s"])
+        world.after(_BEFORE_PAUSE_S + rng.uniform(0.0, options["pause_s"] / 2), pause, peer)
+    world.run_for(_BEFORE_PAUSE_S + options["lasts_s"])
     report.trace = world.trace
     report.figures = {
         "pausing": len(pausing),

@@ -14,7 +14,7 @@ from p2pnet.features.sim.training_simulation import TrainingSimulation
 
 _LEASES_S = 20.0  # two leases: one must have won by then
 _SUSPECTED_S = (5.0, 10.0)  # must end: a node that sees too few hosts cannot place the network
-_LIMIT_S = 120.0
+_RUN_LIMIT_S = 120.0
 _MOVES_MAX = 2  # per VNode
 
 
@@ -53,13 +53,13 @@ class _Race(TrainingSimulation):
                 self.kill(machines[0])
         began_s = self.world.now
         self.world.run(
-            lambda: self.job.done or self.world.now > began_s + _LEASES_S, _LIMIT_S, every_s=0.2
+            lambda: self.job.done or self.world.now > began_s + _LEASES_S, _RUN_LIMIT_S, every_s=0.2
         )
         busy = [state.term for state in self.swarm.controllers(self.job).values() if state.ready]
         winners = busy.count(max(busy, default=0))
         has_winner = winners <= 1 and (self.job.done or bool(busy))
         report.expect(has_winner, f"{_LEASES_S:g} s later nobody has won")
-        self.finish(report, _LIMIT_S)
+        self.finish(report, _RUN_LIMIT_S)
         moves_max = _MOVES_MAX + (not self.submitted_twice)  # one more if a host has died
         for vnode, times in self.job.relocated.items():
             report.expect(times <= moves_max, f"{vnode} was moved {times} times")

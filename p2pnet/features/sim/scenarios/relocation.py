@@ -13,7 +13,7 @@ from p2pnet.features.sim.training_simulation import TrainingSimulation
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import Machine, World
 
-_BEGIN_S = 5.0
+_BEFORE_MOVE_S = 5.0
 _BETWEEN_KILLS_S = 30.0
 
 
@@ -36,7 +36,7 @@ class _Relocation(TrainingSimulation):
                 orchestrators=(number % nodes,),
             )
         kills = round(nodes * options["kills"])
-        self.world.run_for(_BEGIN_S)
+        self.world.run_for(_BEFORE_MOVE_S)
         first = self._kill(kills)
         self.world.run_for(_BETWEEN_KILLS_S)
         self._kill(kills)

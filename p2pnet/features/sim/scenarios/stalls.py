@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from p2pnet.testing.nodes.pnode import SimulatedPNode
 
 _BEGIN_S = 3.0
-_LIMIT_S = 400.0
-_POLL_S = 0.1
+_STALLS_LIMIT_S = 400.0
+_STALL_POLL_S = 0.1
 
 
 class _Stalls(TrainingSimulation):
@@ -56,7 +56,7 @@ class _Stalls(TrainingSimulation):
             self.say(f"woken: {[node.machine.number for node in stalled]}")
             self._watch(stalled)
             self.world.run_for(self.options["stall_s"])
-        self.finish(report, _LIMIT_S)
+        self.finish(report, _STALLS_LIMIT_S)
         if self.dropped_s:
             report.figures["woken and dropped after s, at most"] = max(self.dropped_s)
             report.figures["woken that had to drop"] = len(self.dropped_s)
@@ -87,7 +87,7 @@ class _Stalls(TrainingSimulation):
                     del waiting[node]
                     self.dropped_s.append(self.world.now - since)
             if waiting:
-                self.world.after(_POLL_S, poll)
+                self.world.after(_STALL_POLL_S, poll)
 
         poll()
 

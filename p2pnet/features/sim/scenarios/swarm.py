@@ -37,11 +37,11 @@ _BOOTSTRAP = 2
 _NAMES = ("ant", "bee", "cat")  # names of networks; several authors put records under each
 _SAVE_S = 2.0
 _KEPT_TTL_S = 30
-_TIMEOUT_S = 6.0
-_HUNG_S = _TIMEOUT_S + 3.0  # an operation that takes longer is considered hung
-_PAUSE_S = 0.2  # mean time between faults or operations
+_OP_TIMEOUT_S = 6.0
+_HUNG_S = _OP_TIMEOUT_S + 3.0  # an operation that takes longer is considered hung
+_EVENT_EVERY_S = 0.2  # mean time between faults or operations
 _ROUND_S = 0.5  # interval between recovery checks
-_FRESH_S = 3.0  # a record this recent may still be propagating
+_SPREADING_S = 3.0  # a record this recent may still be propagating
 
 
 class _Swarm:
@@ -77,7 +77,7 @@ class _Swarm:
         end = self.world.now + self.options["storm_s"]
         work = [self._put, self._keep, self._replay, self._get, self._get, self._find]
         while self.world.now < end:
-            self.world.run_for(self.rng.expovariate(1.0 / _PAUSE_S))
+            self.world.run_for(self.rng.expovariate(1.0 / _EVENT_EVERY_S))
             if self.rng.random() < self.options["faults"]:
                 self.faults.inject()
             elif running := self._running():
@@ -115,14 +115,14 @@ class _Swarm:
 
     def _put(self, peer: Peer) -> None:
         record = self._sign(peer, self.rng.choice(_NAMES), self.rng.randint(20, 3600))
-        self._start(peer, lambda op: ev.Put(op, record, _TIMEOUT_S), "put")
+        self._start(peer, lambda op: ev.Put(op, record, _OP_TIMEOUT_S), "put")
 
     def _replay(self, peer: Peer) -> None:
         """Puts an old record again, from any peer."""
         issued = self.ledger.issued(name_key(self.rng.choice(_NAMES)))
         if issued:
             record = self.rng.choice(issued)
-            self._start(peer, lambda op: ev.Put(op, record, _TIMEOUT_S), "replay")
+            self._start(peer, lambda op: ev.Put(op, record, _OP_TIMEOUT_S), "replay")
 
     def _keep(self, peer: Peer) -> None:
         self._keep_one(peer, self.rng.choice(_NAMES))
@@ -155,11 +155,11 @@ class _Swarm:
                 after = [(other.machine.boots, other.machine.phase) for other in self.peers]
                 self.records.after(key, due, result, whole=boots == after)
 
-        self._start(peer, lambda op: ev.Get(op, key, _TIMEOUT_S), "get", check)
+        self._start(peer, lambda op: ev.Get(op, key, _OP_TIMEOUT_S), "get", check)
 
     def _find(self, peer: Peer) -> None:
         other = self.rng.choice(self.peers)
-        self._start(peer, lambda op: ev.FindNode(op, other.peer_id, _TIMEOUT_S), "lookup")
+        self._start(peer, lambda op: ev.FindNode(op, other.peer_id, _OP_TIMEOUT_S), "lookup")
 
     def _start(
         self,
@@ -208,7 +208,9 @@ class _Swarm:
         target = KeyPair.from_seed(sha256(b"nobody %d" % self.rng.randrange(64))).peer_id
         for peer in self._running():
             others = [p.machine for p in self._running() if p is not peer]
-            result = peer.dht.ask(lambda op: ev.FindNode(op, target, _TIMEOUT_S), limit_s=_HUNG_S)
+            result = peer.dht.ask(
+                lambda op: ev.FindNode(op, target, _OP_TIMEOUT_S), limit_s=_HUNG_S
+            )
             named = [p.peer_id for p in result.closest] if isinstance(result, ev.Nodes) else []
             true = nearest(others, peer_id_bytes(target), len(others))
             if [p for p in named if p != peer.peer_id] != true:
@@ -218,10 +220,10 @@ class _Swarm:
     def _record_problem(self) -> str:
         requester = self.rng.choice(self._running())
         for name in _NAMES:
-            key, since = name_key(name), self.world.now - _FRESH_S
+            key, since = name_key(name), self.world.now - _SPREADING_S
             due = self.records.before(key, requester)
             result = requester.dht.ask(
-                partial(ev.Get, key=key, timeout_s=_TIMEOUT_S), limit_s=_HUNG_S
+                partial(ev.Get, key=key, timeout_s=_OP_TIMEOUT_S), limit_s=_HUNG_S
             )
             if not isinstance(result, ev.Records):
                 return f"{requester.machine} can read nothing"

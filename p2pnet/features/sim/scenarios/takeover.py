@@ -15,17 +15,17 @@ from p2pnet.features.sim.training_simulation import TrainingSimulation
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.testing.environment.world import Machine, World
 
-_LATE_S = (1.0, 6.0)  # range of the failure detection delay
+_NOTICED_S = (1.0, 6.0)  # range of the failure detection delay
 _POLL_S = 0.5  # the membership model's polling interval
 _TAKEOVER_S = 10.0  # the time allowed for a takeover after the lease expires
-_LIMIT_S = 120.0
+_RUN_LIMIT_S = 120.0
 
 
 class _Crash(TrainingSimulation):
     """One run, in which the orchestrator crashes before or after its effect number `point`."""
 
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        super().__init__(World(seed), nodes, options, late_s=_LATE_S)
+        super().__init__(World(seed), nodes, options, late_s=_NOTICED_S)
         self.point, self.after = round(options["point"]), bool(options["after"])
         self.points = 0  # the number of crash points passed
         self.died = ""
@@ -51,9 +51,9 @@ class _Crash(TrainingSimulation):
 
     def play(self, report: Report) -> None:
         self.swarm.submit(steps=round(self.options["steps"]), cut_every=2)
-        self.finish(report, _LIMIT_S)
+        self.finish(report, _RUN_LIMIT_S)
         for took_s in self.takeover_s:
-            limit_s = _LATE_S[1] + _POLL_S + _TAKEOVER_S
+            limit_s = _NOTICED_S[1] + _POLL_S + _TAKEOVER_S
             report.expect(took_s <= limit_s, f"taken over {took_s:.1f} s after the death")
 
 

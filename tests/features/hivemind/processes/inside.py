@@ -25,9 +25,9 @@ from p2pnet.features.hivemind.experts.uids import experts_of
 from p2pnet.features.hivemind.swarm.dht_storage import (
     COUNT_S,
     ENTRY_BYTES,
+    ITEM_BYTES_MAX,
     SUBKEY_BYTES_MAX,
     TTL_S_MAX,
-    VALUE_BYTES_MAX,
     BoundedStorage,
     Readable,
 )
@@ -53,7 +53,7 @@ def key(number: int) -> DHTID:
 
 def check_garbage_is_refused_and_valid_values_are_stored() -> None:
     held = BoundedStorage(ROOM)
-    for bad in (GARBAGE, b"", pack("x" * VALUE_BYTES_MAX), 7, None):
+    for bad in (GARBAGE, b"", pack("x" * ITEM_BYTES_MAX), 7, None):
         assert not held.store(key(1), bad, SOON), bad
         assert not held.store_subkey(key(2), "a", bad, SOON), bad
     assert held.get(key(1)) is None

@@ -14,7 +14,7 @@ from swarm import START_S
 from swarm import run as run_command
 from world import Gateway, Stock, StockError, World, preloaded_fork_server, until_observed
 
-from p2pnet.features.hivemind.swarm.dht_entries import VALID_S
+from p2pnet.features.hivemind.swarm.dht_entries import ENTRY_VALID_S
 
 pytestmark = pytest.mark.more
 
@@ -96,7 +96,7 @@ def test_garbage_and_floods_of_strangers(setup: Setup) -> None:
 
     def outlived() -> bool:  # the other record, which is renewed constantly
         assert client.experts([GOOD]) == [gateway.peer_id]
-        return time.monotonic() - began > 1.5 * VALID_S
+        return time.monotonic() - began > 1.5 * ENTRY_VALID_S
 
     until_observed(outlived, START_S, "the record would have run out")
     assert client.experts([UID]) == [gateway.peer_id]

@@ -69,7 +69,7 @@ async def said(*frames, refuse="", hangs_up=True):
     return len(sizes), uids, writer.said()
 
 async def reading():
-    server_shell.READ_S = 0.05
+    server_shell.READ_CALL_S = 0.05
     call = frame(runtime_pb2.ExpertRequest(uid="a.0").SerializeToString())
     return {
         "good": await said(call, call, END),
@@ -158,7 +158,7 @@ async def holding():
         await ended(one)
     return told
 
-server_shell.DRAIN_S = 0.05
+server_shell.REFUSAL_S = 0.05
 told = {"holding": asyncio.run(holding()), "reading": asyncio.run(reading())}
 print(json.dumps(told))
 """

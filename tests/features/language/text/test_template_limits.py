@@ -27,7 +27,7 @@ def repeated(first: str, step: str, times: int = 24) -> str:
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(template_sandbox, "SIZE_MAX", 20_000)
+    monkeypatch.setattr(template_sandbox, "VALUE_SIZE_MAX", 20_000)
 
 
 @pytest.mark.parametrize(
