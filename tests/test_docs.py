@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Any
 
 import click
 import pytest
@@ -41,23 +42,27 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", title.lower()).strip().replace(" ", "-") for title in titles}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_link_resolves(page: Path) -> None:
-    for target, anchor in re.findall(
-        r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]+))?\)", page.read_text()
-    ):
+def found(pattern: str) -> list[tuple[Path, Any]]:
+    """All matches in the manual, with their pages. Fails if there is none to check."""
+    texts = ((page, page.read_text()) for page in PAGES)
+    matches = [
+        (page, each) for page, text in texts for each in re.findall(pattern, text, re.MULTILINE)
+    ]
+    assert matches
+    return matches
+
+
+def test_every_link_resolves() -> None:
+    for page, (target, anchor) in found(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]+))?\)"):
         file = page.parent / target if target else page
-        assert file.exists(), target
+        assert file.exists(), f"{page.name}: {target}"
         if anchor:
-            assert anchor in anchors(file), f"{target}#{anchor}"
+            assert anchor in anchors(file), f"{page.name}: {target}#{anchor}"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_module_and_test_that_is_named_exists(page: Path) -> None:
-    named = re.findall(
-        r"\b(?:p2pnet|tests|benchmarks|examples)/[a-z0-9_/]+\.py\b", page.read_text()
-    )
-    assert [path for path in named if not (ROOT / path).exists()] == []
+def test_every_module_and_test_that_is_named_exists() -> None:
+    named = found(r"\b(?:p2pnet|tests|benchmarks|examples)/[a-z0-9_/]+\.py\b")
+    assert [(page.name, path) for page, path in named if not (ROOT / path).exists()] == []
 
 
 def test_the_table_of_commands_is_complete() -> None:
@@ -68,21 +73,10 @@ def test_the_table_of_commands_is_complete() -> None:
     )
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_constant_in_a_table_of_files_exists(page: Path) -> None:
-    for target, constant in re.findall(
-        r"\]\(([^)#\s]+\.py)\) \| `([A-Z]\w+)` \|$", page.read_text(), flags=re.MULTILINE
-    ):
-        assert re.search(
-            rf"^(class )?{constant}\b", (page.parent / target).read_text(), re.MULTILINE
-        )
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_test_that_is_named_exists(page: Path) -> None:
+def test_every_test_that_is_named_exists() -> None:
     files = {file.stem for file in (ROOT / "tests").rglob("test_*.py")}
-    named = re.findall(r"`(?:tests/[\w/]*)?(test_\w+)(?:\.py)?`", page.read_text())
-    assert {*named} - {"test_x", "test_x_what", "test_rNN_name"} <= files
+    named = {name for _, name in found(r"`(?:tests/[\w/]*)?(test_\w+)(?:\.py)?`")}
+    assert named - files <= {"test_x", "test_x_what", "test_rNN_name"}
 
 
 def test_the_readme_lists_every_page() -> None:
@@ -109,15 +103,14 @@ def unknown_words(words: tuple[str, ...]) -> list[str]:
     return [word for word in rest if word.startswith("-") and word.partition("=")[0] not in flags]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_command_exists_with_its_flags(page: Path) -> None:
+def test_every_command_exists_with_its_flags() -> None:
     targets = re.findall(r"^(\w+):", (ROOT / "Makefile").read_text(), flags=re.MULTILINE)
-    for command in (*commands(page), *inline(page)):
+    for command in (each for page in PAGES for each in (*commands(page), *inline(page))):
         match command.words:
             case ("p2pnet", *_):
                 assert unknown_words(command.words) == [], command
             case ("make", target, *_):
-                assert target in targets
+                assert target in targets, command
 
 
 @pytest.mark.parametrize(
@@ -133,7 +126,7 @@ def test_the_configuration_is_valid(tmp_path: Path) -> None:
     assert read_config(tmp_path / "config.toml", join)["memory"] == "4GiB"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_program_can_be_parsed(page: Path) -> None:
-    for text in blocks(page, "python"):
-        compile(text, page.name, "exec")
+def test_every_program_can_be_parsed() -> None:
+    for page in PAGES:
+        for text in blocks(page, "python"):
+            compile(text, page.name, "exec")

@@ -24,14 +24,11 @@ def read_errors(path: Path) -> Iterator[None]:
         raise UsageError(f"{path} cannot be read: {why}") from None
 
 
-def read_text(path: Path, bytes_max: int, advice: str = "") -> str:
-    """Reads a text file, with Unix line endings on every platform; raises UsageError.
-
-    `advice` is appended to the error for a file that is too large.
-    """
+def read_text(path: Path, bytes_max: int) -> str:
+    """Reads a text file, with Unix line endings on every platform; raises UsageError."""
     with read_errors(path):
         if (size_bytes := path.stat().st_size) > bytes_max:
-            raise UsageError(f"{path} has {size_bytes} bytes, the limit is {bytes_max}{advice}")
+            raise UsageError(f"{path} has {size_bytes} bytes, the limit is {bytes_max}")
         return decode_text(path.read_bytes()).replace("\r\n", "\n").replace("\r", "\n")
 
 

@@ -66,8 +66,8 @@ def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
         raise UsageError(f"label {first} is {what}: leave such samples out, or fill them")
     if all(map(_AMOUNT.fullmatch, words)):
         raise UsageError(
-            f"the label {words[0]!r} is a number with a unit: write it without, or with a word if "
-            "it is the name of a class"
+            f"the label {words[0]!r} is a number with a unit: remove the unit, or, if it "
+            "names a class, begin it with a letter"
         )
     order = {name: number for number, name in enumerate(names)}
     table = np.array([order[label] for label in texts], np.int64)

@@ -89,7 +89,7 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
             ) from None
 
     def label(line: int, cell: str) -> str:
-        """Returns a label cell; a number in Python's notation."""
+        """Returns a cell's label. A number is normalized, so that `1,5` becomes `1.5`."""
         if cell.isdecimal():
             return cell
         if not cell:

@@ -156,7 +156,7 @@ class Observers:
 # time to refute: as long as gossip takes to reach it and return (`refutation_s`).
 
 
-class Judge:
+class Referee:
     """Decides the state of accused members, from accusations and our own broken connections."""
 
     def __init__(self, me: str, config: GossipConfig, roster: Roster, watchers: Observers) -> None:

@@ -337,7 +337,7 @@ class Inquiries(Sender):
         """Gives a convicted member that replied more time to refute, and probes it again."""
         self._asked.pop(peer_id, None)
         self._table.answered(peer_id, now)
-        self.again(peer_id, now + self._table.judge.window_s() / 2)
+        self.again(peer_id, now + self._table.referee.window_s() / 2)
 
     def unanswered(self, request: PendingRequest, now: float) -> list[ev.MemberChanged]:
         """Handles a failed probe. A refused connection means failure; a timeout, another probe."""

@@ -10,6 +10,7 @@ import math
 import random
 from collections.abc import Container
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from p2pnet.gossip.gossip_events import GossipConfig
 from p2pnet.gossip.member_states import MemberStates
@@ -23,6 +24,13 @@ from p2pnet.gossip.member_states import MemberStates
 # first one whose probe it misses alerts the others, and then all probe it in every interval.
 
 _BACKOFF_MAX = 3
+
+
+class Charge(Enum):
+    """What a member is accused of."""
+
+    UNRESPONSIVE = auto()
+    FAILED = auto()
 
 
 @dataclass(slots=True)
@@ -243,11 +251,8 @@ class FailureDetector:
         mean_s = max(self._interval_s, watched / self._config.idle_probes_per_s)
         return self._rng.uniform(self._interval_s, 2 * mean_s - self._interval_s)
 
-    def unanswered(self, peer_id: str, rpc_id: int, sent_at: float, now: float) -> bool | None:
-        """Handles a request that failed or timed out; returns what to accuse the peer of.
-
-        True means having failed, False being unresponsive, and None nothing.
-        """
+    def unanswered(self, peer_id: str, rpc_id: int, sent_at: float, now: float) -> Charge | None:
+        """Handles a request that failed or timed out; returns what to accuse the peer of."""
         watch = self._watches.get(peer_id)
         if watch is None or watch.rpc_id != rpc_id:
             return None
@@ -260,12 +265,12 @@ class FailureDetector:
                     other.next_at = min(other.next_at, soonest)
         # If all monitored members refuse at once, our own connectivity is probably lost.
         if watch.refusing(self._config) and not self.cut_off:
-            return True
+            return Charge.FAILED
         factor, extra = self._factor(now), extra_misses(self._table.roster.live)
         if watch.suspected_at is None and watch.silent(now, self._config, factor, extra):
             # An alert arrives one interval after the first missed probe was sent.
             watch.suspected_at = now - (extra + watch.is_alerted) * self._interval_s
-            return False
+            return Charge.UNRESPONSIVE
         return None
 
     @property

@@ -119,7 +119,7 @@ class LocalMember(Sender):
         """Whether a message's accusations suffice to convict our current incarnation."""
         me = self._table.me
         ours = [a for a in accusations if (a.subject, a.incarnation) == (me, self._incarnation)]
-        return bool(ours) and self._table.judge.convicts(me, ours)
+        return bool(ours) and self._table.referee.convicts(me, ours)
 
     def accused(self, accusation: OpenAccusation, now: float, convicted: bool) -> list[Effect]:
         """Refutes an accusation against us: immediately, so that the reply carries it, or soon.
@@ -141,7 +141,7 @@ class LocalMember(Sender):
             )
         wait_s = pause_s
         if convicted and not counts:
-            wait_s = min(pause_s, self._table.judge.window_s() / 2)
+            wait_s = min(pause_s, self._table.referee.window_s() / 2)
         refute_at = max(now, self._refuted_at + wait_s)
         if self.refute_at is not None and self.refute_at <= refute_at:
             return []

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
 
-from p2pnet.gossip.accusations import Judge, Mutes, Observers
+from p2pnet.gossip.accusations import Mutes, Observers, Referee
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import Entry, Roster
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation
@@ -31,7 +31,7 @@ class MemberStates:
         self._config = config
         self.roster = Roster(base)
         self.watchers = Observers(me, config, self.roster, group_of)
-        self.judge = Judge(me, config, self.roster, self.watchers)
+        self.referee = Referee(me, config, self.roster, self.watchers)
         self._accused: dict[str, None] = {}  # live members with accusations
         self._due: list[tuple[float, str]] = []  # a heap: (end of the time to refute, peer id)
         self._touched: list[str] = []  # changed since the last `event_began`
@@ -61,7 +61,7 @@ class MemberStates:
 
     def connected(self, peer_id: str, addr: str) -> None:
         """Notes that a connection to a peer opened."""
-        self.judge.clear_broken(peer_id)
+        self.referee.clear_broken(peer_id)
         self.watchers.seen(peer_id, addr)
 
     def disconnected(self, peer_id: str, now: float, *, suspicious: bool) -> list[MemberChanged]:
@@ -73,9 +73,9 @@ class MemberStates:
             self.watchers.unseen(peer_id)
             return []
         if suspicious:
-            self.judge.broken(peer_id, now)
+            self.referee.broken(peer_id, now)
         else:
-            self.judge.clear_broken(peer_id)
+            self.referee.clear_broken(peer_id)
         return self._settle([peer_id], now)
 
     def add_member_record(self, record: MemberRecord, now: float) -> list[MemberChanged] | None:
@@ -151,7 +151,7 @@ class MemberStates:
     def answered(self, peer_id: str, now: float) -> None:
         """Extends the deadline of a convicted member that replied, so its refutation can arrive."""
         if self.refutes_until(peer_id) is not None:
-            self._convict(peer_id, now + self.judge.window_s())
+            self._convict(peer_id, now + self.referee.window_s())
 
     def refused(self, peer_id: str, now: float) -> list[MemberChanged]:
         """Declares a convicted member failed, because its machine refused our connection."""
@@ -178,7 +178,7 @@ class MemberStates:
 
     def stalled(self, lateness_s: float) -> None:
         """Extends all deadlines after a stall of this node: refutations may be waiting unread."""
-        self.judge.stalled()
+        self.referee.stalled()
         for peer_id in tuple(self._accused):
             if (until := self.refutes_until(peer_id)) is not None:
                 self._convict(peer_id, until + lateness_s)
@@ -225,7 +225,7 @@ class MemberStates:
             entry = self.roster.get(peer_id)
             if peer_id not in self._accused or entry is None:
                 continue
-            state, until = self.judge.verdict(peer_id, entry, now)
+            state, until = self.referee.verdict(peer_id, entry, now)
             if state is entry.state:
                 if until != entry.refutes_until:
                     self._convict(peer_id, until)
@@ -281,4 +281,4 @@ class MemberStates:
         self.watchers.unseen(peer_id)
         self.watchers.changed(peer_id)
         self._accused.pop(peer_id, None)
-        self.judge.clear_broken(peer_id)
+        self.referee.clear_broken(peer_id)

@@ -27,7 +27,7 @@ from p2pnet.gossip.dissemination import (
     Purpose,
     Shared,
 )
-from p2pnet.gossip.failure_detector import FailureDetector
+from p2pnet.gossip.failure_detector import Charge, FailureDetector
 from p2pnet.gossip.local_member import LocalMember
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.member_states import MemberStates
@@ -221,11 +221,11 @@ class Membership:
         elif asked.purpose is Purpose.INQUIRY:
             effects += self._inquiries.unanswered(asked, now)
         elif asked.purpose is Purpose.PROBE:
-            failed = self._detector.unanswered(peer_id, rpc_id, asked.sent_at, now)
+            charge = self._detector.unanswered(peer_id, rpc_id, asked.sent_at, now)
             if self._detector.should_alert(peer_id):
                 effects += self._news.alert(peer_id, now)
-            if failed is not None:
-                effects += self._news.accuse(peer_id, failed, now)
+            if charge is not None:
+                effects += self._news.accuse(peer_id, charge is Charge.FAILED, now)
         return effects
 
     def _check_own_lateness(self, now: float) -> None:

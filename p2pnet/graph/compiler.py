@@ -132,7 +132,7 @@ def from_json(data: bytes) -> CompiledGraph:
             raise NewerError("a compiled graph")
         if version != FORMAT_VERSION:
             raise MalformedError(
-                f"a compiled graph has format {version}, but this node reads {FORMAT_VERSION}"
+                f"a compiled graph has the invalid format {version}: submit its spec again"
             )
         chosen = _get(top, "optimizer", dict)
         loss = _draft(_get(top, "loss", dict))

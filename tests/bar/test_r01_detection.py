@@ -31,7 +31,7 @@ AT_HOME = {"homes": 0.7}
 LIMITS = {32: (10.0, 15.0), 1000: (16.0, 25.0), 10_000: (20.0, 30.0)}
 
 
-def judge(report: Report) -> list[str]:
+def evaluate(report: Report) -> list[str]:
     p50_s, p99_s = LIMITS[report.nodes]
     too_late = [
         f"{kind} {name}: {took} s"
@@ -52,7 +52,7 @@ def test_r01(scale: Scale, figure: Callable[[str], None]) -> None:
     for nodes in LIMITS if scale.as_written else (32,):
         report = SCENARIO.play(nodes, SEED)
         figure(report.text())
-        assert judge(report) == []
+        assert evaluate(report) == []
 
 
 def test_r01_of_real_processes(scale: Scale, figure: Callable[[str], None], tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_r01_of_real_processes(scale: Scale, figure: Callable[[str], None], tmp_
 
 def test_r01_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Watch, "silent", lambda *_: False)
-    assert "detections are missing" in str(judge(SCENARIO.play(32, SEED, {"limit_s": 16})))
+    assert "detections are missing" in str(evaluate(SCENARIO.play(32, SEED, {"limit_s": 16})))
 
 
 @pytest.mark.more
@@ -90,7 +90,7 @@ def test_r01_behind_nat(scale: Scale, figure: Callable[[str], None]) -> None:
     for nodes in LIMITS if scale.as_written else (32,):
         report = SCENARIO.play(nodes, SEED, AT_HOME)
         figure(report.text())
-        assert judge(report) == []
+        assert evaluate(report) == []
 
 
 def test_r01_mutant_whose_members_do_not_agree_on_observers(
@@ -102,4 +102,6 @@ def test_r01_mutant_whose_members_do_not_agree_on_observers(
         return watchers._group_of(peer_id, watchers._seen_at.get(peer_id, next(iter(addrs), "")))
 
     monkeypatch.setattr(Observers, "group", group)
-    assert "detections are missing" in str(judge(SCENARIO.play(32, 10, AT_HOME | {"limit_s": 16})))
+    assert "detections are missing" in str(
+        evaluate(SCENARIO.play(32, 10, AT_HOME | {"limit_s": 16}))
+    )

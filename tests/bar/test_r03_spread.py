@@ -26,7 +26,7 @@ BYTES = 10_000
 SOON_S = 20.0
 
 
-def judge(report: Report, bytes_max: int) -> list[str]:
+def evaluate(report: Report, bytes_max: int) -> list[str]:
     failures = list(report.failures)
     if not float(report.figures["all know after_s"]) <= SOON_S:
         failures.append("not all know in time")
@@ -40,15 +40,15 @@ def test_r03(scale: Scale, figure: Callable[[str], None]) -> None:
     nodes, options = (10_000, {}) if scale.as_written else (200, SHORT)
     report = SCENARIO.play(nodes, SEED, options)
     figure(report.text())
-    assert judge(report, BYTES if scale.as_written else SHORT_BYTES) == []
+    assert evaluate(report, BYTES if scale.as_written else SHORT_BYTES) == []
 
 
 @pytest.mark.release
 def test_r03_false_suspicions_do_not_grow_with_the_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every member receives the refutation of each one."""
-    assert judge(SCENARIO.play(1000, SEED, SHORT), SHORT_BYTES) == []
+    assert evaluate(SCENARIO.play(1000, SEED, SHORT), SHORT_BYTES) == []
     monkeypatch.setattr(failure_detector, "extra_misses", lambda _: 0)
-    (failure,) = judge(SCENARIO.play(1000, SEED, SHORT), SHORT_BYTES)
+    (failure,) = evaluate(SCENARIO.play(1000, SEED, SHORT), SHORT_BYTES)
     assert "bytes a second" in failure
 
 
@@ -64,4 +64,4 @@ def test_r03_mutant(
     target: object, name: str, instead: object, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(target, name, instead)
-    assert failure in str(judge(SCENARIO.play(200, SEED, SHORT), SHORT_BYTES))
+    assert failure in str(evaluate(SCENARIO.play(200, SEED, SHORT), SHORT_BYTES))

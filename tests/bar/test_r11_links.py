@@ -200,7 +200,7 @@ def key_of(vnode: str) -> bytes:
     return vnode_key(network_id_of(manifest()), vnode)
 
 
-def judge(profile: Profile, outcomes: list[Outcome]) -> None:
+def evaluate(profile: Profile, outcomes: list[Outcome]) -> None:
     """Asserts that no operation hung, or failed where it must succeed."""
     for outcome in outcomes:
         seen = f"{profile.name}: {outcome}"
@@ -241,7 +241,7 @@ def test_r11_lookups_over_bad_links(scale: Any, figure: Any) -> None:
             f"worst {took[-1]:.2f} s"
         )
     for profile in profiles:
-        judge(profile, found[profile.name])
+        evaluate(profile, found[profile.name])
 
 
 def forever(*_: object) -> float:
@@ -269,4 +269,4 @@ def test_r11_mutant_without_adaptive_timeouts(monkeypatch: pytest.MonkeyPatch, m
     # An infinite wait is detected by then.
     found = measure([replace(profile, timeout_s=6.0)], rounds=1, seed=1)
     with pytest.raises(AssertionError, match=profile.name):
-        judge(profile, found[name])
+        evaluate(profile, found[name])

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from p2pnet.features.sim.scenarios.accusers import SCENARIO
-from p2pnet.gossip.accusations import Judge
+from p2pnet.gossip.accusations import Referee
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -34,6 +34,6 @@ def test_r20(scale: Scale, figure: Callable[[str], None]) -> None:
 
 
 def test_r20_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Judge, "window_s", lambda _: 0.0)
+    monkeypatch.setattr(Referee, "window_s", lambda _: 0.0)
     failures = SCENARIO.play(40, SEED, SHORT).failures
     assert any("live members were evicted" in failure for failure in failures), failures

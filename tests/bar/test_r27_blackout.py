@@ -22,7 +22,7 @@ from p2pnet.gossip import snapshot
 OFF_S = 10, 180, 5 * 24 * 3600
 
 
-def _judge(reports: list[dict[str, Any]], figure: Callable[[str], None]) -> None:
+def _evaluate(reports: list[dict[str, Any]], figure: Callable[[str], None]) -> None:
     assert not failed(reports), failed(reports)
     ready_s = values(reports, "ready s")
     assert max(ready_s) <= READY_S
@@ -42,12 +42,12 @@ def _nights(nodes: int, off_s: int, seeds: range, nights: int) -> list[dict[str,
 @pytest.mark.more
 def test_r27_blackouts(seeds: range, figure: Callable[[str], None]) -> None:
     runs = [_nights(nodes, off_s, seeds, 2) for nodes, off_s in cases((1, 2, 5), OFF_S)]
-    _judge([report for reports in runs for report in reports], figure)
+    _evaluate([report for reports in runs for report in reports], figure)
 
 
 @pytest.mark.release
 def test_r27_blackout_of_many_nodes(scale: Any, figure: Callable[[str], None]) -> None:
-    _judge(_nights(32, OFF_S[1], range(20 if scale.as_written else 1), 1), figure)
+    _evaluate(_nights(32, OFF_S[1], range(20 if scale.as_written else 1), 1), figure)
 
 
 def test_r27_mutant_that_changes_ports() -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -42,10 +41,10 @@ NO_TRUSTED = "no trusted node can be reached"
 
 
 class CommunityPoller:
-    """Fills the community's parts of a board. `data_dir` is the local node's."""
+    """Fills the community's parts of a board."""
 
-    def __init__(self, session: Session, data_dir: Path, board: Board) -> None:
-        self._session, self._data_dir, self._board = session, data_dir, board
+    def __init__(self, session: Session, board: Board) -> None:
+        self._session, self._board = session, board
         self._community: Community | None = None
         self._me = ""
 

@@ -65,9 +65,7 @@ class Dashboard:
         self._data_dir = data_dir
         self._in_node = in_node
         self._session = session
-        self._watch = Watcher(
-            session, lambda board: CommunityPoller(session, data_dir, board).run()
-        )
+        self._watch = Watcher(session, lambda board: CommunityPoller(session, board).run())
         self._pages = 0
 
     def app(self) -> web.Application:

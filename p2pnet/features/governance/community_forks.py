@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 from typing import Any
 
@@ -22,8 +21,6 @@ from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.training_mix import training_mix
 from p2pnet.v1.records_pb2 import Origin
-
-logger = logging.getLogger(__name__)
 
 
 async def fork(

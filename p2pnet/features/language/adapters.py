@@ -113,10 +113,10 @@ async def adapt(
                 f"name with --adapter r={adaptation.rank},name=NAME"
             )
         return known
-    _, cut = await committed(session, network, graph)
-    await check_states(session, network, cut)
+    _, snapshot = await committed(session, network, graph)
+    await check_states(session, network, snapshot)
     guarded = access.export != ANYONE
-    states, kept = await frozen_states(session, network, graph, cut, guarded=guarded)
+    states, kept = await frozen_states(session, network, graph, snapshot, guarded=guarded)
     made = await submission.submit(
         session,
         wanted,
@@ -124,7 +124,7 @@ async def adapt(
         {**states, **initial},
         kept=kept,
         kept_in=network.state_url,
-        like=cut,
+        like=snapshot,
     )
     if community is not None and is_preset and adaptation.rounds:
         presets.report_rounds(community, wanted, f"--adapter r={adaptation.rank},rounds=0")
@@ -135,7 +135,7 @@ async def frozen_states(
     session: Session,
     network: NetworkInfo,
     graph: CompiledGraph,
-    cut: Mapping[str, BlobRef],
+    snapshot: Mapping[str, BlobRef],
     *,
     guarded: bool,
 ) -> tuple[States, dict[str, BlobRef]]:
@@ -144,8 +144,8 @@ async def frozen_states(
     Returns the states to upload, and references to those that peers already store. `guarded` means
     that access to the weights is restricted.
     """
-    nodes = map(graph.node, cut)
-    kept = {node.id: cut[node.id] for node in nodes if node.param_shapes or node.buffers}
+    nodes = map(graph.node, snapshot)
+    kept = {node.id: snapshot[node.id] for node in nodes if node.param_shapes or node.buffers}
     states: dict[str, bytes | Callable[[], Awaitable[bytes]]] = {}
     for vnode in sorted(kept):
         if not graph.is_frozen(vnode):  # strip the optimizer state

@@ -96,12 +96,12 @@ class Tombstone:
 
     @classmethod
     def parse(cls, data: bytes) -> Tombstone:
-        """Parses the durable form; raises DecodeError."""
+        """Parses what `record` has serialized; raises DecodeError."""
         kept = kept_pb2.KeptGone.FromString(data)
         return cls(kept.next_slot, tuple(kept.keepers), kept.closed)
 
     def record(self) -> bytes:
-        """The durable form."""
+        """Serializes the tombstone for the disk."""
         kept = kept_pb2.KeptGone(
             next_slot=self.next_slot, keepers=self.log_replicas, closed=self.closed
         )

@@ -295,7 +295,7 @@ def _warnings(
     suspects = list(dict.fromkeys(placed.values()))[:_SUSPECTS_MAX]
     for host in hosts:
         if host.peer_id in suspects and (others := [peer for peer in hosts if peer is not host]):
-            usual = [*others, _like(host, others)]
+            usual = [*others, _made_typical(host, others)]
             other_s = predict(graph, usual, placed, batch_size=batch_size).step_s
             if _is_clearly_slower(step_s, other_s):
                 found.append((other_s, host.peer_id, _describe(host)))
@@ -316,8 +316,8 @@ def _is_clearly_slower(step_s: float, other_s: float) -> bool:
     return step_s >= max(SLOWS_FACTOR * other_s, other_s + _WORTH_S)
 
 
-def _like(host: HostView, others: Sequence[HostView]) -> HostView:
-    """The host with median speed and load, located at the least loaded other host."""
+def _made_typical(host: HostView, others: Sequence[HostView]) -> HostView:
+    """The same host with the others' median speed and load, and the latencies of the idlest."""
     near = min(others, key=lambda other: (other.vnodes, other.peer_id))
     return replace(
         host,

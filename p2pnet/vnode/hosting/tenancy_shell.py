@@ -142,7 +142,6 @@ class TenancyShell:
         files: TenancyFiles,
         carry_out: Callable[[m.Begin | m.End], None],
     ) -> None:
-        self._swarm = swarm
         self._files = files
         self._carry_out = carry_out
         limits = replace(limits, why_untrusted=partial(why_untrusted_hosts, swarm))

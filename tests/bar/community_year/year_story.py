@@ -66,7 +66,7 @@ class Year:
         self._software: dict[str, Software] = {}  # that a volunteer installs at its next start
 
     def play(self) -> Report:
-        """Runs and judges it."""
+        """Runs and evaluates it."""
         calendar, report = self._calendar, self._report
         with seldom_polls():
             club = self._club = Club(report.seed, (0.0, 12 * HOUR_S, -12 * HOUR_S))
@@ -75,7 +75,7 @@ class Year:
             self._schedule()
             for week in range(math.ceil(calendar.days / calendar.week)):
                 self._week(week * calendar.week)
-        self._judge()
+        self._evaluate()
         return report
 
     # What happens
@@ -179,7 +179,7 @@ class Year:
                 f"rounds on day {day:.1f}: {why}"
             )
 
-    def _judge(self) -> None:
+    def _evaluate(self) -> None:
         report, counts, events = self._report, self._club.counts, self._events
         counted = share(counts["counted samples"], counts["samples"])
         report.figures = {

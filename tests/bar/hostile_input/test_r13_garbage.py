@@ -26,7 +26,7 @@ GROWS_BYTES_MAX = 50 << 20
 ENDS_S = 600.0
 
 
-def judge(node: AttackedNode, frames: int, figure: Callable[[str], None]) -> None:
+def evaluate(node: AttackedNode, frames: int, figure: Callable[[str], None]) -> None:
     """Sends all kinds, one after the other."""
     for _ in range(3):
         node.newcomer_s()
@@ -55,7 +55,7 @@ def test_r13_garbage_at_the_ports_of_a_node(
     tmp_path: Path, scale: Scale, figure: Callable[[str], None]
 ) -> None:
     with AttackedNode(tmp_path) as node:
-        judge(node, AS_WRITTEN if scale.as_written else FRAMES, figure)
+        evaluate(node, AS_WRITTEN if scale.as_written else FRAMES, figure)
 
 
 def test_r13_mutant_that_logs_garbage_as_internal_errors(
@@ -66,4 +66,4 @@ def test_r13_mutant_that_logs_garbage_as_internal_errors(
         AttackedNode(tmp_path, without) as node,
         pytest.raises(AssertionError, match="a handler failed"),
     ):
-        judge(node, FRAMES, figure)
+        evaluate(node, FRAMES, figure)

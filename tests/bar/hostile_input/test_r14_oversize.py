@@ -25,7 +25,7 @@ PEAK_BYTES_MAX = 16 << 20
 ENDS_S = 600.0
 
 
-def judge(node: AttackedNode, kind: str, times: int, figure: Callable[[str], None]) -> None:
+def evaluate(node: AttackedNode, kind: str, times: int, figure: Callable[[str], None]) -> None:
     """Sends one kind of oversized input, and checks the node's memory."""
     node.newcomer_s()
     node.forget_peak()
@@ -41,7 +41,7 @@ def test_r14_oversized_input(tmp_path: Path, scale: Scale, figure: Callable[[str
     with AttackedNode(tmp_path) as node:
         node.host_digits()
         for kind in KINDS:
-            judge(node, kind, AS_WRITTEN if scale.as_written else TIMES, figure)
+            evaluate(node, kind, AS_WRITTEN if scale.as_written else TIMES, figure)
 
 
 def test_r14_mutant_without_a_message_size_limit(
@@ -50,4 +50,4 @@ def test_r14_mutant_without_a_message_size_limit(
     without = "import p2pnet.net.streams as it; it.MESSAGE_BYTES_MAX = 1 << 40"
     failed = pytest.raises(AssertionError, match="bytes more")
     with AttackedNode(tmp_path, without) as node, failed:
-        judge(node, "one_gib", 1, figure)
+        evaluate(node, "one_gib", 1, figure)

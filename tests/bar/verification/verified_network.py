@@ -168,7 +168,7 @@ class VerifiedNetwork:
                 self._bar(found.suspects)
                 return
             assert isinstance(found, Approve)
-            self._judge(found.verdicts)
+            self._evaluate(found.verdicts)
             for (vnode, host), state in states.items():
                 states[vnode, host] = self.hosts[host].make("state", step, state, sums[vnode])
             right = self._honestly(step, right, self.hosts[assignment.replicas["loss"][0]].rounds)
@@ -185,18 +185,18 @@ class VerifiedNetwork:
             found = {host: states[vnode, host] for host in on}
             if len(set(found.values())) > 1:
                 verdicts = self._checks.states_differ(point, vnode, found)
-                self._judge(verdicts)
+                self._evaluate(verdicts)
                 self._bar([*verdicts] or on)
                 return
         new = {vnode: states[vnode, on[0]] for vnode, on in assignment.replicas.items()}
         refs = {vnode: common_pb2.BlobRef(digest=state) for vnode, state in new.items()}
-        self._judge(self._checks.states_agree(point, refs, assignment.replicas))
+        self._evaluate(self._checks.states_agree(point, refs, assignment.replicas))
         self.out.commits += 1
         self.out.wrong += new != right
         self._committed += SNAPSHOT_EVERY
         self._state, self._right = new, dict(new)  # only new faults count as wrong
 
-    def _judge(self, verdicts: Mapping[str, bool]) -> None:
+    def _evaluate(self, verdicts: Mapping[str, bool]) -> None:
         for host, is_faulty in verdicts.items():
             self._barred[host] = QUARANTINED if is_faulty else 0
             if is_faulty:

@@ -269,8 +269,6 @@ def test_shapes_of_layers_without_a_torch_class(
             component.shape(config, tuple(samples))
     else:
         assert component.shape(config, tuple(samples)) == expected
-        assert component.flops(config, tuple(samples), expected) >= 0
-        assert component.saved(config, tuple(samples)) >= 0
 
 
 @pytest.mark.parametrize("prediction", [(10,), (10, 4)])

@@ -60,7 +60,7 @@ def page(
     file = output.expanduser().absolute() / PAGE_FILE
     check_replaceable(file)
     with query(common.data_dir, common.bootstrap, common.kad_protocol) as client:
-        view = client.run(snapshot(client.session, common.data_dir, dnsaddr), 2 * READ_VIEW_S)
+        view = client.run(snapshot(client.session, dnsaddr), 2 * READ_VIEW_S)
     html = render(view, wall_ms(), about=about, source=source or "")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
-from pathlib import Path
 from typing import Any
 
 from p2pnet.base.waits import waiting
@@ -24,7 +23,7 @@ READ_VIEW_S = 90.0
 _NEEDED = "decisions", "networks", "trainers", "data", "state"
 
 
-async def snapshot(session: Session, data_dir: Path, dnsaddr: Sequence[str]) -> dict[str, Any]:
+async def snapshot(session: Session, dnsaddr: Sequence[str]) -> dict[str, Any]:
     """Returns the view model's parts by name, and `invitation`: {"link", "flags", "scope"}.
 
     Raises:
@@ -32,7 +31,7 @@ async def snapshot(session: Session, data_dir: Path, dnsaddr: Sequence[str]) -> 
         UsageError: the node is not a member, or there is no address to publish.
     """
     invitation = await _invitation(session, dnsaddr)
-    watcher = Watcher(session, lambda board: CommunityPoller(session, data_dir, board).run())
+    watcher = Watcher(session, lambda board: CommunityPoller(session, board).run())
     view: Mapping[str, Any] = {}
     try:
         with suppress(TimeoutError), waiting("the trusted nodes"):

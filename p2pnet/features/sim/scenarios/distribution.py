@@ -155,9 +155,9 @@ class Distribution(Simulation):
             limit_s = 60 + 3 * TIMES_MAX * copy_s
             world.run(lambda: all(m.done_s for m in self._honest), limit_s, every_s=1.0)
             world.power_off()
-        self._judge(report, killed)
+        self._evaluate(report, killed)
 
-    def _judge(self, report: Report, killed: Sequence[_Member]) -> None:
+    def _evaluate(self, report: Report, killed: Sequence[_Member]) -> None:
         times_s = [member.done_s or float("inf") for member in self._honest]
         for member, time_s in zip(self._honest, times_s, strict=True):
             self.world.note(member.machine.number, 0, str(time_s).encode())

@@ -40,13 +40,13 @@ class _Year(Blackout):
         self.evenings: list[Counter[str]] = []  # the largest size of each table on any node
 
     def play(self, report: Report) -> None:
-        """Runs the year, and judges the evenings' footprints."""
+        """Runs the year, and evaluates the evenings' footprints."""
         with TemporaryDirectory() as directory:
             for node in self.swarm.nodes:
                 node.collect_garbage(Path(directory, node.peer_id))
             self._live(report)
         if not report.failures:
-            self._judge(report)
+            self._evaluate(report)
 
     def _live(self, report: Report) -> None:
         """Runs the working days, which are spread evenly over the year."""
@@ -101,7 +101,7 @@ class _Year(Blackout):
             largest |= file_counts(peer.machine.disk)
         return largest
 
-    def _judge(self, report: Report) -> None:
+    def _evaluate(self, report: Report) -> None:
         """Compares the peaks of the year's two halves, since logs grow between compactions."""
         half = len(self.evenings) // 2
         for name in sorted(self.evenings[-1].keys() - {*_CAPPED}):
