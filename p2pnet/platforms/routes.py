@@ -41,11 +41,12 @@ def default_route(version: int) -> Route:
     if sys.platform == "win32":
         route = of_forward_table(_forward_table(), _interface_name)
         return route if version == 4 else Route(route.interface)  # that table has only IPv4
-    if sys.platform == "darwin":
+    elif sys.platform == "darwin":
         state = repr(psutil.net_if_addrs()), time.monotonic() // 60
         return of_netstat(_netstat(version, state))
-    name = "route" if version == 4 else "ipv6_route"
-    return of_proc(version, read_kernel(Path("/proc/net", name)))
+    else:
+        name = "route" if version == 4 else "ipv6_route"
+        return of_proc(version, read_kernel(Path("/proc/net", name)))
 
 
 def transient_ip6() -> frozenset[ipaddress.IPv6Address]:

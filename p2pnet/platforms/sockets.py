@@ -65,29 +65,32 @@ async def accept_all(
 
 def unix_socket() -> socket.socket:
     """A new Unix stream socket; raises OSError."""
-    if sys.platform == "win32":
+    if sys.platform != "win32":
+        return socket.socket(socket.AF_UNIX)
+    else:
         raise OSError("this system has no Unix sockets")
-    return socket.socket(socket.AF_UNIX)
 
 
 def send_parts(connection: socket.socket, parts: Iterable[bytes | memoryview]) -> int:
     """Like `send`, for several buffers and without SIGPIPE."""
     if sys.platform == "win32":
         return connection.send(b"".join(parts))
-    return connection.sendmsg(parts, (), socket.MSG_NOSIGNAL)
+    else:
+        return connection.sendmsg(parts, (), socket.MSG_NOSIGNAL)
 
 
 def send_now(handle: int, data: bytes) -> int:
     """Sends what a non-blocking socket accepts at once; 0 if it is full, broken or closed."""
     with suppress(OSError, ValueError):
-        if sys.platform != "win32":
+        if sys.platform == "win32":  # here a socket is not a file descriptor
+            borrowed = socket.socket(fileno=handle)
+            try:
+                borrowed.setblocking(False)
+                return borrowed.send(data)
+            finally:
+                borrowed.detach()
+        else:
             return os.write(handle, data)
-        borrowed = socket.socket(fileno=handle)  # here a socket is not a file descriptor
-        try:
-            borrowed.setblocking(False)
-            return borrowed.send(data)
-        finally:
-            borrowed.detach()
     return 0
 
 
@@ -140,4 +143,5 @@ def splice(source: int, to: int, size_bytes: int) -> int:
     """Moves bytes between a socket and a pipe, without copying or blocking; raises OSError."""
     if sys.platform != "linux":
         raise OSError("this system has no splice(2)")
-    return os.splice(source, to, size_bytes, flags=os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK)
+    else:
+        return os.splice(source, to, size_bytes, flags=os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK)
