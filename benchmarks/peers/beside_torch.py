@@ -152,11 +152,11 @@ class _Peer:
 
     def _wait(self) -> None:
         if self._device.type != "cpu":
-            torch.cuda.synchronize(self._device)
+            torch.accelerator.synchronize(self._device)
 
     def _free_bytes(self) -> int:
-        """Free device memory after releasing this process's cache; 0 on a CPU."""
-        if self._device.type == "cpu":
+        """Free device memory after releasing this process's cache; 0 without CUDA or ROCm."""
+        if self._device.type != "cuda":
             return 0
         torch.cuda.empty_cache()
         return int(torch.cuda.mem_get_info(self._device)[0])

@@ -109,10 +109,12 @@ def format_duration(seconds: float) -> str:
     return f"{hours} h {minutes} min" if hours else f"{minutes} min"
 
 
-AUTO, CPU, CUDA = "auto", "cpu", "cuda"
-CUDA_ENVIRONMENT = {
+AUTO, CPU = "auto", "cpu"
+CUDA, MPS = "cuda", "mps"  # torch's names for the GPUs of NVIDIA and AMD, and of Apple
+GPU_ENVIRONMENT = {
     "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # numbers GPUs like `nvidia-smi`, not by speed
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # makes cuBLAS deterministic
+    "PYTORCH_ENABLE_MPS_FALLBACK": "1",  # the CPU computes what Apple's GPUs lack
 }
 _CUDA = re.compile(r"cuda(:\d{1,2})?")
 
@@ -136,11 +138,11 @@ class Device:
 
 
 def parse_device(text: str) -> str:
-    """Checks the value of `join --device`: auto, cpu, cuda or cuda:N.
+    """Checks the value of `join --device`: auto, cpu, mps, cuda or cuda:N.
 
     Raises:
         UsageError: anything else.
     """
-    if text not in (AUTO, CPU) and not _CUDA.fullmatch(text):
-        raise UsageError(f"{text!r} is not a device: use auto, cpu, cuda or for example cuda:1")
+    if text not in (AUTO, CPU, MPS) and not _CUDA.fullmatch(text):
+        raise UsageError(f"{text!r} is not a device: use auto, cpu, mps, cuda or e.g. cuda:1")
     return text

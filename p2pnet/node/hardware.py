@@ -1,6 +1,6 @@
 """Detects the resources that this machine can contribute: CPUs, memory, GPUs and their speed.
 
-numpy and torch run in a subprocess (`p2pnet.node.measure_flops`).
+numpy and torch run in subprocesses (`p2pnet.node.measure_flops`, `p2pnet.vnode.gpu_probe`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import psutil
 import trio
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.base.units import AUTO, CPU, CUDA, CUDA_ENVIRONMENT, Device, format_size
+from p2pnet.base.units import AUTO, CPU, CUDA, GPU_ENVIRONMENT, MPS, Device, format_size
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.gossip.statements import ARCH_CHARS_MAX, DEVICE_CHARS_MAX, DEVICES_MAX, Capabilities
@@ -127,8 +127,10 @@ def usable_memory(device: Device, memory_bytes: int) -> tuple[int, str]:
 
 
 def find_devices(proc: Path = _NVIDIA_PROC, *, timeout_s: float = 3.0) -> tuple[str, ...]:
-    """Returns "cpu", then "cuda:0 NVIDIA ..." for each GPU found by the driver or nvidia-smi."""
-    names = _devices_by_proc(proc) or _devices_by_tool(timeout_s)
+    """Returns "cpu", then "cuda:0 NVIDIA ..." for each GPU that is found without torch."""
+    if platform.machine() == "arm64":  # only macOS calls its processor that
+        return CPU, f"{MPS} Apple GPU"
+    names = ["AMD GPU"] * _has_rocm() or _devices_by_proc(proc) or _devices_by_tool(timeout_s)
     devices = [f"cuda:{index} {name}" for index, name in enumerate(names)]
     printable = ["".join(c for c in d if c.isprintable())[:DEVICE_CHARS_MAX] for d in devices]
     return ("cpu", *printable[: DEVICES_MAX - 1])
@@ -142,12 +144,12 @@ async def measure_matmul_gflops(
     Measures in a subprocess. If that fails or times out, logs a warning and returns 0.0.
     """
     cache = data_dir / CACHE_NAME
-    model = _cpu_model() + (f", {threads} threads" if threads > 1 else "")
+    model = cpu_model() + (f", {threads} threads" if threads > 1 else "")
     if (known := _read_cache(cache, model)) is not None:
         return known
     names = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
     try:
-        result = await _measure(timeout_s, dict.fromkeys(names, str(threads)))
+        result = await _measure(timeout_s, dict.fromkeys(names, str(threads)), "node.measure_flops")
         gflops = _checked(result["gflops"])
         _write_cache(cache, model, gflops)
         return gflops
@@ -160,14 +162,14 @@ async def measure_matmul_gflops(
     return 0.0
 
 
-async def _measure(timeout_s: float, environment: Mapping[str, str], *device: str) -> Any:
-    """Runs `p2pnet.node.measure_flops` and parses its output. Raises TooSlowError or subprocess
-    errors.
-    """
+async def _measure(
+    timeout_s: float, environment: Mapping[str, str], module: str, *args: str
+) -> Any:
+    """Runs a module of p2pnet and parses its output. Raises TooSlowError or subprocess errors."""
     with trio.fail_after(timeout_s):
         done = await trio.run_process(
             # -P: do not import from the current directory.
-            [sys.executable, "-P", "-m", "p2pnet.node.measure_flops", *device],
+            [sys.executable, "-P", "-m", f"p2pnet.{module}", *args],
             capture_stdout=True,
             capture_stderr=True,
             env={**os.environ, **environment},
@@ -175,9 +177,16 @@ async def _measure(timeout_s: float, environment: Mapping[str, str], *device: st
     return json.loads(done.stdout)
 
 
-def _cpu_model() -> str:
+def cpu_model() -> str:
+    """The processor's name."""
     models = _values_of("model name", read_kernel(Path("/proc/cpuinfo")))
     return models[0] if models else platform.processor() or platform.machine()
+
+
+def _has_rocm() -> bool:
+    """Whether torch is the build for AMD's GPUs."""
+    folders = getattr(find_spec("torch"), "submodule_search_locations", None) or ()
+    return any(any(Path(folder).glob("lib/*torch_hip*")) for folder in folders)
 
 
 def _devices_by_proc(proc: Path) -> list[str]:
@@ -229,6 +238,7 @@ def _write_cache(cache: Path, model: str, gflops: float) -> None:
 # Choosing the device
 
 ASK_TIMEOUT_S = 60.0  # loading torch from a cold disk, and starting the driver, are slow
+GPU_BYTES_MIN = 512 << 20  # with less free memory, `auto` prefers the CPU
 
 
 async def choose_device(
@@ -236,16 +246,20 @@ async def choose_device(
 ) -> Device:
     """Resolves `wanted` (see `parse_device`) to a device of this machine.
 
-    `auto` is the first GPU if torch can use it, else the CPU. torch is loaded only if `found` (from
-    `find_devices`) has a GPU, or one is requested by name.
+    `auto` is the first GPU if it passes its self-test, else the CPU. torch is loaded only if
+    `found` (from `find_devices`) has a GPU, or one is requested by name.
 
     Raises:
         ResourceError: the GPU that was requested by name cannot be used.
     """
-    if wanted == CPU or (wanted == AUTO and not any(name.startswith(CUDA) for name in found)):
+    first = next((title.split()[0] for title in found if title != CPU), CPU)
+    if (name := {AUTO: first, CUDA: f"{CUDA}:0"}.get(wanted, wanted)) == CPU:
         return Device()
     try:
-        return await _probe_gpu(f"{CUDA}:0" if wanted in (AUTO, CUDA) else wanted, timeout_s)
+        device = await _probe_gpu(name, timeout_s)
+        if wanted == AUTO and device.memory_bytes < GPU_BYTES_MIN:
+            raise ResourceError(f"only {format_size(device.memory_bytes)} is free on {name}")
+        return device
     except ResourceError as error:
         if wanted != AUTO:
             raise ResourceError(f"--device {wanted}: {error}") from error
@@ -255,7 +269,7 @@ async def choose_device(
 
 async def _probe_gpu(name: str, timeout_s: float) -> Device:
     try:
-        result = await _measure(timeout_s, CUDA_ENVIRONMENT, name)
+        result = await _measure(timeout_s, GPU_ENVIRONMENT, "vnode.gpu_probe", name)
         if "error" in result:
             raise ResourceError(str(result["error"]))
         return Device(
@@ -263,5 +277,7 @@ async def _probe_gpu(name: str, timeout_s: float) -> Device:
         )
     except trio.TooSlowError:
         raise ResourceError(f"checking {name} with torch took over {timeout_s:g} s") from None
+    except subprocess.CalledProcessError as error:  # whose message has private paths
+        raise ResourceError(f"checking {name} with torch failed: exit {error.returncode}") from None
     except (OSError, subprocess.SubprocessError, ValueError, KeyError, TypeError) as error:
         raise ResourceError(f"checking {name} with torch failed: {error}") from error

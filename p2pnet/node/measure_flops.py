@@ -1,10 +1,7 @@
-"""A program that prints the fp32 matrix multiplication speed of this machine or its GPU, as JSON.
+"""A program that prints this machine's speed in fp32 matrix products, as JSON: {"gflops": ...}.
 
-    python -m p2pnet.node.measure_flops           {"gflops": ...} of numpy
-    python -m p2pnet.node.measure_flops cuda:0    {"title", "memory_bytes", "gflops"}, or {"error"}
-
-A starting node runs it as a subprocess, because numpy and torch are large and a GPU driver may
-hang. The environment sets numpy's number of threads.
+A starting node runs it as a subprocess, because numpy is large. The environment sets its number of
+threads.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from typing import Any
 
 # On the CPU one product takes under a millisecond, so that some fit into a single time slice. With
 # size 512, a node that started on a busy machine measured 60 times too slow.
-CPU_SIZE, GPU_SIZE = 256, 4096
+CPU_SIZE = 256
 SECONDS, REPETITIONS = 0.4, 100  # the measurement ends at either limit
 
 
@@ -45,35 +42,5 @@ def measure_cpu() -> dict[str, Any]:
     return {"gflops": best_gflops(lambda: np.matmul(a, b, out=out), CPU_SIZE, SECONDS)}
 
 
-def measure_gpu(torch: Any, name: str, seconds: float = SECONDS) -> dict[str, Any]:
-    """Measures torch's matrix product on a GPU; returns `error` if torch cannot use it."""
-    if torch.version.cuda is None:
-        return {"error": f"this torch ({torch.__version__}) is built without CUDA"}
-    if not torch.cuda.is_available():
-        return {"error": "torch finds no GPU with a working driver"}
-    index, count = int(name.partition(":")[2]), torch.cuda.device_count()
-    if index >= count:
-        there = "cuda:0" if count == 1 else f"cuda:0 to cuda:{count - 1}"
-        return {"error": f"this machine has no {name}, only {there}"}
-    try:
-        title, memory_bytes = torch.cuda.get_device_name(index), torch.cuda.mem_get_info(index)[0]
-        a = torch.full((GPU_SIZE, GPU_SIZE), 0.5, device=name)
-
-        def multiply() -> None:
-            torch.matmul(a, a)
-            torch.cuda.synchronize(name)
-
-        gflops = best_gflops(multiply, GPU_SIZE, seconds)
-    except RuntimeError as error:  # in use, too old for this torch, ...
-        return {"error": f"{name} cannot be used: {str(error).splitlines()[0]}"}
-    return {"title": f"{name} {title}", "memory_bytes": memory_bytes, "gflops": gflops}
-
-
 if __name__ == "__main__":
-    if len(sys.argv) == 1:
-        found = measure_cpu()
-    else:
-        import torch
-
-        found = measure_gpu(torch, sys.argv[1])
-    sys.stdout.write(json.dumps(found) + "\n")
+    sys.stdout.write(json.dumps(measure_cpu()) + "\n")

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from p2pnet.base import clock
-from p2pnet.base.units import CPU, CUDA_ENVIRONMENT
+from p2pnet.base.units import CPU, GPU_ENVIRONMENT
 from p2pnet.errors import CancelledByUs, ResourceError
 from p2pnet.platforms.system import lower_thread_priority, set_malloc
 from p2pnet.vnode.parallel import BORROW
@@ -58,7 +58,8 @@ class ComputePool:
             machines must agree on it to reproduce a run exactly. torch starts no other threads
             on the CPU: a backward pass runs in the worker that calls it.
         queue_max: how many functions may wait or run at a time.
-        device: torch's name of the device that components compute on.
+        device: torch's name of the device that components compute on. When a GPU's memory runs
+            out, it becomes the CPU.
         cpus: how many CPUs it may use on average. If this is less than `threads`, the thread
             pauses after each function to stay within that share.
         niceness: of the workers, on Linux; 19 gives every other program precedence.
@@ -70,13 +71,16 @@ class ComputePool:
         paused: set while this machine's owner needs it. Callers then run no training or inference,
             but still store the VNodes' states, so that other hosts can continue.
         busy_s: for how long at least one worker has computed so far.
+        compares_devices: a model decodes on the CPU if that is faster than on the GPU.
+        gpu_dropped: called when `device` has become the CPU, to drop all that the GPU holds.
         steps, batches: the number of training steps, and of inference batches, so far.
     """
 
     # Creates a stage runner from (graph, VNodes, device). None means `StageRunner`, which uses
     # torch.
     make_runner: Callable[..., Any] | None = None
-    paused = False
+    paused = compares_devices = False
+    gpu_dropped: Callable[[], None] | None = None
     cores = workers = 1
 
     def __init__(
@@ -126,8 +130,34 @@ class ComputePool:
             ResourceError: the queue is full.
             CancelledByUs: the thread was closed.
         """
-        result: T = await self._submit(_Job(partial(fn, *args)))
+        try:
+            result: T = await self._submit(_Job(partial(fn, *args)))
+        except (RuntimeError, ResourceError) as error:
+            if self.device != CPU and await self._has_fallen_back(error):
+                raise ResourceError(
+                    "this peer's GPU is out of memory: it now uses the CPU"
+                ) from None
+            raise
         return result
+
+    async def _has_fallen_back(self, error: Exception) -> bool:
+        """Switches to the CPU if the GPU's memory has run out."""
+        if "torch" not in sys.modules:
+            return False
+        from p2pnet.vnode.layers.devices import is_out_of_memory
+
+        if not is_out_of_memory(error):
+            return False
+        logger.warning(
+            "%s has run out of memory, so this node computes on one CPU worker until it restarts: "
+            "close programs that use the GPU, or lower --memory",
+            self.device,
+        )
+        self.device, self.fingerprint = CPU, ""
+        if self.gpu_dropped is not None:
+            self.gpu_dropped()
+        await self.ensure_fingerprint()
+        return True
 
     async def run_for(self, owner: object, fn: Callable[..., T], *args: Any, width: int = 1) -> T:
         """Like `run`, but calls for other owners may run at the same time.
@@ -259,7 +289,7 @@ class ComputePool:
         if threading.get_ident() in self._ready:
             return
         if self.device != CPU:
-            os.environ.update(CUDA_ENVIRONMENT)
+            os.environ.update(GPU_ENVIRONMENT)
         # By default torch's threads spin while they wait for each other. On cores shared with other
         # programs, two threads were up to six times slower than one.
         os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
@@ -269,8 +299,9 @@ class ComputePool:
         torch.set_num_threads(self.threads)
         torch.set_grad_enabled(True)
         if self.device != CPU:
-            torch.cuda.set_device(self.device)
-            _make_deterministic(torch)
+            from p2pnet.vnode.layers.devices import select
+
+            select(self.device)
         # Only after the import, which would otherwise take minutes on a busy machine.
         if self._niceness:
             lower_thread_priority(self._niceness)
@@ -278,13 +309,6 @@ class ComputePool:
         logger.debug(
             "torch %s computes on %s with %d threads", torch.__version__, self.device, self.threads
         )
-
-
-def _make_deterministic(torch: Any) -> None:
-    """Makes a GPU deterministic, because GPUs of one model verify each other bit for bit."""
-    torch.use_deterministic_algorithms(True)  # with `warn_only`, attention would not be
-    torch.utils.deterministic.fill_uninitialized_memory = False  # nothing reads it
-    torch.backends.cudnn.benchmark = False
 
 
 def keep_memory() -> None:

@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from p2pnet.graph.attestations import STEPS_CHARS
-from p2pnet.vnode.layers.devices import seeded
+from p2pnet.vnode.layers.devices import model_of, seeded
 from p2pnet.vnode.training.optimizers import Optimizer
 
 _SIZES = ((3, 5, 7), (33, 65, 17), (64, 256, 256), (1, 1024, 96))  # matrix sizes, some of them odd
@@ -66,10 +66,8 @@ def _hash_sums(device: str) -> str:
     if device != "cpu":
         # How larger reductions are split depends on the GPU model and libraries; some run on the
         # CPU.
-        libraries = torch.version.cuda, torch.backends.cudnn.version()  # type: ignore[no-untyped-call]
-        digest.update(
-            f"{torch.cuda.get_device_name(device)} {libraries} {_hash_sums('cpu')}".encode()
-        )
+        libraries = torch.__version__, torch.backends.cudnn.version()  # type: ignore[no-untyped-call]
+        digest.update(f"{model_of(device)} {libraries} {_hash_sums('cpu')}".encode())
     for rows, inner, columns in _SIZES:
         x, weight = _test_matrix(rows, inner, device), _test_matrix(columns, inner, device)
         weight.requires_grad_()

@@ -13,17 +13,17 @@ if TYPE_CHECKING:
 
 
 class SharedWeights:
-    """The loaded components by `sharing_key`; it keeps none alive. Used in a compute worker."""
+    """The loaded components by `sharing_key` and device, held weakly. Used in a compute worker."""
 
     def __init__(self) -> None:
-        self._users: dict[bytes, _Users] = {}
+        self._users: dict[tuple[bytes, str], _Users] = {}
 
     def do_share(self, runner: StageRunner, vnode: str, key: bytes) -> bool:
         """Gives a runner's VNode the weights that are loaded already; False if there are none."""
-        for other in self._users.get(key, ()):
+        for other in self._users.get((key, runner.device), ()):
             if other.is_exact or not runner.graph.trainable:
                 runner.do_make_like(vnode, other)
-                self._users[key][runner.component(vnode)] = weakref.ref(runner)
+                self._users[key, runner.device][runner.component(vnode)] = weakref.ref(runner)
                 return True
         return False
 
@@ -39,7 +39,7 @@ class SharedWeights:
             return step  # not a frozen state; the caller refuses it
         made = runner.component(vnode)
         self._users = {known: users for known, users in self._users.items() if users}
-        users = self._users.setdefault(key, weakref.WeakKeyDictionary())
+        users = self._users.setdefault((key, runner.device), weakref.WeakKeyDictionary())
         for component, owner in list(users.items()):
             component.adopt(made)
             if (other := owner()) is not None:

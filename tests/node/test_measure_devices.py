@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import platform
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,8 +20,9 @@ from virtual_time import InlineCompute
 from p2pnet.base.units import Device, parse_device
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.node import hardware
 from p2pnet.node.hardware import choose_device
-from p2pnet.node.measure_flops import REPETITIONS, best_gflops, measure_gpu
+from p2pnet.node.measure_flops import REPETITIONS, best_gflops
 from p2pnet.vnode.training import stage_runner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -28,14 +30,14 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 GPU_FIELDS = {"title": "cuda:0 NVIDIA A", "memory_bytes": 1 << 30, "gflops": 5000.0}
 
 
-@pytest.mark.parametrize("text", ["auto", "cpu", "cuda", "cuda:0", "cuda:12"])
+@pytest.mark.parametrize("text", ["auto", "cpu", "mps", "cuda", "cuda:0", "cuda:12"])
 def test_device_names_follow_torch(text: str) -> None:
     assert parse_device(text) == text
 
 
 @pytest.mark.parametrize("text", ["", "gpu", "cuda:", "cuda:-1", "cuda:1 ", "cuda:123", "CPU"])
 def test_invalid_device_names_are_rejected(text: str) -> None:
-    with pytest.raises(UsageError, match="use auto, cpu, cuda or for example cuda:1"):
+    with pytest.raises(UsageError, match="use auto, cpu, mps, cuda or"):
         parse_device(text)
 
 
@@ -79,7 +81,8 @@ async def test_torch_is_not_probed_without_a_candidate_gpu(
 
 @pytest.mark.runs_on("trio")
 @pytest.mark.parametrize(
-    ("wanted", "name"), [("auto", "cuda:0"), ("cuda", "cuda:0"), ("cuda:1", "cuda:1")]
+    ("wanted", "name"),
+    [("auto", "cuda:0"), ("cuda", "cuda:0"), ("cuda:1", "cuda:1"), ("mps", "mps")],
 )
 async def test_a_usable_gpu_is_chosen(program: Path, wanted: str, name: str) -> None:
     stand_in(program, f"echo '{json.dumps(GPU_FIELDS)}'")
@@ -115,61 +118,23 @@ async def test_an_unusable_gpu_is_an_error_only_if_requested(
     assert [why in message for message in caplog.messages] == [True]
 
 
-class FakeTorch:
-    """The part of torch that the probe uses, with a given number of GPUs."""
-
-    __version__ = "9.9"
-
-    def __init__(self, gpus: int, *, built: bool = True, broken: str = "") -> None:
-        self.version = SimpleNamespace(cuda="13.0" if built else None)
-        self.cuda = self
-        self._gpus = gpus
-        self._broken = broken
-
-    def is_available(self) -> bool:
-        return self._gpus > 0
-
-    def device_count(self) -> int:
-        return self._gpus
-
-    def get_device_name(self, index: int) -> str:
-        return f"NVIDIA {index}"
-
-    def mem_get_info(self, index: int) -> tuple[int, int]:
-        return (10 + index, 100)
-
-    def full(self, shape: tuple[int, ...], value: float, *, device: str) -> str:
-        if self._broken:
-            raise RuntimeError(self._broken)
-        return device
-
-    def matmul(self, a: str, b: str) -> None:
-        assert a == b
-
-    def synchronize(self, name: str) -> None: ...
+@pytest.mark.runs_on("trio")
+async def test_auto_prefers_the_cpu_to_a_full_gpu(
+    program: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    stand_in(program, f"echo '{json.dumps(GPU_FIELDS | {'memory_bytes': 1 << 20})}'")
+    assert await choose_device("auto", ("cpu", "mps Apple GPU")) == Device()
+    assert caplog.messages == ["this node computes on the CPU: only 1.0 MiB is free on mps"]
 
 
-def test_the_probe_reports_a_gpus_name_memory_and_speed() -> None:
-    measured = measure_gpu(FakeTorch(2), "cuda:1", seconds=0.0)
-    assert measured.pop("gflops") > 0
-    assert measured == {"title": "cuda:1 NVIDIA 1", "memory_bytes": 11}
-
-
-@pytest.mark.parametrize(
-    ("torch", "name", "error"),
-    [
-        (FakeTorch(0, built=False), "cuda:0", "this torch (9.9) is built without CUDA"),
-        (FakeTorch(0), "cuda:0", "torch finds no GPU with a working driver"),
-        (FakeTorch(1), "cuda:1", "this machine has no cuda:1, only cuda:0"),
-        (FakeTorch(3), "cuda:3", "this machine has no cuda:3, only cuda:0 to cuda:2"),
-        (FakeTorch(1, broken="out of memory\nmore"), "cuda:0", "cannot be used: out of memory"),
-    ],
-    ids=["no CUDA", "no GPU", "one GPU", "three GPUs", "a full GPU"],
-)
-def test_the_probe_reports_why_a_gpu_is_unusable(torch: Any, name: str, error: str) -> None:
-    measured = measure_gpu(torch, name)
-    assert list(measured) == ["error"]
-    assert measured["error"].endswith(error)
+def test_gpus_of_apple_and_amd_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "lib").mkdir()
+    (tmp_path / "lib" / "libtorch_hip.so").touch()
+    spec = SimpleNamespace(submodule_search_locations=[str(tmp_path)])
+    monkeypatch.setattr(hardware, "find_spec", lambda name: spec)
+    for machine, gpu in (("x86_64", "cuda:0 AMD GPU"), ("arm64", "mps Apple GPU")):
+        monkeypatch.setattr(platform, "machine", lambda machine=machine: machine)
+        assert hardware.find_devices() == ("cpu", gpu)
 
 
 async def test_components_are_created_on_the_chosen_device(

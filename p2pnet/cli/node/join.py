@@ -181,7 +181,8 @@ def _parse_link(text: str) -> Link:
 )  # fmt: skip
 @option(
     "--device", type=Parsed("device", parse_device), default="auto", advanced=True,
-    show_default="a GPU if torch can use one", help="Compute device: auto, cpu, cuda or cuda:N.",
+    show_default="a GPU if torch can use one",
+    help="Compute device: auto, cpu, mps (Apple), cuda or cuda:N (NVIDIA, AMD).",
 )  # fmt: skip
 @option(
     "--state", "state_url", default="", metavar="URL", advanced=True,

@@ -108,7 +108,7 @@ class RoundTrainer:
 
         async def load(runner: StageRunner, vnodes: Sequence[str]) -> None:
             if mode_of(net.graph).keeps_quantized:
-                runner.kernels = reserve_kernels(self._memory, self._compute, net)
+                runner.kernels = reserve_kernels(self._memory, self._compute.device, net)
             for vnode in loading_order(net.graph, vnodes):
                 ref = commit.states.get(vnode)
                 await load_vnode(self._compute, self._blobs, runner, net, vnode, ref)

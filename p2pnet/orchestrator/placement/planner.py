@@ -14,7 +14,7 @@ from p2pnet.graph.draft import ALL, AUTO, OFF
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.controller_state import primaries
-from p2pnet.orchestrator.placement.cost_model import HostView, batch_size_of, usual_batch
+from p2pnet.orchestrator.placement.cost_model import HostView, batch_size_of, speed_of, usual_batch
 from p2pnet.orchestrator.placement.host_memory import memory_by_host, with_memory_freed
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
 from p2pnet.orchestrator.placement.placer import place
@@ -32,6 +32,7 @@ from p2pnet.orchestrator.placement.replicas import (
 from p2pnet.v1.records_pb2 import Limits
 
 MEASURED_S = 3600.0  # how long a measured step time for a number of replicas stays valid
+MUCH_FASTER = 4.0  # such a host, a GPU among CPUs, is worth verifying within a tolerance
 
 
 class PlacementPlanner:
@@ -135,7 +136,9 @@ class PlacementPlanner:
         # Hosts claim their own fingerprints, so a minority must not win all replicas that way.
         comparable = alike(able, steps_only=True)
         exact = alike(comparable)
-        groups = [exact, comparable] if 2 * len(exact) > len(comparable) else [comparable]
+        fastest, fastest_exact = (max(map(speed_of, g), default=0) for g in (comparable, exact))
+        is_enough = 2 * len(exact) > len(comparable) and fastest < MUCH_FASTER * fastest_exact
+        groups = [exact, comparable] if is_enough else [comparable]
         if request.disputed:
             for group in groups:
                 if (outcome := self._with_own_replica(request, group)) is not None:

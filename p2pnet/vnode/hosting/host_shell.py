@@ -123,6 +123,7 @@ class Host:
             answers.hop, answers.bytes_max, screen, lambda: swarm.community() is not None
         )
         blobs.check_claimant, blobs.frozen_states = hosted.check_claimant, hosted.frozen_states
+        compute.gpu_dropped = self._gpu_dropped
         self._readying = 0
         self._warming: asyncio.Task[None] | None = None
         self._tasks = TaskSet("the host")
@@ -194,7 +195,15 @@ class Host:
     def pause(self) -> None:
         """Stops training and inference until `accept_again`; snapshots are still stored."""
         self.compute.paused = True
-        self._serving.end_all("this peer has paused")
+        self._end_work("this peer has paused")
+
+    def _gpu_dropped(self) -> None:
+        """Drops all networks. Their orchestrators and callers have them loaded again."""
+        self.drop_all()
+        self._end_work("this peer's GPU is out of memory")
+
+    def _end_work(self, why: str) -> None:
+        self._serving.end_all(why)
         if self._worker is not None:
             self._worker.end_all()
 

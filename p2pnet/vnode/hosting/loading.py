@@ -8,10 +8,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain, groupby
 
 from p2pnet.base.keys import STEP
 from p2pnet.base.units import CPU, format_size
-from p2pnet.errors import ForgedError, P2PNetError
+from p2pnet.errors import ForgedError, MalformedError, P2PNetError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
@@ -38,6 +39,7 @@ from p2pnet.vnode.training.step_events import Report, keeps_states
 logger = logging.getLogger(__name__)
 
 REPORT_TIMEOUT_S = 5.0
+TIMED_BLOCKS = 2  # of a model, to choose its device
 _TRIMMED_BYTES_MIN = 1 << 20  # a state's size, above which loading leaves garbage in the heap
 
 
@@ -74,7 +76,7 @@ class LoadedVNodes:
         make = context.compute.make_runner or context.faults.make_runner or StageRunner
         self._hosted: StageRunner = make(net.graph, vnodes, context.compute.device)
         self._hosted.terms = net.terms
-        self._hosted.kernels = reserve_kernels(context.memory, context.compute, net)
+        self._hosted.kernels = reserve_kernels(context.memory, context.compute.device, net)
         self._hosted.cores = context.compute.cores
         self.spare_memory = SpareMemory(context.memory, context.compute.workers)
         self._made = False
@@ -103,18 +105,45 @@ class LoadedVNodes:
                 net, context = self.net, self._context
                 if net.graph.checked != OFF:
                     await context.compute.ensure_fingerprint()
-                for vnode in loading_order(net.graph, self.vnodes):
-                    ref = context.state_of(net.network_id, vnode)
-                    try:
-                        await load_vnode(
-                            context.compute, context.blobs, self._hosted, net, vnode, ref
-                        )
-                    except P2PNetError as error:
-                        self.errors[vnode] = clip(str(error))
-                        raise
+                if await self._is_cpu_faster():
+                    self._hosted.device = CPU
+                    self._hosted.kernels = reserve_kernels(context.memory, CPU, net)
+                await self._load(self._hosted, self.vnodes)
                 self._hosted.step = self.net.base_step  # even if all local VNodes are frozen
                 self._made = True
         return self._hosted
+
+    async def _load(self, runner: StageRunner, vnodes: Sequence[str]) -> None:
+        net, context = self.net, self._context
+        for vnode in loading_order(net.graph, vnodes):
+            ref = context.state_of(net.network_id, vnode)
+            try:
+                await load_vnode(context.compute, context.blobs, runner, net, vnode, ref)
+            except P2PNetError as error:
+                self.errors[vnode] = clip(str(error))
+                raise
+
+    async def _is_cpu_faster(self) -> bool:
+        """Whether the CPU kernels decode some middle layers faster than the GPU does."""
+        graph, compute = self.net.graph, self._context.compute
+        may_choose = compute.compares_devices and compute.device != CPU and not graph.trainable
+        if not (may_choose and graph.context and self.session_bytes):
+            return False
+        blocks = [list(block) for _, block in groupby(self.vnodes, graph.block)]
+        vnodes = list(chain(*blocks[(len(blocks) - 1) // 2 :][:TIMED_BLOCKS]))
+        seconds = []
+        for device in (CPU, compute.device):
+            runner = StageRunner(graph, vnodes, device)
+            runner.kernels = reserve_kernels(self._context.memory, device, self.net)
+            runner.cores = compute.cores
+            await self._load(runner, vnodes)
+            try:
+                seconds.append(await compute.run(runner.decoder.do_time_decode))
+            except MalformedError:  # these layers do not take single tokens
+                return False
+        if is_faster := seconds[0] < seconds[1]:
+            logger.info("%s decodes faster on this machine's CPU than on its GPU", graph.name)
+        return is_faster
 
     async def settled(self, step: int) -> bool:
         """Waits briefly until `step` and all known decisions are applied; False on timeout."""
@@ -153,9 +182,9 @@ class LoadedVNodes:
         self._context.memory.release(Use.CAPTURED_GRAPHS, self)
 
 
-def reserve_kernels(memory: Reservations, compute: ComputePool, net: HostedNetwork) -> bool:
+def reserve_kernels(memory: Reservations, device: str, net: HostedNetwork) -> bool:
     """Reserves memory for the compiled CPU kernels; returns whether the network uses them."""
-    if compute.device != CPU or not uses_kernels(net.graph):
+    if device != CPU or not uses_kernels(net.graph):
         return False
     if memory.size_bytes(Use.KERNELS):
         return True

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
+from p2pnet.base.units import AUTO, CPU
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.hops.peers import Peers
 from p2pnet.log.role import LogRole
@@ -24,7 +25,7 @@ from p2pnet.vnode.hosting.extensions import Gateways
 from p2pnet.vnode.hosting.host_shell import Host
 from p2pnet.wiring import Slot
 
-BREAK_TIMEOUT_S = 600.0
+BREAK_TIMEOUT_S, MEASURE_TIMEOUT_S = 600.0, 60.0
 
 _FAULTS: Slot[Callable[[Callable[..., None], str], Breakpoints]] = Slot("fault injector")
 
@@ -55,6 +56,16 @@ class HostRole(Host, Role, LocalHost):
             release_file=node.directory / "release",
         )
         node.cleanup.callback(self.compute.close)
+        self.compute.compares_devices, self._node = config.device == AUTO, node
+
+    def _gpu_dropped(self) -> None:
+        async def announce() -> None:
+            record.change(replace(record.capabilities, device=CPU))
+            await record.measure(self._node.directory)
+
+        super()._gpu_dropped()
+        record = self._node.record
+        self._tasks.spawn(self._node.bridge.to_trio(announce, timeout_s=MEASURE_TIMEOUT_S))
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         return {**super().services(), "Control": served(self._break, timeout_s=BREAK_TIMEOUT_S)}

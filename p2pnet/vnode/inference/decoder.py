@@ -88,6 +88,10 @@ class Decoder(ABC):
         """
 
     @abstractmethod
+    def do_time_decode(self) -> float:
+        """Measures the seconds in which the runner's stages decode a token."""
+
+    @abstractmethod
     def parse_generation(self, request: vnode_pb2.ForwardRequest, tokens: int) -> HostGeneration:
         """The generation that a request asks for after its `tokens` tokens; raises UsageError."""
 

@@ -19,7 +19,7 @@ from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.buffers import Buffers
-from p2pnet.vnode.layers.devices import CPU, moved
+from p2pnet.vnode.layers.devices import CPU, is_out_of_memory, moved
 from p2pnet.vnode.layers.frozen_weights import load_frozen, unfilled
 from p2pnet.vnode.layers.input_validation import InputValidator, dtype_and_shape
 from p2pnet.vnode.layers.modules import Embedding, module_factory
@@ -239,7 +239,7 @@ def activation(tensor: Tensor) -> Any:
 
 
 def _no_memory(error: Exception) -> bool:
-    if isinstance(error, MemoryError | torch.OutOfMemoryError):
+    if isinstance(error, MemoryError | torch.OutOfMemoryError) or is_out_of_memory(error):
         return True
     # torch has no exception type for this
     return "DefaultCPUAllocator" in str(error)

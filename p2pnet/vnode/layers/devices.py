@@ -1,10 +1,11 @@
-"""Moves tensors between the host and a GPU, and gives a GPU the CPU's random numbers.
+"""Sets up a GPU, moves tensors to it, and gives it the CPU's random numbers.
 
 Importing this module imports torch.
 """
 
 from __future__ import annotations
 
+import platform
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -18,6 +19,34 @@ from torch.utils.weak import WeakTensorKeyDictionary
 CPU = torch.device("cpu")
 _UPLOADS: Any = WeakTensorKeyDictionary()  # a node has one GPU
 _aten: Any = torch.ops.aten
+
+
+def select(name: str) -> None:
+    """Makes a GPU this thread's, and deterministic: those of one model verify each other's bits."""
+    if (index := torch.device(name).index) is not None:
+        torch.accelerator.set_device_index(index)
+    torch.use_deterministic_algorithms(True)  # with `warn_only`, attention would not be
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
+    torch.backends.cudnn.benchmark = False
+    torch.backends.cudnn.allow_tf32 = False  # or no CPU could verify it
+
+
+def model_of(name: str) -> str:
+    """A GPU's model; for Apple's, whose kernels come with the system, also its version."""
+    module = torch.get_device_module(name)
+    if hasattr(module, "get_device_name"):
+        return str(module.get_device_name(name))
+    chip = getattr(torch.backends.mps, "get_name", lambda: "Apple GPU")()
+    return f"{chip}, macOS {platform.mac_ver()[0]}"
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Whether a GPU's memory has run out, according to an error or its causes."""
+    if error is None:
+        return False
+    # Only CUDA's allocator has an exception type for it.
+    is_said = any(text in str(error) for text in ("out of memory", "_STATUS_ALLOC_FAILED"))
+    return (isinstance(error, RuntimeError) and is_said) or is_out_of_memory(error.__context__)
 
 
 def moved(tensor: Tensor, device: torch.device) -> Tensor:

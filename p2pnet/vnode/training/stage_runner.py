@@ -228,7 +228,8 @@ class StageRunner(InferenceRunner):
         self, run: StagePlan, step: int, micro_batch: int, inputs: Sequence[Array], *, last: bool
     ) -> tuple[dict[str, Tensor], Metrics | None]:
         """Returns values by node, and the loss's metrics; `last`: the last micro-batch."""
-        outside, recorder = checked_inputs(run.shape, inputs, step), self.statements
+        outside = checked_inputs(run.shape, inputs, step, merges=self.device != CPU)
+        recorder = self.statements
         whole = recorder is not None and (step == self._again or recorder.keeps)
         sent, learns = dict.fromkeys(edge.node for edge in run.shape.outputs), run.shape.learns
         metrics: Metrics | None = None

@@ -28,18 +28,23 @@ def check_finite(tensor: Tensor, what: str, step: int) -> None:
 
 
 def checked_inputs(
-    stage: Stage, inputs: Sequence[Array], step: int
+    stage: Stage, inputs: Sequence[Array], step: int, *, merges: bool = False
 ) -> dict[tuple[str, int], Tensor]:
-    """A stage's inputs by node and slot. They must also have the same number of samples."""
+    """A stage's inputs by node and slot. They must also have the same number of samples.
+
+    With `merges`, equal inputs from one source are one tensor, which a GPU then uploads once.
+    """
     found: dict[tuple[str, int], Tensor] = {}
-    tensors: dict[int, Tensor] = {}  # one for each array, which a GPU then needs only once
+    first: dict[str, Tensor] = {}  # by source
     for edge, array in zip(stage.inputs, inputs, strict=True):
         if len(array) != len(inputs[0]):
             raise MalformedError(
                 f"{edge.node} got {len(array)} samples of {edge.source} in step {step}, "
                 f"but {len(inputs[0])} of {stage.inputs[0].source}"
             )
-        tensor = found[edge.node, edge.slot] = tensors.setdefault(id(array), to_tensor(array))
+        tensor = to_tensor(array)
+        earlier = first.setdefault(edge.source, tensor)
+        found[edge.node, edge.slot] = earlier if merges and earlier.equal(tensor) else tensor
         check_finite(tensor, f"the input {edge.source} of {edge.node}", step)
     return found
 

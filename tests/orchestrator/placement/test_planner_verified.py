@@ -37,6 +37,11 @@ def test_machines_with_identical_rounding_are_preferred() -> None:
     assert used(plan("auto", ONE, TWO, THREE, OLD)) == {"two", "three"}
 
 
+def test_a_gpu_among_identical_cpus_is_used() -> None:
+    gpu = HostView("gpu", 2.0, 1 << 30, 600.0, fingerprint=f"{STEPS_ALIKE}cccccccc")
+    assert "gpu" in used(plan("auto", gpu, TWO, THREE))
+
+
 @pytest.mark.parametrize("invented", [f"{STEPS_ALIKE}ffffffff", "f" * 16])
 def test_two_hosts_cannot_win_all_replicas_by_inventing_a_fingerprint(invented: str) -> None:
     honest = [host(name, STEPS_ALIKE + name * 8) for name in "abc"]

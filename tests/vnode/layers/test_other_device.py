@@ -22,6 +22,7 @@ from other_device import DEVICE, CudaWouldFail, other_device
 from torch import Tensor
 
 from p2pnet.errors import MalformedError, ResourceError
+from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.vnode import fingerprint
@@ -145,7 +146,8 @@ def torch_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Restores what a compute thread for a GPU changes in its process."""
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
-    monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
+    monkeypatch.setattr(torch.accelerator, "set_device_index", lambda index: None)
     yield
     torch.use_deterministic_algorithms(False)
     torch.utils.deterministic.fill_uninitialized_memory = True  # type: ignore[attr-defined]
@@ -153,7 +155,7 @@ def torch_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.runs_on("asyncio")
 @pytest.mark.usefixtures("torch_settings")
-@pytest.mark.parametrize("device", ["cpu", "cuda:0"])
+@pytest.mark.parametrize("device", ["cpu", "cuda:0", "mps"])
 async def test_a_gpu_is_made_deterministic(device: str) -> None:
     compute = ComputePool(device=device)
     try:
@@ -162,15 +164,18 @@ async def test_a_gpu_is_made_deterministic(device: str) -> None:
         compute.close()
     is_gpu = device != "cpu"
     assert found == (2 if is_gpu else 0), "with a mere warning, attention is not deterministic"
-    assert torch.backends.cudnn.benchmark != is_gpu
+    assert torch.backends.cudnn.benchmark == torch.backends.cudnn.allow_tf32 != is_gpu
     assert (os.environ.get("CUBLAS_WORKSPACE_CONFIG") == ":4096:8") == is_gpu
 
 
-def test_gpus_of_other_models_are_not_compared_bit_for_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_gpus_and_cpus_are_compared_within_a_tolerance(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A fingerprint's few small sums may agree where larger ones do not."""
     found = []
     for name in ("NVIDIA A", "NVIDIA A", "NVIDIA B"):
-        monkeypatch.setattr(torch.cuda, "get_device_name", lambda device, name=name: name)
+        monkeypatch.setattr(fingerprint, "model_of", lambda device, name=name: name)
         with other_device():
-            found.append(fingerprint._hash_sums(DEVICE))
+            found.append(fingerprint.fingerprint(DEVICE))
     assert found[0] == found[1] != found[2]
+    assert may_compare([*found, fingerprint.fingerprint("cpu")])

@@ -8,6 +8,7 @@ The `do_...` methods run in compute workers, the only threads that import torch.
 
 from __future__ import annotations
 
+import timeit
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
     from p2pnet.vnode.layers.components import InferenceComponent
 
 _GRAPHS_PER_STAGE = 8  # captured graphs; each batch size needs its own
-_SCORED_AT_ONCE = 64  # tokens
+_SCORED_AT_ONCE, _TIMED_TOKENS = 64, 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +140,20 @@ class LanguageDecoder(Decoder):
             chunk.session.size_bytes = sum(cache.size_bytes for cache in caches.values())
             chunk.session.earliest = _earliest(caches)
         return results
+
+    def do_time_decode(self) -> float:
+        from p2pnet.features.language.layers.kv_cache import KVCacheBatch
+
+        total_s = 0.0
+        for stage in self._runner.stages:
+            caches = {n: KVCacheBatch([c]) for n, c in self.do_new_caches(stage.nodes).items()}
+            specs = {(e.node, e.slot): self._graph.tensor(e.source) for e in stage.inputs}
+            inputs = {
+                at: np.ones((1, 1, *each.shape[1:]), each.dtype) for at, each in specs.items()
+            }
+            step = partial(self.do_infer, stage.nodes, inputs, stage.nodes[-1:], caches)
+            total_s += min(timeit.repeat(step, number=1, repeat=_TIMED_TOKENS))
+        return total_s
 
     def _score(self, hidden: Array, targets: Array) -> Array:
         """`token_scores` for the tokens that have a target. Computes few logits at a time."""

@@ -92,7 +92,8 @@ def test_a_middle_stage_takes_four_copies_per_pack(layers: int) -> None:
         for vnode in vnodes:
             runner.do_make(vnode, states.get(vnode))
         (stage,) = runner.stages
-        inputs = [np.arange(6)[None] if e.source == "@positions" else hidden for e in stage.inputs]
+        given = {"@positions": np.arange(6)[None]}
+        inputs = [given.get(edge.source, hidden).copy() for edge in stage.inputs]
         gradients = [hidden, *[None] * (len(stage.gradients_wanted) - 1)]
         for number in range(2):
             COUNTS.clear()

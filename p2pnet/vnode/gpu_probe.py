@@ -1,0 +1,97 @@
+"""A program that tests a GPU, and prints {"title", "memory_bytes", "gflops"} or {"error"} as JSON.
+
+    python -m p2pnet.vnode.gpu_probe cuda:0
+
+A starting node runs it as a subprocess, because torch is large and a driver may hang or crash.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pnet.base.units import CPU, MPS
+from p2pnet.errors import P2PNetError
+from p2pnet.graph.draft import TARGET
+from p2pnet.graph.packed import POSITIONS
+from p2pnet.node.measure_flops import SECONDS, best_gflops
+from p2pnet.vnode.layers import devices
+from p2pnet.vnode.training.component import Component
+
+SIZE = 4096  # of the matrices whose product is timed
+MEMORY_SHARE = 0.9  # of what is free; the rest is for the driver, and for fragmentation
+ERROR_MAX = 1e-3  # relative, as when hosts verify each other
+_TOKENS = torch.arange(48)[None] * 7 % 32
+# A small language model: each layer's type and config, and its input besides the activations.
+_LAYERS: tuple[tuple[str, dict[str, object], str], ...] = (
+    ("Embedding", {"num_embeddings": 32, "embedding_dim": 64}, ""),
+    ("MultiheadAttention", {"embed_dim": 64, "num_heads": 2, "causal": True}, POSITIONS),
+    ("MultiheadAttention", {"embed_dim": 64, "num_heads": 2, "dropout": 0.1}, POSITIONS),
+    ("RMSNorm", {"normalized_shape": 64}, ""),
+    ("Linear", {"in_features": 64, "out_features": 32}, TARGET),
+)
+
+
+def probe(name: str, seconds: float = SECONDS) -> dict[str, Any]:
+    """Tests and measures a GPU; returns `error` if it cannot be used."""
+    device = torch.device(name)
+    if why := _why_missing(device):
+        return {"error": why}
+    try:
+        devices.select(name)
+        module = torch.get_device_module(device)
+        free = module.recommended_max_memory() if name == MPS else module.mem_get_info(device)[0]
+        if why := self_test(name):
+            return {"error": f"{name} fails its self-test: {why}"}
+        matrix = torch.full((SIZE, SIZE), 0.5, device=device)
+
+        def multiply() -> None:
+            torch.matmul(matrix, matrix)
+            torch.accelerator.synchronize()
+
+        gflops = best_gflops(multiply, SIZE, seconds)
+    except (RuntimeError, P2PNetError) as error:  # in use, too old for this torch, ...
+        why = str(error.__context__ or error).partition("\n")[0]
+        return {"error": f"{name} cannot be used: {why}"}
+    title = f"{name} {devices.model_of(name)}"
+    return {"title": title, "memory_bytes": int(MEMORY_SHARE * free), "gflops": gflops}
+
+
+def _why_missing(device: torch.device) -> str:
+    if not torch.accelerator.is_available():
+        return f"this torch ({torch.__version__}) is built without GPUs, or finds no driver"
+    kind = getattr(torch.accelerator.current_accelerator(), "type", "")
+    count = torch.accelerator.device_count()
+    if kind != device.type or (device.index or 0) >= count:
+        there = kind if count == 1 else f"{kind}:0 to {kind}:{count - 1}"
+        return f"this machine has no {device}, only {there}"
+    return ""
+
+
+def self_test(device: str) -> str:
+    """Why others could not verify a device's training; "" if they can."""
+    wanted, found, again = map(_gradients, (CPU, device, device))
+    if not (error := float((found - wanted).norm() / wanted.norm())) <= ERROR_MAX:
+        return f"its gradients are {error:.1%} away from the CPU's"
+    return "" if torch.equal(found, again) else "it gets other bits when it repeats a step"
+
+
+def _gradients(device: str) -> Tensor:
+    extras = {"": [], POSITIONS: [torch.arange(48)[None] % 24], TARGET: [_TOKENS.roll(-1)]}
+    x, components, found = _TOKENS, [], []
+    for type, config, extra in _LAYERS:
+        components.append(Component(type, type, config, seed=0, device=device, packed=True))
+        x, _ = components[-1].forward(0, [x, *extras[extra]], extra=extra)
+    gradient: Any = torch.ones_like(x)
+    for component in reversed(components):
+        (gradient, *_), params = component.backward(0, [gradient])
+        found += [each.flatten() for each in params]
+    return torch.cat(found).cpu()
+
+
+if __name__ == "__main__":
+    sys.stdout.write(json.dumps(probe(sys.argv[1])) + "\n")

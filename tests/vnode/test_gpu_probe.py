@@ -1,0 +1,72 @@
+"""The probe of a starting node finds GPUs through torch's device API, and tests them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import other_device as stand_in
+import pytest
+import torch
+from other_device import DEVICE, other_device
+
+from p2pnet.vnode import gpu_probe
+from p2pnet.vnode.layers import devices
+
+
+def accelerator(monkeypatch: pytest.MonkeyPatch, kind: str, count: int) -> None:
+    found = SimpleNamespace(
+        is_available=lambda: count > 0,
+        current_accelerator=lambda: torch.device(kind),
+        device_count=lambda: count,
+        synchronize=lambda: None,
+    )
+    monkeypatch.setattr(torch, "accelerator", found)
+
+
+@pytest.fixture
+def card(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    accelerator(monkeypatch, DEVICE, 1)
+    module = SimpleNamespace(get_device_name=lambda _: "A", mem_get_info=lambda _: (100, 200))
+    monkeypatch.setattr(torch, "get_device_module", lambda _: module)
+    monkeypatch.setattr(devices, "select", lambda _: None)
+    monkeypatch.setattr(gpu_probe, "SIZE", 256)
+    with other_device():
+        yield
+
+
+@pytest.mark.usefixtures("card")
+def test_a_good_gpu_has_a_name_memory_and_speed() -> None:
+    found = gpu_probe.probe(DEVICE, seconds=0.0)
+    assert found.pop("gflops") > 0
+    assert found == {"title": f"{DEVICE} A", "memory_bytes": 90}
+
+
+@pytest.mark.usefixtures("card")
+@pytest.mark.parametrize("why", ["away from the CPU's", "repeats a step", "used: out of memory"])
+def test_a_gpu_that_fails_is_refused(why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def multiply(*matrices: Any) -> Any:
+        if "memory" in why:
+            raise RuntimeError("out of memory\nand more")
+        return torch.mm(*matrices) * (1.01 if "away" in why else 1 + next(noise))
+
+    noise = iter(torch.linspace(0, 1e-3, 1000).tolist())
+    monkeypatch.setitem(stand_in._KERNELS, "mm", multiply)
+    assert gpu_probe.probe(DEVICE)["error"].endswith(why)
+
+
+@pytest.mark.parametrize(
+    ("kind", "count", "name", "why"),
+    [
+        ("cuda", 0, "cuda:0", "is built without GPUs, or finds no driver"),
+        ("cuda", 1, "cuda:1", "this machine has no cuda:1, only cuda"),
+        ("cuda", 3, "cuda:3", "this machine has no cuda:3, only cuda:0 to cuda:2"),
+        ("mps", 1, "cuda:0", "this machine has no cuda:0, only mps"),
+    ],
+)
+def test_a_missing_gpu_is_named(
+    kind: str, count: int, name: str, why: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    accelerator(monkeypatch, kind, count)
+    assert gpu_probe.probe(name)["error"].endswith(why)
