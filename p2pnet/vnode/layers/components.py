@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, cast
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -233,9 +233,12 @@ class InferenceComponent:
         return self.validator.misfit(inputs)
 
 
-def activation(tensor: Tensor) -> Any:
-    """A result as inference passes it on: as an array, but a GPU's tensor stays there."""
-    return to_array(tensor) if tensor.is_cpu else tensor
+def activation(tensor: Tensor) -> Array:
+    """A result as inference passes it on: as an array, but a GPU's tensor stays there.
+
+    `to_array` and `to_tensor` take both.
+    """
+    return to_array(tensor) if tensor.is_cpu else cast(Array, tensor)
 
 
 def _no_memory(error: Exception) -> bool:

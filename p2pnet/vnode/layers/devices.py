@@ -71,7 +71,7 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
             yield  # fused attention would draw its own
 
 
-class _MasksFromCpu(TorchDispatchMode):
+class _MasksFromCpu(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is _aten.bernoulli_.float:
             return args[0].copy_(_mask(*args))

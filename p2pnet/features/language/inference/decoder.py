@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -291,6 +291,9 @@ def _earliest(caches: Mapping[str, KVCache]) -> int:
 
 
 def _last_token(do: Dispatch, array: Array) -> Array:
-    if not isinstance(array, np.ndarray):  # see `activation`
-        return array[:, -1:]
-    return array if array.shape[1] == 1 else do(lambda x: np.ascontiguousarray(x[:, -1:]), array)
+    return array if array.shape[1] == 1 else do(_last_of, array)
+
+
+def _last_of(x: Any) -> Any:
+    """Of an array, or of a GPU's tensor; see `activation`."""
+    return np.ascontiguousarray(x[:, -1:]) if isinstance(x, np.ndarray) else x[:, -1:]
