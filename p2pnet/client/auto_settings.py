@@ -19,7 +19,7 @@ from p2pnet.v1 import control_pb2
 logger = logging.getLogger(__name__)
 
 OPEN = ("lanes", "micro_batches", "batch_max")
-TIMEOUT_S = 60.0
+PLAN_TIMEOUT_S = 60.0
 
 
 async def plan(
@@ -48,7 +48,7 @@ async def plan(
         trained_share=trained_share,
         job_samples=job_samples,
     )
-    return dict(json.loads((await session.ask_node(request, TIMEOUT_S)).json))
+    return dict(json.loads((await session.ask_node(request, PLAN_TIMEOUT_S)).json))
 
 
 async def choose(

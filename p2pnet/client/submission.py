@@ -41,8 +41,8 @@ logger = logging.getLogger(__name__)
 
 ORCHESTRATORS_TRIED = 4
 SHARE_TIMEOUT_S = 10.0
-BLOB_COPIES = 3
-SMALL_BYTES = 4 << 20  # up to this size, the client itself uploads all replicas of the states
+INITIAL_COPIES = 3
+SMALL_MODEL_BYTES = 4 << 20  # up to this size, the client itself uploads all replicas of the states
 
 States = Mapping[str, bytes | Callable[[], Awaitable[bytes]]]
 """States by VNode, as bytes or as a function that fetches them."""
@@ -107,7 +107,7 @@ async def submit(
     """
     terms = terms or Terms()
     terms.check()
-    access, copies = graph.access, BLOB_COPIES
+    access, copies = graph.access, INITIAL_COPIES
     if (community := await governed_by(session, owner)) is not None:
         terms = presets.preset_terms(community, terms, orchestrator, state_url or "")
         access, copies, state_url = presets.charter_access(community), TRUSTED_HOLDERS, ""
@@ -156,7 +156,7 @@ async def submit(
     guarded = access.export != ANYONE and not state_url  # a store has its own access control
     replicators: list[str] = []
     size_bytes = sum(node.param_bytes for node in graph.nodes)
-    if states and size_bytes > SMALL_BYTES and not (state_url or guarded):
+    if states and size_bytes > SMALL_MODEL_BYTES and not (state_url or guarded):
         remote = [member.peer_id for member in members[1:]]
         replicators = await _find_replicators(session, network_id, remote, copies)
     if kept and not state_url:
@@ -370,7 +370,7 @@ async def _store_states(
     state_url: str,
     *,
     guarded: bool,
-    copies: int = BLOB_COPIES,
+    copies: int = INITIAL_COPIES,
     stored: Callable[[str], object] = lambda vnode: None,
 ) -> dict[str, common_pb2.BlobRef]:
     """Uploads each initial state to the first `copies` members that have room for it.
@@ -397,7 +397,7 @@ async def _store_states(
             stored(vnode)
             continue
         why, is_full = "", False
-        for holder in willing[: copies + BLOB_COPIES]:
+        for holder in willing[: copies + INITIAL_COPIES]:
             try:
                 if guarded or not await _holds(session, holder, ref, manifest):
                     await session.put_blob(

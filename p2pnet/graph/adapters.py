@@ -33,8 +33,10 @@ from p2pnet.graph.draft import (
 from p2pnet.graph.packable import usual_max_length, why_not_packable
 
 RANK_MAX = 1024
-OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
-BATCH_MAX = 8  # samples, if the base network is not trainable and the adapter's is not packed
+ADAPTER_OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
+ADAPTER_BATCH_MAX = (
+    8  # samples, if the base network is not trainable and the adapter's is not packed
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,7 @@ class Adaptation:
         check: see `Settings.checked`; "": as in the base network.
         replicas: the hosts of each VNode, which share each step; 0: as in the base network.
         training_version: see `Settings`; None: the earliest that has the adapter's features.
-        optimizer: one of `OPTIMIZERS`, in any case; "": AdamW.
+        optimizer: one of `ADAPTER_OPTIMIZERS`, in any case; "": AdamW.
     """
 
     rank: int = 8
@@ -142,7 +144,7 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
     if settings["max_length"]:
         settings["micro_batches"] = graph.lanes
     elif not graph.trainable or graph.is_packed:
-        settings["batch_max"] = BATCH_MAX
+        settings["batch_max"] = ADAPTER_BATCH_MAX
     settings["experts"] = FORWARD if graph.experts == TRAIN else graph.experts
     if adaptation.rounds:
         defaults = Settings()
@@ -154,7 +156,7 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         settings["round_check"] = graph.round_check if graph.rounds else graph.checked
     settings |= _replication(Settings(**settings), adaptation)
     name = adapter_name(graph, adaptation)
-    if (kind := OPTIMIZERS.get(adaptation.optimizer.lower() or "adamw")) is None:
+    if (kind := ADAPTER_OPTIMIZERS.get(adaptation.optimizer.lower() or "adamw")) is None:
         raise SpecError(
             f"an adapter's optimizer is AdamW or Muon, not {adaptation.optimizer[:80]!r}"
         )

@@ -19,7 +19,7 @@ from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.catalogue.shapes import Shape, show
 from p2pnet.records.access import ANYONE, Access, check_authorities
 
-NODES_MAX = 10_000
+GRAPH_NODES_MAX = 10_000
 INPUTS_MAX = 64
 NODE_BYTES_MAX = 1 << 50
 CONTEXT_MAX = 1 << 24  # tokens
@@ -48,7 +48,7 @@ REPEATED_MIN = 0.02  # share of steps sampled, besides one per snapshot interval
 UPDATES_VERIFIED_MIN = 0.05  # share of DiLoCo pseudo-gradients
 OFF, SOME, ALL = CHECKS = ("off", "auto", "all")
 # What callers may do with a network's subgraphs; each level includes the previous ones.
-CLOSED, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
+NO_CALLS, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
 # Steps in progress at a time: one is applied while the next is fed.
 CHAIN_WINDOW, LOCAL_WINDOW = 2, 32
 # Micro-batches between forward and backward, for which a VNode keeps activations (1F1B's bound).
@@ -435,8 +435,8 @@ def check_names(
     check_id("name", name)
     if not 1 <= len(inputs) <= INPUTS_MAX:
         raise SpecError(f"a network must have 1 to {INPUTS_MAX} inputs, not {len(inputs)}")
-    if not 1 <= len(nodes) <= NODES_MAX:
-        raise SpecError(f"a network must have 1 to {NODES_MAX} nodes, not {len(nodes)}")
+    if not 1 <= len(nodes) <= GRAPH_NODES_MAX:
+        raise SpecError(f"a network must have 1 to {GRAPH_NODES_MAX} nodes, not {len(nodes)}")
     taken: dict[str, str] = {}
     for what, id in (
         *(("an input", id) for id in inputs),

@@ -53,14 +53,14 @@ Array = np.ndarray[Any, np.dtype[Any]]
 RAW = pb.CODEC_RAW
 ZSTD = pb.CODEC_ZSTD
 FP16 = pb.CODEC_FP16
-INT8 = pb.CODEC_INT8
-AUTO = pb.CODEC_UNSPECIFIED  # raw or zstd, whichever is faster
+INT8_CODEC = pb.CODEC_INT8
+AUTO_CODEC = pb.CODEC_UNSPECIFIED  # raw or zstd, whichever is faster
 
-BY_NAME = {"auto": AUTO, "raw": RAW, "zstd": ZSTD, "fp16": FP16, "int8": INT8}
+BY_NAME = {"auto": AUTO_CODEC, "raw": RAW, "zstd": ZSTD, "fp16": FP16, "int8": INT8_CODEC}
 LOSSY = ("fp16", "int8")
 
-BLOCK = 256  # values per int8 block
-_BLOCK_TYPE = np.dtype([("scale", "<f4"), ("values", "i1", (BLOCK,))])
+INT8_BLOCK = 256  # values per int8 block
+_BLOCK_TYPE = np.dtype([("scale", "<f4"), ("values", "i1", (INT8_BLOCK,))])
 _SCALE_BYTES = 4
 _LOW_BITS = np.uint32(0x7F)  # cleared in a float32's 24 significant bits, which leaves 17
 _HALF_MAX = 65504.0
@@ -80,7 +80,7 @@ def codec_of(name: str) -> pb.Codec:
 
 def applies(codec: pb.Codec, dtype: np.dtype[Any]) -> bool:
     """Whether a codec supports a dtype."""
-    return codec in (RAW, ZSTD) or (codec in (FP16, INT8) and dtype == _FLOAT32)
+    return codec in (RAW, ZSTD) or (codec in (FP16, INT8_CODEC) and dtype == _FLOAT32)
 
 
 def through(array: Array, codec: str, noise: Array | None = None, grain: int = 1) -> Array:
@@ -95,10 +95,12 @@ def through(array: Array, codec: str, noise: Array | None = None, grain: int = 1
         UsageError: the array has a value that the codec cannot represent.
     """
     chosen = codec_of(codec)
-    if chosen not in (FP16, INT8) or array.dtype != _FLOAT32:
+    if chosen not in (FP16, INT8_CODEC) or array.dtype != _FLOAT32:
         return array
     payload = (
-        _quantize_int8(flat(array), noise, grain) if chosen == INT8 else pack(flat(array), chosen)
+        _quantize_int8(flat(array), noise, grain)
+        if chosen == INT8_CODEC
+        else pack(flat(array), chosen)
     )
     return unpack(payload, chosen, _FLOAT32, array.nbytes).reshape(array.shape)
 
@@ -121,7 +123,7 @@ def pack(values: Array, codec: pb.Codec) -> Buffer:
         return zstandard.ZstdCompressor(level=_LEVEL).compress(values.view(np.uint8).data)
     if codec == FP16:
         return _to_half(values)
-    if codec == INT8:
+    if codec == INT8_CODEC:
         return _quantize_int8(values)
     raise ValueError(f"no codec {codec}")
 
@@ -152,9 +154,9 @@ def packed_bytes(size_bytes: int, codec: pb.Codec) -> int:
     """The payload size for `size_bytes` raw bytes; for zstd the maximum (its compressBound)."""
     if codec == FP16:
         return size_bytes // 2
-    if codec == INT8:
+    if codec == INT8_CODEC:
         values = size_bytes // _FLOAT32.itemsize
-        return values + _SCALE_BYTES * -(-values // BLOCK)
+        return values + _SCALE_BYTES * -(-values // INT8_BLOCK)
     if codec == ZSTD:
         return size_bytes + (size_bytes >> 8) + (128 << 10)
     return size_bytes
@@ -177,8 +179,8 @@ def _to_half(values: Array) -> Buffer:
 
 
 def _quantize_int8(values: Array, noise: Array | None = None, grain: int = 1) -> Buffer:
-    blocks, tail = divmod(values.size, BLOCK)
-    padded = np.zeros((blocks + bool(tail), BLOCK), _FLOAT32)
+    blocks, tail = divmod(values.size, INT8_BLOCK)
+    padded = np.zeros((blocks + bool(tail), INT8_BLOCK), _FLOAT32)
     padded.reshape(-1)[: values.size] = values
     absmax = np.maximum(padded.max(axis=1, initial=0.0), -padded.min(axis=1, initial=0.0))
     bits = (absmax / np.float32(127)).view(np.uint32)
@@ -202,20 +204,20 @@ def _quantize_int8(values: Array, noise: Array | None = None, grain: int = 1) ->
         else:
             np.add(inner, noise, out=inner, where=others)
     out["values"] = np.clip(np.rint(padded, out=padded), -127, 127, out=padded)
-    return _bytes_of(out)[: packed_bytes(values.nbytes, INT8)]
+    return _bytes_of(out)[: packed_bytes(values.nbytes, INT8_CODEC)]
 
 
 def _dequantize_int8(payload: Buffer, count: int) -> Array:
-    blocks, tail = divmod(count, BLOCK)
+    blocks, tail = divmod(count, INT8_BLOCK)
     out = np.empty(count, _FLOAT32)
     whole = np.frombuffer(payload, _BLOCK_TYPE, blocks)
-    body = out[: blocks * BLOCK].reshape(blocks, BLOCK)
+    body = out[: blocks * INT8_BLOCK].reshape(blocks, INT8_BLOCK)
     np.multiply(whole["values"], _checked(whole["scale"])[:, None], out=body)
     if tail:
         at = blocks * _BLOCK_TYPE.itemsize
         scale = _checked(np.frombuffer(payload, "<f4", 1, at))
         last = np.frombuffer(payload, "i1", tail, at + _SCALE_BYTES)
-        np.multiply(last, scale[0], out=out[blocks * BLOCK :])
+        np.multiply(last, scale[0], out=out[blocks * INT8_BLOCK :])
     return out
 
 
@@ -296,7 +298,7 @@ def encode(
 ) -> tuple[pb.Tensor, Buffer]:
     """Encodes an array of any layout and byte order; returns the message and its payload.
 
-    With AUTO, zstd is used if a probe says that it saves 30 %. Lossy codecs fall back to RAW for
+    With AUTO_CODEC, zstd is used if it saves 30 % of a probe. Lossy codecs fall back to RAW for
     dtypes that they do not support. With RAW the payload is a view on a contiguous array, which
     must not change while it is used. `dtype_name` is needed only for "bfloat16", whose bits the
     array has as uint16.
@@ -313,9 +315,9 @@ def encode(
     if array.ndim > TENSOR_DIMS_MAX:
         raise ValueError(f"a tensor has at most {TENSOR_DIMS_MAX} dimensions, not {array.ndim}")
     values = flat(array)
-    if codec == AUTO:
+    if codec == AUTO_CODEC:
         codec = ZSTD if probe(values)[1] < _ZSTD_RATIO_MAX else RAW
-    elif codec in (FP16, INT8) and not applies(codec, values.dtype):
+    elif codec in (FP16, INT8_CODEC) and not applies(codec, values.dtype):
         codec = RAW
     return pb.Tensor(dtype=dtype, shape=array.shape, codec=codec), pack(values, codec)
 

@@ -36,7 +36,7 @@ VNODE_CHARS_MAX = 64
 NUMBER_MAX = 2**53  # for terms, steps and slots
 _CANCELLATION_BYTES_MAX = 2 << 10
 _ACCESS_BYTES_MAX = 256 << 10
-STATEMENTS_MAX = 16  # per verdict
+EVIDENCE_MAX = 16  # per verdict
 
 # The same entry arrives from several replicas, and again with later entries.
 _checked = CheckedMessages(1024)
@@ -68,7 +68,7 @@ def _check_entry(payload: bytes) -> None:
         _check_commit(entry.commit)
     elif what == "verdict":
         keys.public_key_of(entry.verdict.host)
-        if entry.verdict.step > NUMBER_MAX or len(entry.verdict.statements) > STATEMENTS_MAX:
+        if entry.verdict.step > NUMBER_MAX or len(entry.verdict.statements) > EVIDENCE_MAX:
             raise MalformedError("a verdict has an invalid step or too many statements")
     elif what == "checkpoint":
         if max(len(entry.checkpoint.entries), len(entry.checkpoint.credits)) > HOSTS_MAX:

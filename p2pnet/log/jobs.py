@@ -23,7 +23,7 @@ from p2pnet.v1 import common_pb2, log_pb2
 JOB_ENDS = DONE, STOPPED, FAILED = ("done", "stopped", "failed")
 BY_PROGRAM = "fed by a program"  # placeholder end state of an open run: no node feeds it
 STEPS_MAX = 2**53
-KEPT_MAX = 16  # commits that a job may retain
+RETAINED_MAX = 16  # commits that a job may retain
 SCORES_KEPT = 1000
 _JOB_BYTES_MAX = 32 << 10  # with the descriptors of two datasets
 _FIRST_FIELDS = {"JobTerms": 5, "JobBegin": 11}  # highest field numbers in the first release
@@ -242,7 +242,7 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
     if not (begin.epochs and begin.batch_size and begin.done < begin.steps <= STEPS_MAX):
         raise MalformedError("a job has no epochs, batches or steps")
     is_validated = is_run or bool(begin.validation) == bool(begin.validate_every)
-    if not is_validated or begin.keep_last > KEPT_MAX:
+    if not is_validated or begin.keep_last > RETAINED_MAX:
         raise MalformedError("a job has invalid validation settings, or retains too many commits")
 
 

@@ -42,7 +42,7 @@ ROUTE_S = 2.5  # to find a direct route to a member behind NAT
 FIRST_OFFERS_S = 2.0  # to hear what the first sources have
 USELESS_S = 5.0  # a source that has had nothing new for this long makes way for another
 BUSY_CHUNKS = 24  # that its sources have yet to send
-SLOW = 8  # below this many times SLOWEST_BYTES_S, trusted nodes help with any chunk
+SLOW = 8  # below this many times BLOB_BYTES_PER_S_MIN, trusted nodes help with any chunk
 BATCH_S, CHUNKS_ASKED_MAX = 1.0, 64  # a request is for as many chunks as take about this long
 AVOID_SOURCE_S, AVOID_FORGER_S = 300.0, 3600.0
 

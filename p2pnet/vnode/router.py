@@ -28,7 +28,7 @@ from p2pnet.hops.timings import HOP_TIMEOUT_S, SLOWEST_BYTES_PER_S
 from p2pnet.hops.traffic import Traffic
 from p2pnet.net.rpc.methods import refusal_for
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.hosting.hosted_network import LOOKUP_TIMEOUT_S, HostedNetwork
+from p2pnet.vnode.hosting.hosted_network import QUICK_LOOKUP_S, HostedNetwork
 
 if TYPE_CHECKING:
     from p2pnet.hops.tensors import Array
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BUSY_LIMIT_S = 60.0  # how long to retry while a host is busy; see `_busy_limit_s`
-HOSTS_MAX = 1024
+KNOWN_HOSTS_MAX = 1024
 UNDER_WAY_MAX = 8  # messages in transit per edge; more wait
 PACKED_BYTES_MIN = 256 << 10  # larger tensors are compressed in another thread
 _TRIES = 4
@@ -83,11 +83,11 @@ class HopRouter:
     ) -> tuple[common_pb2.Tensor, Buffer]:
         """Encodes a tensor for a node, or for its replica on `host`; see `tensors.encode`.
 
-        With AUTO it chooses the codec that was measured to be faster for that host.
+        With AUTO_CODEC it chooses the codec that was measured to be faster for that host.
         """
-        from p2pnet.hops.tensors import AUTO, RAW, encode, probe
+        from p2pnet.hops.tensors import AUTO_CODEC, RAW, encode, probe
 
-        if codec == AUTO:
+        if codec == AUTO_CODEC:
             destination = host or net.locations.get(net.graph.home(node), "")
             edge = f"{net.network_id} {node}"
             if self._chooser.wants_sample(destination, edge, array.nbytes):
@@ -202,7 +202,7 @@ class HopRouter:
         """
         try:
             found = await find_allocations(
-                self._swarm, net.network_id, vnode, timeout_s=LOOKUP_TIMEOUT_S
+                self._swarm, net.network_id, vnode, timeout_s=QUICK_LOOKUP_S
             )
         except P2PNetError as error:
             raise HopFailed("", f"could not look up the host of {vnode}: {error}") from None
@@ -257,7 +257,7 @@ class HopRouter:
         except P2PNetError as error:  # our own failure: do not blame the host
             raise HopFailed("", str(error), repeatable=size_bytes > PAYLOAD_BYTES_MAX) from None
         if reply.reads_also and host not in self._supports_also:
-            keep_latest(self._supports_also, host, None, HOSTS_MAX)
+            keep_latest(self._supports_also, host, None, KNOWN_HOSTS_MAX)
         if reply.HasField("refusal"):
             return reply.refusal
         now = self._swarm.now()

@@ -14,7 +14,7 @@ from memory_wire import keypair_of
 from p2pnet.base.keys import MANIFEST, KeyPair, sha256
 from p2pnet.client import submission
 from p2pnet.client.session import Session
-from p2pnet.client.submission import BLOB_COPIES
+from p2pnet.client.submission import INITIAL_COPIES
 from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2, gossip_pb2
@@ -98,7 +98,7 @@ class Members(Session):
 
 
 async def test_members_with_room_replace_full_ones() -> None:
-    members = Members(full=BLOB_COPIES, others=BLOB_COPIES)
+    members = Members(full=INITIAL_COPIES, others=INITIAL_COPIES)
     free = [name for name in members.names if name not in members.full]
     assert await members.upload("a", "b") == [free, free]
     assert members.asked.count("full0") == 1, "a full member is skipped afterwards"

@@ -10,7 +10,7 @@ from fuzz.parsers import Parser, Read, stateless, written
 
 from p2pnet.hops.frames import Quota, first_frame, later_frame
 from p2pnet.hops.protocol import Requested, Requester, Responder
-from p2pnet.hops.tensors import FP16, INT8, RAW, ZSTD, decode, encode
+from p2pnet.hops.tensors import FP16, INT8_CODEC, RAW, ZSTD, decode, encode
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 BYTES_MAX = 1 << 16
@@ -18,7 +18,7 @@ ROOM_BYTES = 1 << 18
 ASKED = 40
 
 ARRAY = np.linspace(-3, 3, 600, dtype=np.float32).reshape(3, 200)
-TENSORS = tuple(encode(ARRAY, codec) for codec in (RAW, ZSTD, FP16, INT8))
+TENSORS = tuple(encode(ARRAY, codec) for codec in (RAW, ZSTD, FP16, INT8_CODEC))
 TRAIN = vnode_pb2.TrainRequest(
     id=vnode_pb2.StepId(network_id="ab" * 16, epoch=2, step=7), vnode="fc1", source="x",
     direction=vnode_pb2.DIRECTION_FORWARD, tensor=TENSORS[0][0], norms=[1.5],

@@ -14,7 +14,7 @@ from scale import examples
 
 from p2pnet.errors import MalformedError
 from p2pnet.hops import tensors
-from p2pnet.hops.tensors import AUTO, RAW, ZSTD, Array, Buffer, decode, digest_of, encode
+from p2pnet.hops.tensors import AUTO_CODEC, RAW, ZSTD, Array, Buffer, decode, digest_of, encode
 from p2pnet.v1 import common_pb2 as pb
 
 NAMES = ["float32", "float64", "float16", "int64", "int32", "uint8", "bool"]
@@ -25,7 +25,7 @@ def round_trip(array: Array, codec: pb.Codec, **limits: int) -> Array:
     return decode(message, bytes(payload), **limits)
 
 
-@pytest.mark.parametrize("codec", [RAW, ZSTD, AUTO])
+@pytest.mark.parametrize("codec", [RAW, ZSTD, AUTO_CODEC])
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0, 2), (7,), (5, 4, 3)])
 def test_round_trip_is_exact(name: str, codec: pb.Codec, shape: tuple[int, ...]) -> None:
@@ -78,9 +78,9 @@ def test_raw_tensors_are_not_copied() -> None:
 
 def test_auto_compresses_only_compressible_tensors() -> None:
     noise = np.random.default_rng(2).standard_normal(50_000).astype(np.float32)
-    assert encode(noise, AUTO)[0].codec == RAW
-    assert encode(np.zeros(50_000, np.float32), AUTO)[0].codec == ZSTD
-    assert encode(np.zeros(10, np.float32), AUTO)[0].codec == RAW
+    assert encode(noise, AUTO_CODEC)[0].codec == RAW
+    assert encode(np.zeros(50_000, np.float32), AUTO_CODEC)[0].codec == ZSTD
+    assert encode(np.zeros(10, np.float32), AUTO_CODEC)[0].codec == RAW
 
 
 def test_object_arrays_are_rejected() -> None:

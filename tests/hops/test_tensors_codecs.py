@@ -13,10 +13,10 @@ from scale import examples
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.hops import tensors
 from p2pnet.hops.tensors import (
-    BLOCK,
     BY_NAME,
     FP16,
-    INT8,
+    INT8_BLOCK,
+    INT8_CODEC,
     LOSSY,
     RAW,
     Array,
@@ -50,12 +50,13 @@ def test_through_matches_what_a_receiver_decodes(codec: str, size: int) -> None:
 
 
 def test_coarse_grain_uses_few_levels_without_bias() -> None:
-    array, grain = noise(400 * BLOCK), 18
+    array, grain = noise(400 * INT8_BLOCK), 18
     random = np.random.default_rng(0).random(array.size, np.float32) - np.float32(0.5)
     coarse = through(array, "int8", random, grain)
     assert through(coarse, "int8").tobytes() == coarse.tobytes()
     steps = (
-        coarse.reshape(-1, BLOCK) / (np.abs(coarse).reshape(-1, BLOCK).max(axis=1) / 127)[:, None]
+        coarse.reshape(-1, INT8_BLOCK)
+        / (np.abs(coarse).reshape(-1, INT8_BLOCK).max(axis=1) / 127)[:, None]
     )
     assert {abs(round(float(step))) for step in np.unique(steps)} == {*range(0, 127, grain), 127}
     assert abs(float((coarse * array).sum() / (array * array).sum()) - 1) < 0.005
@@ -65,28 +66,28 @@ floats = st.floats(width=32, allow_nan=False, allow_infinity=False, min_value=-6
 
 
 @examples(75, as_written=300)
-@given(st.lists(floats, max_size=3 * BLOCK))
+@given(st.lists(floats, max_size=3 * INT8_BLOCK))
 def test_errors_are_bounded_and_happen_once(values: list[float]) -> None:
     array = np.array(values, np.float32)
     half = through(array, "fp16")
     assert (np.abs(half - array) <= np.maximum(np.abs(array) * 2.0**-11, 2.0**-25)).all()
     assert half.tobytes() == through(half, "fp16").tobytes()
     eight = through(array, "int8")
-    for at in range(0, array.size, BLOCK):
-        block = array[at : at + BLOCK].astype(np.float64)
+    for at in range(0, array.size, INT8_BLOCK):
+        block = array[at : at + INT8_BLOCK].astype(np.float64)
         absmax = np.abs(block).max()
-        error = np.abs(eight[at : at + BLOCK] - block).max()
+        error = np.abs(eight[at : at + INT8_BLOCK] - block).max()
         assert error <= absmax / 127 * 0.501 + 127 * 2.0**-142
     assert eight.tobytes() == through(eight, "int8").tobytes()
 
 
 def test_the_bytes_of_int8_are_pinned() -> None:
-    array = np.zeros(BLOCK + 2, np.float32)
-    array[0], array[1], array[BLOCK] = 127.0, -1.0, -2.0
-    _, payload = encode(array, INT8)
-    assert len(payload) == 4 + BLOCK + 4 + 2
+    array = np.zeros(INT8_BLOCK + 2, np.float32)
+    array[0], array[1], array[INT8_BLOCK] = 127.0, -1.0, -2.0
+    _, payload = encode(array, INT8_CODEC)
+    assert len(payload) == 4 + INT8_BLOCK + 4 + 2
     assert bytes(payload[:6]) == struct.pack("<fbb", 1.0, 127, -1)
-    scale, first, second = struct.unpack("<fbb", bytes(payload[4 + BLOCK :]))
+    scale, first, second = struct.unpack("<fbb", bytes(payload[4 + INT8_BLOCK :]))
     assert (first, second) == (-127, 0)
     assert scale == pytest.approx(2 / 127, rel=2**-16)
     assert scale * 127 >= 2
@@ -130,22 +131,27 @@ def forged(payload: bytes, codec: pb.Codec, count: int, dtype: int = pb.DTYPE_FL
 
 @pytest.mark.parametrize("scale", [np.nan, np.inf, -1.0, 3.3e38])
 def test_invalid_scales_are_rejected(scale: float) -> None:
-    forged(struct.pack("<f", scale) + b"\x7f" * 3, INT8, 3)
-    forged(struct.pack("<f", scale) + b"\x7f" * BLOCK, INT8, BLOCK)
+    forged(struct.pack("<f", scale) + b"\x7f" * 3, INT8_CODEC, 3)
+    forged(struct.pack("<f", scale) + b"\x7f" * INT8_BLOCK, INT8_CODEC, INT8_BLOCK)
 
 
 def test_payloads_of_the_wrong_size_are_rejected() -> None:
     for count in (1, 255, 256, 257):
-        for codec in (FP16, INT8):
+        for codec in (FP16, INT8_CODEC):
             right = tensors.packed_bytes(4 * count, codec)
             forged(b"\0" * (right - 1), codec, count)
             forged(b"\0" * (right + 1), codec, count)
     forged(b"\0" * 6, FP16, 3, pb.DTYPE_INT32)
-    forged(b"\0" * 7, INT8, 3, pb.DTYPE_FLOAT16)
+    forged(b"\0" * 7, INT8_CODEC, 3, pb.DTYPE_FLOAT16)
 
 
 @examples(50, as_written=200)
-@given(st.sampled_from([FP16, INT8]), st.integers(0, 600), st.binary(max_size=1300), st.booleans())
+@given(
+    st.sampled_from([FP16, INT8_CODEC]),
+    st.integers(0, 600),
+    st.binary(max_size=1300),
+    st.booleans(),
+)
 def test_garbage_is_malformed_or_fits(
     codec: pb.Codec, count: int, payload: bytes, fit: bool
 ) -> None:
@@ -158,5 +164,5 @@ def test_garbage_is_malformed_or_fits(
     except MalformedError:
         return
     assert array.shape == (count,)
-    if codec == INT8:
+    if codec == INT8_CODEC:
         assert np.isfinite(array).all()

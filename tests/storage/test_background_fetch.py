@@ -25,7 +25,7 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 @pytest.fixture(autouse=True)
 def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(submission, "SMALL_BYTES", 0)
+    monkeypatch.setattr(submission, "SMALL_MODEL_BYTES", 0)
 
 
 async def submit(swarm: MemorySwarm) -> tuple[NetworkInfo, Sequence[common_pb2.BlobRef]]:
@@ -103,5 +103,5 @@ async def test_peers_of_an_earlier_version_get_the_weights_directly(tmp_path: Pa
 
         swarm.before.append(refuse)
         _, refs = await submit(swarm)
-        assert len(sent(swarm, "Blob/Put")) == submission.BLOB_COPIES * len(refs)
-        assert all(len(ref.holders) == submission.BLOB_COPIES for ref in refs)
+        assert len(sent(swarm, "Blob/Put")) == submission.INITIAL_COPIES * len(refs)
+        assert all(len(ref.holders) == submission.INITIAL_COPIES for ref in refs)

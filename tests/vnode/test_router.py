@@ -19,7 +19,7 @@ from p2pnet.errors import ForgedError, MalformedError, P2PNetError, ResourceErro
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.refusals import refusal
-from p2pnet.hops.tensors import AUTO, RAW, ZSTD, decode
+from p2pnet.hops.tensors import AUTO_CODEC, RAW, ZSTD, decode
 from p2pnet.hops.traffic import Traffic
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -404,7 +404,7 @@ async def test_auto_codec_adapts_to_the_link(tmp_path: Path) -> None:
         array = np.zeros((64, 1024), np.float32)
         codecs = []
         for _ in range(4):
-            head, payload = await router.encode(net, "out", array, AUTO)
+            head, payload = await router.encode(net, "out", array, AUTO_CODEC)
             assert np.array_equal(decode(head, payload), array)
             codecs.append(head.codec)
             await router.send(net, message(), payload, never_local)
@@ -413,7 +413,7 @@ async def test_auto_codec_adapts_to_the_link(tmp_path: Path) -> None:
         swarm.latency_s = lambda call: seconds / 2
         for _ in range(20):  # until the fast samples are forgotten
             await router.send(net, message(), bytes(array.nbytes), never_local)
-        head, payload = await router.encode(net, "out", array, AUTO)
+        head, payload = await router.encode(net, "out", array, AUTO_CODEC)
         assert head.codec == ZSTD
         assert np.array_equal(decode(head, payload), array)
         head, _ = await router.encode(net, "out", array, RAW)

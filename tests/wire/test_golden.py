@@ -28,7 +28,7 @@ from p2pnet.dht.store import Hint, Tombstone
 from p2pnet.gossip import snapshot as known
 from p2pnet.gossip.statements import build_member_record, open_member_record
 from p2pnet.hops.frames import first_frame
-from p2pnet.hops.tensors import INT8, RAW, encode
+from p2pnet.hops.tensors import INT8_CODEC, RAW, encode
 from p2pnet.log.replication.replica import LogReplica
 from p2pnet.log.replication.replica_store import decided_record
 from p2pnet.net.network import PeerInfo
@@ -146,7 +146,7 @@ def examples() -> dict[str, bytes | str]:
         name: message.SerializeToString(deterministic=True) for name, message in messages.items()
     }
     out["hop"] = first_frame(hop, memoryview(payload))
-    out["hop, int8"] = bytes(encode(array, INT8)[1])
+    out["hop, int8"] = bytes(encode(array, INT8_CODEC)[1])
     record = open_record(allocation(), vnode_key(network_id, "fc1"), WALL_MS)
     out["record set"] = serialise_set([record])
     out["kad request"] = frame(

@@ -29,7 +29,7 @@ from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.targets import batch_samples
-from p2pnet.hops.tensors import AUTO, LOSSY, RAW, Array, codec_of, encode, encode_all
+from p2pnet.hops.tensors import AUTO_CODEC, LOSSY, RAW, Array, codec_of, encode, encode_all
 from p2pnet.hops.timings import HOP_TIMEOUT_S, SLOWEST_BYTES_PER_S
 from p2pnet.v1 import common_pb2, vnode_pb2
 
@@ -289,7 +289,7 @@ class BatchSender:
     async def _encode(self, name: str, array: Array) -> tuple[common_pb2.Tensor, Buffer]:
         """Encodes an array: raw without a copy, or with a lossy codec in another thread."""
         codec = codec_of(self._graph.codec_of(name))
-        if codec in (AUTO, RAW) or array.dtype.kind != "f":
+        if codec in (AUTO_CODEC, RAW) or array.dtype.kind != "f":
             return encode(array, RAW)
         return await asyncio.to_thread(encode, array, codec)
 

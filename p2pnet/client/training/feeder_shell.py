@@ -44,7 +44,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-STATUS_S = 3.0
+ASK_STATUS_S = 3.0
 COPYING_S = 5.0
 COPYING = "all steps are done: replicating the weights to other machines"
 
@@ -194,7 +194,7 @@ class TrainingRun:
         orchestrator = self._session.newest(self._network).orchestrator
         request = pb.StatusRequest(network_id=self._network.network_id)
         try:
-            status = await self._session.call(orchestrator, request, timeout_s=STATUS_S)
+            status = await self._session.call(orchestrator, request, timeout_s=ASK_STATUS_S)
             raise_refusal(status)
         except P2PNetError as error:
             return f"its orchestrator does not answer: {error}"

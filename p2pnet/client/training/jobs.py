@@ -31,7 +31,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
 from p2pnet.graph.training_mode import mode_of
-from p2pnet.log.jobs import BY_PROGRAM, KEPT_MAX, STEPS_MAX, STOPPED, begun, sign_end, sign_job
+from p2pnet.log.jobs import BY_PROGRAM, RETAINED_MAX, STEPS_MAX, STOPPED, begun, sign_end, sign_job
 from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_metrics import seconds_left
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
@@ -108,14 +108,14 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
             raise UsageError(f"a learning rate is a number of at least 0, not {lr}")
         terms.lr = lr
     what, _, count = keep.partition(":")
-    if what == "last" and count.isdecimal() and 1 <= int(count) <= KEPT_MAX:
+    if what == "last" and count.isdecimal() and 1 <= int(count) <= RETAINED_MAX:
         terms.keep_last = int(count)
     elif keep == "best" and has_validation:
         terms.keep_best = True
     elif keep:
         raise UsageError(
             f"keep must be `best`, which needs validation data, or last:1 to "
-            f"last:{KEPT_MAX}, not {keep!r}"
+            f"last:{RETAINED_MAX}, not {keep!r}"
         )
     if (terms.validate_every or terms.stop_after) and not has_validation:
         raise UsageError("validate_every and stop_after need validation data")

@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.hops.tensors import BLOCK, Array
+from p2pnet.hops.tensors import INT8_BLOCK, Array
 from p2pnet.vnode.state import PARAM, HeldGradients, decode_state, encode_state, to_array, to_tensor
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
@@ -154,6 +154,8 @@ def reversed_update(update: bytes) -> bytes:
     found = dict(tensors)
     for name, packed in tensors.items():
         if f"/{PARAM}" in name:
-            is_value = np.arange(packed.size) % (4 + BLOCK) >= 4  # a block begins with its scale
+            is_value = (
+                np.arange(packed.size) % (4 + INT8_BLOCK) >= 4
+            )  # a block begins with its scale
             found[name] = np.where(is_value, -packed, packed)
     return encode_state(found, step)

@@ -23,7 +23,7 @@ from p2pnet.testing.local_swarm import P2PNET, LocalNode
 HOSTS = 10
 LINK_MBIT, ROUND_STEPS = (2, 10), 30  # uplink and downlink; steps per round
 # An explanation for each `how` of the `way` event.
-ROUTES = {
+ROUTE_WORDS = {
     "local": "same home network: dialed at its private address",
     "called back": "connection reversal: the host behind NAT dials the public caller",
     "punched": "hole punching: both hosts dial at the same moment",
@@ -77,7 +77,7 @@ class _InternetSwarm(DemoSwarm):
         latest = {(node.number, to): how for node in self.nodes for to, how in self._routes(node)}
         routes = [{"from": one, "to": to, "how": how} for (one, to), how in sorted(latest.items())]
         report.say("routes of calls to hosts behind NAT:")
-        for how, why in ROUTES.items():
+        for how, why in ROUTE_WORDS.items():
             if pairs := [f"{row['from']} to {row['to']}" for row in routes if row["how"] == how]:
                 report.say(f"  {how} ({why}): {', '.join(pairs)}")
         hosts = [

@@ -13,7 +13,7 @@ from itertools import pairwise
 from p2pnet.errors import MalformedError
 from p2pnet.v1 import pnode_pb2
 
-STEPS_MAX, ASSIGNED_MAX = 10_000, 1 << 20  # of one inner loop, and of one of its steps
+LOOP_STEPS_MAX, ASSIGNED_MAX = 10_000, 1 << 20  # of one inner loop, and of one of its steps
 RANGES_MAX = 256
 TRAINERS_MAX = 64
 
@@ -87,7 +87,7 @@ class Assignment:
         is_valid = (
             len(given.positions) == 2 * len(positions)
             and all(positions)
-            and 0 < given.steps <= min(STEPS_MAX, count(positions))
+            and 0 < given.steps <= min(LOOP_STEPS_MAX, count(positions))
             and count(positions) <= given.steps * ASSIGNED_MAX
             and given.span > 0
             and 0 < given.peers <= TRAINERS_MAX

@@ -20,7 +20,7 @@ from p2pnet.features.diloco.assigned_samples import AssignedSamples
 from p2pnet.features.diloco.assignments import Assignment, assignment_of, samples_of
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
 from p2pnet.features.diloco.shard_data import (
-    SHARD_BYTES_MAX,
+    SUBSET_BYTES_MAX,
     Data,
     part_sizes,
     select_part,
@@ -126,7 +126,7 @@ class RoundReplayer(Replayer):
 
     async def _data_of(self, job: log_pb2.JobBegin, peer: str, assignment: Assignment) -> Data:
         """Returns the part of the data that a peer trained on."""
-        if not self.graph.is_packed and sum(part.nbytes for part in self._data) <= SHARD_BYTES_MAX:
+        if not self.graph.is_packed and sum(part.nbytes for part in self._data) <= SUBSET_BYTES_MAX:
             return self._data
         dataset, _ = await datasets.existing(self.session, job.dataset)
         if not self.graph.is_packed:

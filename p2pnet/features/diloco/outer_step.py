@@ -23,7 +23,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
-from p2pnet.hops.tensors import BLOCK, INT8, Array, flat, pack, packed_bytes, unpack
+from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, Array, flat, pack, packed_bytes, unpack
 from p2pnet.vnode.state import (
     BUFFER,
     OPTIMIZER,
@@ -122,7 +122,7 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
             elif name.startswith(PARAM):
                 change = flat(old[name] - array)
                 change = rounded(change, coarse, f"{vnode}/{name}", step, (0, 1), grain=GRAIN)
-                found[f"{vnode}/{name}"] = np.frombuffer(pack(change, INT8), np.uint8)
+                found[f"{vnode}/{name}"] = np.frombuffer(pack(change, INT8_CODEC), np.uint8)
     return encode_state(found, step)
 
 
@@ -207,7 +207,7 @@ class OuterStep:
                         total = total + velocity * momentum
                     change = total * rate
                     if graph.training_version > 1:
-                        delta[key] = np.frombuffer(pack(flat(change), INT8), np.uint8)
+                        delta[key] = np.frombuffer(pack(flat(change), INT8_CODEC), np.uint8)
                         change = _dequantize(delta[key], array)
                     new[name] = array - change
             after[vnode] = encode_state(new, step)
@@ -321,7 +321,7 @@ def _open_update(before: Mapping[str, _Tensors], data: bytes) -> _Tensors:
     expected = {
         f"{vnode}/{name}": Expected(array.dtype.name, array.shape)
         if name.startswith(BUFFER)
-        else Expected("uint8", (packed_bytes(array.nbytes, INT8),))
+        else Expected("uint8", (packed_bytes(array.nbytes, INT8_CODEC),))
         for vnode, tensors in before.items()
         for name, array in tensors.items()
         if not name.startswith(OPTIMIZER)
@@ -334,7 +334,7 @@ def _open_update(before: Mapping[str, _Tensors], data: bytes) -> _Tensors:
 
 
 def _dequantize(packed: Array, like: Array) -> Array:
-    return unpack(packed.data, INT8, _FLOAT32, like.nbytes).reshape(like.shape)
+    return unpack(packed.data, INT8_CODEC, _FLOAT32, like.nbytes).reshape(like.shape)
 
 
 def _norm(before: Mapping[str, _Tensors], update: _Tensors) -> float:
@@ -348,9 +348,9 @@ def _norm(before: Mapping[str, _Tensors], update: _Tensors) -> float:
             if not name.startswith(PARAM):
                 continue
             values = _dequantize(update[f"{vnode}/{name}"], like).reshape(-1)
-            if len(values) % BLOCK:
-                values = np.pad(values, (0, -len(values) % BLOCK))
-            blocks = np.abs(values, out=values).reshape(-1, BLOCK)
+            if len(values) % INT8_BLOCK:
+                values = np.pad(values, (0, -len(values) % INT8_BLOCK))
+            blocks = np.abs(values, out=values).reshape(-1, INT8_BLOCK)
             scales = blocks.max(axis=1) / np.float32(127)
             blocks /= np.where(scales > 0, scales, 1)[:, None]
             np.rint(blocks, out=blocks)

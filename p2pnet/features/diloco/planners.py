@@ -10,8 +10,8 @@ from dataclasses import replace
 from itertools import chain
 
 from p2pnet.features.diloco.assignments import (
+    LOOP_STEPS_MAX,
     RANGES_MAX,
-    STEPS_MAX,
     TRAINERS_MAX,
     Assignment,
     Positions,
@@ -227,7 +227,7 @@ class WholeBatches(RoundPlanner):
         stated = assignment_of(unit)
         is_possible = (
             0 < max((each.stop for each in stated.positions), default=0) <= self._end
-            and stated.steps <= (self._work.steps or STEPS_MAX)
+            and stated.steps <= (self._work.steps or LOOP_STEPS_MAX)
             and stated.samples <= BATCH_FACTOR_MAX * self._batch_size + 1  # rounded up
         )
         is_valid = stated == assigned or (self._adopts and is_possible)

@@ -12,14 +12,14 @@ from p2pnet.v1 import common_pb2, vnode_pb2
 
 LOAD_TIMEOUT_S = 10.0
 # A commit repeats its holders for every state, and several commits must fit a log's checkpoint.
-NAMES_MAX, HOLDERS_MIN = 2048, 4
+HOLDER_NAMES_MAX, HOLDERS_MIN = 2048, 4
 
 
 def with_holders(network: ControllerState, made: States, holders: Sequence[str]) -> States:
     """The states of a round's commit: those that `holders` have made, and the frozen ones."""
     most = HOLDERS_MAX
     if network.graph.is_packed:
-        most = min(most, max(HOLDERS_MIN, NAMES_MAX // len(made)))
+        most = min(most, max(HOLDERS_MIN, HOLDER_NAMES_MAX // len(made)))
     names = () if network.parsed_manifest.state_url else holders[:most]
     new = {
         vnode: common_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes, holders=names)

@@ -32,7 +32,7 @@ from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
 
 GATHER_S = 20.0  # how long the first ready peer waits for others
-RETRY_S = 5.0
+ROUND_RETRY_S = 5.0
 
 
 class RoundStrategy(TrainingStrategy):
@@ -179,7 +179,7 @@ class RoundStrategy(TrainingStrategy):
         """Reports a round's end. `why` is set if it has no result; the next one then waits."""
         self._abort_reason = why
         if why:
-            self._waits_until = self._network.now + RETRY_S
+            self._waits_until = self._network.now + ROUND_RETRY_S
         report_end(self._network, done, after, why)
 
     def _reset(self) -> None:

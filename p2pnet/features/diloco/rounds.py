@@ -25,7 +25,12 @@ from google.protobuf.message import DecodeError
 from p2pnet.base import keys
 from p2pnet.base.core import Tick
 from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.features.diloco.assignments import ASSIGNED_MAX, STEPS_MAX, TRAINERS_MAX, assignment_of
+from p2pnet.features.diloco.assignments import (
+    ASSIGNED_MAX,
+    LOOP_STEPS_MAX,
+    TRAINERS_MAX,
+    assignment_of,
+)
 from p2pnet.log.history import History
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
@@ -117,7 +122,7 @@ def open_update(
         raise MalformedError("a peer's result of a round cannot be parsed") from None
     if (unit.network_id, unit.trainer) != (network_id, trainer) or unit.base not in bases:
         raise ForgedError("a peer's result is not the one that it was asked for")
-    if assignment_of(unit).steps > STEPS_MAX or unit.samples > ASSIGNED_MAX:
+    if assignment_of(unit).steps > LOOP_STEPS_MAX or unit.samples > ASSIGNED_MAX:
         raise MalformedError("a peer has trained no steps, or too many")
     if len(unit.update.digest) != 32 or not math.isfinite(unit.loss):
         raise MalformedError("a peer's result lacks an update or a loss")
@@ -129,7 +134,7 @@ def open_update(
 STRAGGLER_PATIENCE = (
     1.0  # scales the wait for stragglers: their share of the work, times the time so far
 )
-GRACE_S = 5.0
+ROUND_GRACE_S = 5.0
 STALL_S = 600.0  # without a micro-batch, or an answer
 RESTARTS_MAX = 8  # of a peer in a round; otherwise it could pretend to make progress for ever
 NO_MAJORITY = "no majority of the peers has the same result"
@@ -352,7 +357,7 @@ class Round:
         if self.patience is not None:
             self._wrap_up_at = now + wait_s * self.patience
             wait_s += wait_s * self.patience
-        self._until = now + wait_s + GRACE_S
+        self._until = now + wait_s + ROUND_GRACE_S
 
     def _stalls_at(self, part: Contribution) -> float:
         return part.progress_at + STALL_S + self.slow_s
@@ -415,7 +420,9 @@ class Round:
         """Gives trainers a moment to finish the outer step, which saves them a download."""
         pending = sum(peer not in self._absent and peer not in votes for peer in self.counted)
         if sum(vote.digest == digest for vote in votes.values()) > 1:
-            wait_s = (now - self.began) * pending / len(self.counted) * STRAGGLER_PATIENCE + GRACE_S
+            wait_s = (now - self.began) * pending / len(
+                self.counted
+            ) * STRAGGLER_PATIENCE + ROUND_GRACE_S
             self._until = min(self._until, now + wait_s)
         return [] if pending and now < self._until else self._commit(digest, votes)
 

@@ -18,7 +18,7 @@ from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
 
-SHARD_BYTES_MAX = 256 << 20  # of a larger dataset, each peer takes its own subset
+SUBSET_BYTES_MAX = 256 << 20  # of a larger dataset, each peer takes its own subset
 
 Data = tuple[Array, Array]
 
@@ -26,7 +26,7 @@ Data = tuple[Array, Array]
 def parts_of(dataset: OpenDataset, peer: str) -> Sequence[int]:
     """Returns the stored parts that a peer trains on: all, or a subset chosen by its id."""
     parts, size_bytes = range(len(dataset.about.parts)), int(dataset.about.size_bytes)
-    count = max(1, SHARD_BYTES_MAX * len(parts) // max(1, size_bytes))
+    count = max(1, SUBSET_BYTES_MAX * len(parts) // max(1, size_bytes))
     if count >= len(parts):
         return parts
     return sorted(

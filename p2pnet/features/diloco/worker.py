@@ -121,7 +121,7 @@ class DilocoWorker(RoundWorker):
             self._take_notice(request.notice, caller)
         if self._compute.paused:
             raise RefusedError("this peer has paused", code=DRAINING)
-        if request.steps > assignments.STEPS_MAX or request.samples > assignments.ASSIGNED_MAX:
+        if request.steps > assignments.LOOP_STEPS_MAX or request.samples > assignments.ASSIGNED_MAX:
             raise RefusedError("the round has too many steps or samples", code=BAD_REQUEST)
         entry = self._networks.get(network_id)
         if entry is None:

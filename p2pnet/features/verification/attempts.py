@@ -13,7 +13,7 @@ from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import training_graph
 from p2pnet.graph.training_mode import mode_of
-from p2pnet.log.entries import STATEMENTS_MAX
+from p2pnet.log.entries import EVIDENCE_MAX
 from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2
 
@@ -168,5 +168,5 @@ def contradicting(
 
 def proof_of(suspect: Statement, against: Mapping[str, common_pb2.Signed]) -> Proof:
     """The evidence against a host for the log; empty if it would be too large."""
-    proof = (suspect.signed, *list(against.values())[: STATEMENTS_MAX - 1])
+    proof = (suspect.signed, *list(against.values())[: EVIDENCE_MAX - 1])
     return proof if sum(signed.ByteSize() for signed in proof) <= PROOF_BYTES_MAX else ()

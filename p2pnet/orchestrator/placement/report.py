@@ -54,7 +54,7 @@ from p2pnet.records.community import Community
 REJECTED_MAX = 1_000
 SLOWS_FACTOR = 1.25  # warn about a peer that makes a step this much longer
 _WORTH_S = 0.005
-PARTS = 4  # micro-batches per shard in a pipelined network; more gain little
+PIPELINE_BATCHES = 4  # micro-batches per shard in a pipelined network; more gain little
 _SUSPECTS_MAX = 8  # how many hosts are tested as bottlenecks
 
 
@@ -269,7 +269,7 @@ def _pipelined(
 
     Returns None also if results would change beyond rounding, or a host would lack memory.
     """
-    parts = PARTS * graph.lanes
+    parts = PIPELINE_BATCHES * graph.lanes
     if graph.is_packed or not is_splittable(graph) or graph.batch_max % parts:
         return None
     if graph.micro_batches >= parts:

@@ -13,8 +13,8 @@ from p2pnet.hops.peers import Peers
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.v1 import pnode_pb2
 
-ASKED_MAX = 32
-TIMEOUT_S = 3.0
+SHARERS_MAX = 32
+SHARING_TIMEOUT_S = 3.0
 
 
 async def with_shared_weights(
@@ -44,14 +44,14 @@ async def with_shared_weights(
 
     async def ask(host: HostView) -> HostView:
         try:
-            reply = await swarm.call(host.peer_id, request, timeout_s=TIMEOUT_S)
+            reply = await swarm.call(host.peer_id, request, timeout_s=SHARING_TIMEOUT_S)
         except P2PNetError:
             return host
         rooms[host.peer_id] = reply.room_bytes
         return sharing(graph, host, [vnodes[key] for key in reply.weights if key in vnodes])
 
     order = sorted(hosts, key=lambda host: (host.peer_id not in likely, -host.vnodes, host.peer_id))
-    asked = {host.peer_id: host for host in await asyncio.gather(*map(ask, order[:ASKED_MAX]))}
+    asked = {host.peer_id: host for host in await asyncio.gather(*map(ask, order[:SHARERS_MAX]))}
     return [asked.get(host.peer_id, host) for host in hosts], rooms
 
 

@@ -17,7 +17,7 @@ from p2pnet.log.restrictions import why_data_denied
 from p2pnet.records.access import ANYONE
 from p2pnet.v1 import common_pb2, log_pb2, vnode_pb2
 
-LOOKUP_TIMEOUT_S = 3.0  # for looking up a VNode's host in the DHT
+QUICK_LOOKUP_S = 3.0  # for looking up a VNode's host in the DHT
 SERVED_TERM = 0  # in inference requests for a network that is served whole; terms start at 1
 
 

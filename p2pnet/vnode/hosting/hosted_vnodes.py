@@ -18,7 +18,7 @@ from p2pnet.hops.refusals import BUSY, LEASE_EXPIRED, NOT_HOSTED, STALE_TERM
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting import tenancy_events as m
 from p2pnet.vnode.hosting.admission import Limits
-from p2pnet.vnode.hosting.hosted_network import LOOKUP_TIMEOUT_S, HostedNetwork
+from p2pnet.vnode.hosting.hosted_network import QUICK_LOOKUP_S, HostedNetwork
 from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles, TenancyShell
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ class Hosting:
         if no.code in gone and not no.host:
             with suppress(P2PNetError):
                 swarm, home = self._swarm, self._home(network_id, node)
-                found = await find_allocations(swarm, network_id, home, timeout_s=LOOKUP_TIMEOUT_S)
+                found = await find_allocations(swarm, network_id, home, timeout_s=QUICK_LOOKUP_S)
                 if found and found[0].epoch >= no.epoch and found[0].host != swarm.keypair.peer_id:
                     no.host, no.epoch = found[0].host, found[0].epoch
 

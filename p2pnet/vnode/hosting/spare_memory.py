@@ -16,7 +16,7 @@ from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.training.recomputation import Recomputation
 from p2pnet.vnode.training.stage_runner import StageRunner
 
-IDLE_S = 5.0  # without training, after which the memory goes back to the system
+FREE_AFTER_S = 5.0  # without training, after which the memory goes back to the system
 HELPER_BYTES = 32 << 20  # of a worker that computes only tiles: weights, logits, BLAS buffers
 
 
@@ -72,7 +72,7 @@ class SpareMemory:
         finally:
             self._lent -= 1
             self._stop_timer()
-            self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._idle)
+            self._timer = asyncio.get_running_loop().call_later(FREE_AFTER_S, self._idle)
 
     def release(self) -> None:
         """Ends the reservation, and returns the memory that is free by now to the system."""

@@ -163,7 +163,7 @@ class Inference:
         except (TimeoutError, ResourceError) as error:
             detail = str(error) or "the output was not ready in time"
             return vnode_pb2.HopReply(refusal=refusal(common_pb2.REFUSAL_CODE_FAILED, detail)), None
-        codec = tensors.AUTO if net.graph.context else tensors.RAW
+        codec = tensors.AUTO_CODEC if net.graph.context else tensors.RAW
         head, payload = tensors.encode(output, codec)
         return vnode_pb2.HopReply(tensor=head), payload
 

@@ -21,7 +21,7 @@ from p2pnet.vnode.hosting.reservations import Reservations, Use
 SESSIONS_MAX = 64
 SESSION_NETWORKS_MAX = 64
 SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
-IDLE_S = 120.0
+SESSION_IDLE_S = 120.0
 IN_USE_S = 30.0  # less than clients wait for a host that has no room
 EVICTED = "the session was evicted"  # clients match this text
 
@@ -95,8 +95,8 @@ class Sessions:
         return self._memory.reserve(Use.KV_CACHES, owner, size_bytes, evict)
 
     def expire(self, now: float) -> None:
-        """Drops sessions that were idle for IDLE_S."""
-        self._drop(lambda session: session.used_at + IDLE_S <= now)
+        """Drops sessions that were idle for SESSION_IDLE_S."""
+        self._drop(lambda session: session.used_at + SESSION_IDLE_S <= now)
 
     def drop_all_of(self, owner: Hashable) -> None:
         """Drops the sessions of VNodes that are gone."""
@@ -164,7 +164,7 @@ class Sessions:
     def deadline(self) -> float | None:
         """When the next session expires."""
         oldest = next(iter(self._sessions.values()), None)
-        return None if oldest is None else oldest.used_at + IDLE_S
+        return None if oldest is None else oldest.used_at + SESSION_IDLE_S
 
     @property
     def size_bytes(self) -> int:

@@ -31,7 +31,7 @@ from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment, Span, covers, fold, is_sum
 from p2pnet.graph.draft import OFF
-from p2pnet.hops.tensors import BLOCK, RAW, Array, codec_of, through
+from p2pnet.hops.tensors import INT8_BLOCK, RAW, Array, codec_of, through
 from p2pnet.v1 import common_pb2
 
 PART_VALUES_MAX = 1 << 20  # 4 MiB: adding two of them delays the event loop by less than 1 ms
@@ -80,7 +80,7 @@ def rounded(
     any number of replicas and parts gives the same bits.
 
     Args:
-        begin: the offset of `values` in the VNode's gradients, a multiple of `BLOCK`.
+        begin: the offset of `values` in the VNode's gradients, a multiple of `INT8_BLOCK`.
         grain: see `through`.
 
     Raises:
@@ -225,7 +225,7 @@ class AllReduce:
         parts = replicas * -(-size // (replicas * PART_VALUES_MAX))
         if size < replicas * PART_VALUES_MIN:
             parts = 1
-        bounds = [size * part // parts // BLOCK * BLOCK for part in range(parts)]
+        bounds = [size * part // parts // INT8_BLOCK * INT8_BLOCK for part in range(parts)]
         return tuple(dict.fromkeys((*bounds, size, self._sizes[vnode])))
 
     def _indexes(self, vnode: str) -> Iterable[int]:

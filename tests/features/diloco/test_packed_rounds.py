@@ -234,7 +234,7 @@ async def test_outer_step_is_repeated_for_another_step(
 async def test_commit_of_many_states_names_fewer_holders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(round_commits, "NAMES_MAX", 2 * len(NODES))
+    monkeypatch.setattr(round_commits, "HOLDER_NAMES_MAX", 2 * len(NODES))
     monkeypatch.setattr(round_commits, "HOLDERS_MIN", 2)
     async with FedSwarm(tmp_path, "abc") as swarm:
         network = await packed(swarm)

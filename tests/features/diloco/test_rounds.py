@@ -11,8 +11,8 @@ from scale import examples
 
 from p2pnet.base.core import Tick
 from p2pnet.features.diloco.rounds import (
-    GRACE_S,
     NO_MAJORITY,
+    ROUND_GRACE_S,
     STALL_S,
     Commit,
     Effect,
@@ -78,7 +78,7 @@ def test_round_ends_when_all_pseudo_gradients_have_arrived() -> None:
 def test_straggler_is_left_out() -> None:
     core = three()
     assert feed(core, 20, Finished("a", 12), Finished("b", 12)) == []
-    until = 20 + 20 / 3 + GRACE_S  # a third of the work is worth a third of the time
+    until = 20 + 20 / 3 + ROUND_GRACE_S  # a third of the work is worth a third of the time
     assert core.deadline() == pytest.approx(until)
     assert feed(core, until - 0.1, InnerProgress("c", 2), Tick()) == []
     assert feed(core, until + 0.1, Tick()) == [RequestOuterStep(("a", "b"))]

@@ -55,7 +55,7 @@ def test_small_dataset_gives_the_samples_of_attached_training() -> None:
 def test_audit_selects_the_shard_of_a_large_text(
     monkeypatch: pytest.MonkeyPatch, peer: str
 ) -> None:
-    monkeypatch.setattr(shard_data, "SHARD_BYTES_MAX", 500)
+    monkeypatch.setattr(shard_data, "SUBSET_BYTES_MAX", 500)
     graph = language_graph()
     dataset, (x, y) = loaded(graph, TEXT, peer)
     assert 0 < len(x) < len(BYTES) // CONTEXT
@@ -67,7 +67,7 @@ def test_audit_selects_the_shard_of_a_large_text(
 def test_shard_keeps_its_parts_in_order_even_with_one_class(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shard_data, "SHARD_BYTES_MAX", 3000)
+    monkeypatch.setattr(shard_data, "SUBSET_BYTES_MAX", 3000)
     dataset, (_, y) = loaded(small_graph(), SORTED, "a")
     assert len(parts_of(dataset, "a")) == 2
     assert y.tolist() == np.repeat(parts_of(dataset, "a"), IN_PART).tolist()

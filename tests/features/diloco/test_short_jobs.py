@@ -46,8 +46,8 @@ async def test_the_first_round_waits(
     trainers: int,
 ) -> None:
     monkeypatch.setattr(short_jobs, "UP_BYTES_PER_S", 1.0)  # as if the model were large
-    monkeypatch.setattr(short_jobs, "WAIT_MAX_S", WAIT_MAX_S)
-    monkeypatch.setattr(short_jobs, "STEPS_MAX", steps_max)
+    monkeypatch.setattr(short_jobs, "GATHER_MAX_S", WAIT_MAX_S)
+    monkeypatch.setattr(short_jobs, "SHORT_JOB_STEPS", steps_max)
     now = asyncio.get_running_loop().time
     async with community(tmp_path, "a", volunteers) as swarm:
         slow_down(swarm["a"], 0.1)

@@ -36,7 +36,7 @@ from p2pnet.orchestrator.placement.packed_report import after_import
 from p2pnet.orchestrator.placement.placer import place
 from p2pnet.vnode.hosting.loading import load_vnode
 from p2pnet.vnode.hosting.reservations import Use
-from p2pnet.vnode.hosting.spare_memory import IDLE_S
+from p2pnet.vnode.hosting.spare_memory import FREE_AFTER_S
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -90,7 +90,7 @@ async def test_adapters_join_their_model_and_share_its_weights(tmp_path: Path) -
             assert len({id(runner.component(vnode).module) for runner in runners}) == 1, vnode
         assert swarm["a"].host.usage.memory_bytes == needed
         np.testing.assert_array_equal(outputs(runners[0], TOKENS), before)
-        await asyncio.sleep(IDLE_S + 1)
+        await asyncio.sleep(FREE_AFTER_S + 1)
         assert not any(use is Use.ACTIVATIONS for use, _ in swarm["a"].host._memory._table)
 
 

@@ -81,8 +81,8 @@ def test_idle_session_expires() -> None:
     table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4, now=10)
     fed(table, "b", 0, 4, now=20)
-    assert table.deadline() == 10 + sessions_module.IDLE_S
-    table.expire(10 + sessions_module.IDLE_S)
+    assert table.deadline() == 10 + sessions_module.SESSION_IDLE_S
+    table.expire(10 + sessions_module.SESSION_IDLE_S)
     assert len(table) == 1
     assert not fed(table, "a", 4, 1, now=131)
     assert fed(table, "b", 4, 1, now=131)

@@ -7,17 +7,17 @@ from itertools import pairwise
 import numpy as np
 from small_network import small_graph
 
-from p2pnet.hops.tensors import BLOCK, through
+from p2pnet.hops.tensors import INT8_BLOCK, through
 from p2pnet.vnode.training.all_reduce import rounded
 
 GRAPH = small_graph(exchange="int8")
-VALUES = np.random.default_rng(5).standard_normal(40 * BLOCK + 3).astype(np.float32)
+VALUES = np.random.default_rng(5).standard_normal(40 * INT8_BLOCK + 3).astype(np.float32)
 SHARD = (0, 1)
 
 
 def test_rounding_does_not_depend_on_the_number_of_parts() -> None:
     whole = rounded(VALUES, GRAPH, "fc1", 3, SHARD)
-    cuts = [0, BLOCK, 9 * BLOCK, len(VALUES)]
+    cuts = [0, INT8_BLOCK, 9 * INT8_BLOCK, len(VALUES)]
     parts = [
         rounded(VALUES[begin:end], GRAPH, "fc1", 3, SHARD, begin) for begin, end in pairwise(cuts)
     ]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from p2pnet.base.keys import short
 from p2pnet.features.diloco.community.roster import (
     NEWCOMER,
-    NONE,
+    NO_STANDING,
     QUARANTINED,
     STANDING,
     SUSPENDED,
@@ -107,7 +107,7 @@ class Notices:
     def rows(self) -> list[VolunteerStatus]:
         """Every live peer's standing, the useful ones first, and the absent ones in quarantine."""
         rows = [self._row(peer, self._roster.status(peer)) for peer in self._roster.by_peer]
-        order = TRUSTED, STANDING, NEWCOMER, QUARANTINED, SUSPENDED, NONE
+        order = TRUSTED, STANDING, NEWCOMER, QUARANTINED, SUSPENDED, NO_STANDING
         rows.sort(key=lambda row: (order.index(row.standing), row.peer_id))
         listed = {row.peer_id: row for row in rows[:ROWS_LISTED_MAX]}
         for penalty in self._standings.quarantines()[:ROWS_LISTED_MAX]:
@@ -123,7 +123,7 @@ class Notices:
             row.until_ms = penalty.until_ms
             row.times = penalty.strikes if status == QUARANTINED else 0
         if status not in (QUARANTINED, SUSPENDED):
-            whys = roster.rejected.get(peer, "") if status != NONE else "", row.why
+            whys = roster.rejected.get(peer, "") if status != NO_STANDING else "", row.why
             row.why = roster.by_peer[peer].why or "; ".join(filter(None, whys))
         return row
 
@@ -136,9 +136,9 @@ class Notices:
             return "it returned a false result"
         if status == SUSPENDED and (penalty := self._standings.penalty(peer, group)) is not None:
             return f"its subnet has lost its standing through {short(penalty.peer_id)}"
-        if status == NONE and not group:
+        if status == NO_STANDING and not group:
             return _UNSEEN
-        if status == NONE:
+        if status == NO_STANDING:
             return _RELAYED if group.startswith(VIA) else _SHARED if "/" in group else _PROXIED
         if roster.is_on_probation(peer):
             return _WAITS if roster.has_trials else _PROBATION

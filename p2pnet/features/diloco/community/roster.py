@@ -16,7 +16,7 @@ from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records.access import ANYONE
 
-TRUSTED, STANDING, NEWCOMER, NONE = "trusted", "standing", "newcomer", "none"
+TRUSTED, STANDING, NEWCOMER, NO_STANDING = "trusted", "standing", "newcomer", "none"
 SUSPENDED, QUARANTINED = "suspended", "quarantined"
 OUTDATED = "its version of p2pnet cannot train this network: update it to take part"
 LOADING_S = 600.0  # for which a peer that is not ready is still drawn as a verifier
@@ -116,7 +116,7 @@ class Roster(Participants):
             return QUARANTINED if penalty.peer_id == peer else SUSPENDED
         if self._standings.has_standing(peer, group):
             return STANDING
-        return NEWCOMER if group and self.represents(peer, group) else NONE
+        return NEWCOMER if group and self.represents(peer, group) else NO_STANDING
 
     def represents(self, peer: str, group: str) -> bool:
         """Whether a peer without standing is the one of its group that may earn it."""

@@ -19,8 +19,8 @@ from p2pnet.features.diloco.round_sizes import (
 )
 from p2pnet.orchestrator.controller_state import ControllerState
 
-STEPS_MAX = 200  # about four times what a machine trains while a home link uploads the model
-WAIT_MAX_S = 600.0
+SHORT_JOB_STEPS = 200  # about four times what a machine trains while a home link uploads the model
+GATHER_MAX_S = 600.0
 
 
 def wait_s(
@@ -40,10 +40,10 @@ def wait_s(
     graph, job = network.graph, network.job
     if job is None or graph.training_version == 1 or not graph.is_packed:
         return 0.0
-    if job.begin.steps > STEPS_MAX or network.committed_step > job.begin.after_step:
+    if job.begin.steps > SHORT_JOB_STEPS or network.committed_step > job.begin.after_step:
         return 0.0
     frozen = sum(ref.size_bytes for vnode, ref in network.states.items() if graph.is_frozen(vnode))
-    left_s = since + min(WAIT_MAX_S, DELTA_COPIES * frozen / UP_BYTES_PER_S) - network.now
+    left_s = since + min(GATHER_MAX_S, DELTA_COPIES * frozen / UP_BYTES_PER_S) - network.now
     if left_s <= 0:
         return 0.0
     coming = {peer for peer in roster.by_peer if peer not in roster.trusted and is_coming(peer)}

@@ -10,7 +10,7 @@ import math
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 
-from p2pnet.features.diloco.rounds import GRACE_S, STALL_S, Contribution
+from p2pnet.features.diloco.rounds import ROUND_GRACE_S, STALL_S, Contribution
 
 SLOWDOWN_MAX = 16.0  # the most by which volunteers' usual time may exceed a trusted node's
 WRAP_UP, CLOSE, REPLAY = 1.25, 2.0, 3.0  # deadlines, as multiples of the usual time
@@ -75,7 +75,7 @@ class TimedRound:
         """When the peers should end their inner loops with the steps that they have done."""
         finished = sum(bool(part.update) for part in self.parts.values())
         share = EARLIEST_WRAP_UP if 2 * finished >= len(self.parts) else PLANNED_WRAP_UP
-        return self.began + min(WRAP_UP * self.usual_s + GRACE_S, share * self.planned_s)
+        return self.began + min(WRAP_UP * self.usual_s + ROUND_GRACE_S, share * self.planned_s)
 
     @property
     def close_at(self) -> float:

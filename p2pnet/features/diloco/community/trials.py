@@ -19,7 +19,7 @@ from p2pnet.features.diloco.community.verification_queue import Task
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, pnode_pb2
 
-STEPS = 2  # of one sample each
+TRIAL_STEPS = 2  # of one sample each
 PER_TRUSTED = 16  # in one round
 
 
@@ -115,7 +115,7 @@ class Trials:
     def _assignment(self) -> Assignment:
         graph, job = self._network.graph, self._network.job
         assert job is not None
-        steps = min(STEPS, graph.rounds)
+        steps = min(TRIAL_STEPS, graph.rounds)
         if not graph.is_packed:
             return Assignment(steps, graph.micro_batches)
         samples = range(job.begin.steps * job.begin.batch_size)

@@ -131,7 +131,9 @@ class CommunityVerification:
         """
         roster, sampled, self._reproduced = self._roster, [], []
         overlaps = self._network.graph.training_version > 1
-        limit_s = (OVERLAPPED_REPLAY_LIMIT if overlaps else REPLAY_LIMIT) * round_s + rounds.GRACE_S
+        limit_s = (
+            OVERLAPPED_REPLAY_LIMIT if overlaps else REPLAY_LIMIT
+        ) * round_s + rounds.ROUND_GRACE_S
         for update in updates:
             if update.peer in roster.trusted:
                 continue

@@ -9,10 +9,10 @@ import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from p2pnet.graph.adapters import BATCH_MAX
+from p2pnet.graph.adapters import ADAPTER_BATCH_MAX
 from p2pnet.graph.catalogue.components import HIVEMIND, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph, allows, is_whole, learns
-from p2pnet.graph.draft import CLOSED, FORWARD, GRADIENTS, TRAIN, TensorSpec
+from p2pnet.graph.draft import FORWARD, GRADIENTS, NO_CALLS, TRAIN, TensorSpec
 
 # Expert uids
 #
@@ -103,13 +103,13 @@ def experts_of(graph: CompiledGraph, taken: Collection[str] = ()) -> list[Expert
 
     `taken`: uids that other networks use.
     """
-    if graph.experts == CLOSED:
+    if graph.experts == NO_CALLS:
         return []
     parts = {name: part for name, part in graph.parts.items() if part.outputs}
     uids = uids_of(graph.name, parts, taken)
     whole_parts = [name for name, part in parts.items() if is_whole(graph, part)]
     # A packed network takes calls as large as a language model that is trained on windows.
-    samples_max = max(graph.batch_max, BATCH_MAX) if graph.is_packed else graph.batch_max
+    samples_max = max(graph.batch_max, ADAPTER_BATCH_MAX) if graph.is_packed else graph.batch_max
 
     def expert(
         uid: str, part: str, inputs: Iterable[str], outputs: Iterable[str], *, whole: bool

@@ -34,7 +34,7 @@ from p2pnet.vnode.inference.top_logits import TopLogits, log_softmax
 
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # concurrent sequences; hosts keep a few sessions for each
-CROWDED_S = 60.0  # how long the budget stays reduced after an eviction
+REDUCED_S = 60.0  # how long the budget stays reduced after an eviction
 # drafts up to that many tokens after a text
 DraftFunction = Callable[[Array, int], Awaitable[Array]]
 
@@ -60,7 +60,7 @@ class KVCacheBudget:
 
     Args:
         tokens_max: the capacity of hosts with free memory.
-        tokens_min: the capacity of every host; the limit for CROWDED_S after an eviction.
+        tokens_min: the capacity of every host; the limit for REDUCED_S after an eviction.
     """
 
     def __init__(self, tokens_max: int, tokens_min: int = 0) -> None:
@@ -80,7 +80,7 @@ class KVCacheBudget:
         """After an eviction, waits until the sequence fits; returns whether it had to wait."""
         if text not in self._taken or self.is_quiet:
             return False
-        self._crowded_until = loop_time() + CROWDED_S
+        self._crowded_until = loop_time() + REDUCED_S
         must_wait = not self._fits(text)
         await self.reserve(text, self._taken[text])
         return must_wait

@@ -21,7 +21,7 @@ from p2pnet.features.sim.community.members import MemberNode
 from p2pnet.features.sim.community.observer import Observer
 from p2pnet.gossip.statements import SERVING_MAX, Capabilities
 from p2pnet.hops.refusals import DRAINING
-from p2pnet.hops.tensors import INT8, pack, packed_bytes, unpack
+from p2pnet.hops.tensors import INT8_CODEC, pack, packed_bytes, unpack
 from p2pnet.net.rpc.methods import Caller, Method, Write
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
@@ -230,9 +230,11 @@ def _negated(update: bytes) -> bytes:
 
 
 def _negated_codes(packed: Any) -> Any:
-    count = len(packed) - packed_bytes(4, INT8) + 1  # the simulated network's tensors are one block
-    values = unpack(packed.data, INT8, np.dtype("<f4"), 4 * count)
-    return np.frombuffer(pack(-values, INT8), np.uint8)
+    count = (
+        len(packed) - packed_bytes(4, INT8_CODEC) + 1
+    )  # the simulated network's tensors are one block
+    values = unpack(packed.data, INT8_CODEC, np.dtype("<f4"), 4 * count)
+    return np.frombuffer(pack(-values, INT8_CODEC), np.uint8)
 
 
 async def _only(request: bytes) -> AsyncIterator[bytes]:

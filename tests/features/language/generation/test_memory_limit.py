@@ -17,12 +17,12 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data.corpora import decode, encode
 from p2pnet.errors import P2PNetError
 from p2pnet.features.language.generation.generator import TextGenerator
-from p2pnet.features.language.generation.prefill_decode import CROWDED_S, KVCacheBudget
+from p2pnet.features.language.generation.prefill_decode import REDUCED_S, KVCacheBudget
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.text.tokenizer import ByteTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import host_bytes
-from p2pnet.vnode.inference.sessions import IDLE_S
+from p2pnet.vnode.inference.sessions import SESSION_IDLE_S
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -100,7 +100,7 @@ async def test_after_an_eviction_newer_sequences_wait_for_older_ones() -> None:
     assert not (await asyncio.wait([waiting], timeout=1))[0]
     room.release("older")
     assert await waiting
-    await asyncio.sleep(CROWDED_S)
+    await asyncio.sleep(REDUCED_S)
     async with asyncio.timeout(1):
         await room.reserve("third", 80)
 
@@ -121,5 +121,5 @@ async def test_packed_network_takes_free_memory_for_a_long_text_or_says_why_not(
         await check_answer(writer, "Ab ovo")
         memory = swarm["a"].host._memory
         assert memory.used_bytes > memory.pinned_bytes
-        await asyncio.sleep(IDLE_S + 1)
+        await asyncio.sleep(SESSION_IDLE_S + 1)
         assert memory.used_bytes == memory.pinned_bytes
