@@ -23,6 +23,7 @@ class Clocks:
 
 
 clocks = Clocks()  # the simulator replaces this with virtual clocks
+correction_ms = 0  # added to a wall clock that is hours off; see `p2pnet.node.clock_check`
 
 
 def now() -> float:
@@ -32,7 +33,7 @@ def now() -> float:
 
 def wall_ms() -> int:
     """Unix time in milliseconds. Only for timestamps and display, because it may jump."""
-    return clocks.wall_ms()
+    return clocks.wall_ms() + correction_ms
 
 
 SKEWED_PEERS_MAX = 256  # the most peers whose clock skew is reported

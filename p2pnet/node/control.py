@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from p2pnet.base.clock import wall_ms
+from p2pnet.base import clock
 from p2pnet.bootstrap.introduction import make_introduction
 from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, RemoteError
 from p2pnet.gossip.gossip_events import State
@@ -86,6 +86,7 @@ class Control:
             link=str(node.link or ""),
             join_flags=node.config.join_flags,
             downloading="".join(role.downloading() for role in self.roles),
+            clock_correction_ms=clock.correction_ms,
         )
 
     # On trio: membership and the DHT
@@ -267,7 +268,7 @@ class Control:
             addrs=[addr for addr in self.node.network.addrs() if not parse(addr).peer_id],
             kad_protocol=self.node.config.kad_protocol,
             valid_s=request.valid_s,
-            wall_ms=wall_ms(),
+            wall_ms=clock.wall_ms(),
         )
         return pb.IntroduceReply(introduction=introduction)
 

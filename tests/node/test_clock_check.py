@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from p2pnet.base.clock import Causality, wall_ms
-from p2pnet.node.clock_check import ASKED_MAX, compare, read_clocks
+from p2pnet.node.clock_check import ASKED_MAX, compare, correction, read_clocks
 from p2pnet.node.event_bus import EventBus
 from p2pnet.v1.pnode_pb2 import NetworkEventsReply
 
@@ -40,6 +40,29 @@ def test_majority(
     assert text in report.detail
     assert ("this machine's clock is" in report.detail) == is_outvoted == report.is_outvoted
     assert ("if it is 1970-01-01 00:00 UTC now" in report.advice) == has_advice
+
+
+@pytest.mark.parametrize(
+    ("hours_ahead", "trusted", "before", "after"),
+    [
+        ([12], "a", 0, -12),
+        ([-12, -12, 0], "abc", 0, 12),
+        ([1], "a", 0, 0),  # tolerated
+        ([0], "a", -12, 0),  # its user has set it
+        ([48], "a", 0, 0),  # no time zone explains that
+        ([12, 0, 0], "abc", 0, 0),  # one trusted node is wrong
+        ([12], "abc", 0, 0),  # and only that one answers
+        ([], "abc", -12, -12),
+        ([0, 12, 12, 12], "a", 0, 0),  # volunteers have no say
+        ([12, 12], "", 0, 0),  # nor has anybody in an open swarm
+        ([12, 12], "abm", -12, 0),  # a trusted node follows nobody
+    ],
+)
+def test_a_volunteer_follows_most_trusted_nodes(
+    hours_ahead: list[int], trusted: str, before: int, after: int
+) -> None:
+    ahead_ms = {peer: h * HOUR_MS for peer, h in zip("abcd", hours_ahead, strict=False)}
+    assert correction(ahead_ms, "m", tuple(trusted), before * HOUR_MS) == after * HOUR_MS
 
 
 @pytest.mark.runs_on("virtual asyncio")

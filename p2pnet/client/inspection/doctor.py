@@ -93,10 +93,11 @@ def _system(name: str, release: str) -> Finding:
 
 async def compare_clocks(session: Session) -> ClockReport:
     """Compares this machine's clock with those of the running node's fellow members."""
-    me, community = (await session.info()).peer_id, await session.community()
+    info, community = await session.info(), await session.community()
     trusted = community.trusted if community else ()
-    hosts = [peer for peer in await session.hosting() if peer != me]
-    return compare(await read_clocks(session.call, hosts, trusted), wall_ms(), me, trusted)
+    hosts = [peer for peer in await session.hosting() if peer != info.peer_id]
+    found = await read_clocks(session.call, hosts, trusted)
+    return compare(found, wall_ms(), info.peer_id, trusted, info.clock_correction_ms)
 
 
 def _clock(now_ms: int, clocks: ClockReport | None) -> Finding:
