@@ -23,6 +23,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "peers": "p2pnet.storage.peers_role:PeersRole",
         "log replica": "p2pnet.log.role:LogRole",
         "storage": "p2pnet.storage.role:StorageRole",
+        "release deltas": "p2pnet.features.governance.release_deltas:ReleaseDeltaRole",
         "gateways": "p2pnet.features.hivemind.role:GatewayRole",
         "host": "p2pnet.vnode.hosting.role:HostRole",
         "orchestrator": "p2pnet.orchestrator.role:OrchestratorRole",

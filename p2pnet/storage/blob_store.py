@@ -194,7 +194,7 @@ class BlobStore:
 
     def _damaged(self, digest: str) -> NotFoundError:
         logger.warning("%s is damaged, and is deleted", self._file(digest))
-        self.drop(digest)
+        files.delete(self._file(digest))
         return NotFoundError(f"the state {digest[:12]}… in {self.path} is damaged")
 
     def has(self, digest: str) -> bool:

@@ -6,8 +6,8 @@ from p2pnet.hops.peers import Peers
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.storage.blob_service import BlobService
-from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.community_datasets import CommunityDatasets
+from p2pnet.storage.delta_store import DeltaStore
 from p2pnet.storage.volunteer_cache import VolunteerCache
 
 
@@ -16,10 +16,8 @@ class StorageRole(Role):
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         config, directory, swarm = node.config, node.directory, roles.find(Peers)
-        self._store = BlobStore(directory / "blobs", config.disk_bytes)
-        self.blobs = BlobService(
-            self._store, swarm, directory / "guards", directory / "blob_owners"
-        )
+        self.store = DeltaStore(directory / "blobs", config.disk_bytes)
+        self.blobs = BlobService(self.store, swarm, directory / "guards", directory / "blob_owners")
         self.blobs.server.is_paused = lambda: node.record.capabilities.paused
         self._datasets = CommunityDatasets(
             swarm,
@@ -44,7 +42,7 @@ class StorageRole(Role):
         return self.blobs.downloads.history.progress()
 
     def stored_bytes(self) -> int:
-        return self._store.used_bytes()
+        return self.store.used_bytes()
 
     async def close(self) -> None:
         await self._cache.close()

@@ -16,10 +16,9 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.labels import NAMELESS
 from p2pnet.features.language.export.base_model import named
 from p2pnet.features.language.export.lora_merge import (
-    MergedWeight,
     format_of,
     merged_format,
-    merged_weights,
+    merged_state,
 )
 from p2pnet.features.language.export.weight_stream import WeightStream
 from p2pnet.features.language.import_export import files_of, prepare_files
@@ -28,13 +27,9 @@ from p2pnet.graph.compiled import CompiledGraph, Optimizer
 from p2pnet.graph.compiler import changed, draft_of, from_json
 from p2pnet.graph.draft import FORWARD, TRAIN, Settings, least_version
 from p2pnet.graph.spec import with_access
-from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import Pin, States, states_digest
 from p2pnet.records.access import ANYONE
 from p2pnet.records.manifest import Terms
-from p2pnet.vnode.quantization import INT4, INT8
-from p2pnet.vnode.state import BUFFER, PARAM, encode_state, view_state
-from p2pnet.vnode.stored_weights import FLOAT32, StoredWeight, stored_weights
 
 _KEPT = (  # the settings that a frozen network keeps; the others only concern training
     "learning", "seed", "micro_batches", "batch_max", "codec", "may_train", "may_infer",
@@ -96,10 +91,9 @@ class Merge:
         """A VNode's merged state."""
         if self._is_unchanged(vnode):
             return await self._fetch(vnode)
-        adapter, weights = adapters_of(self.graph).get(vnode), dict[str, StoredWeight]()
-        for each in (vnode, adapter.id) if adapter else (vnode,):
-            weights |= stored_weights(each, view_state(await self._fetch(each))[0])
-        return await asyncio.to_thread(self._encoded, vnode, merged_weights(self.graph, weights))
+        adapter = adapters_of(self.graph).get(vnode)
+        states = await self._fetch(vnode), await self._fetch(adapter.id) if adapter else b""
+        return await asyncio.to_thread(merged_state, self.graph, vnode, *states, self.weights)
 
     async def pin(self) -> Pin:
         """The digests of the merged states and weights."""
@@ -161,21 +155,6 @@ class Merge:
             len({format_of(node, shape, weights) for weights in formats}) == 1
             for shape in node.param_shapes.values()
         )
-
-    def _encoded(self, vnode: str, weights: Mapping[str, MergedWeight]) -> bytes:
-        node, wanted = self.graph.node(vnode), merged_format(self.graph, self.weights)
-        tensors: dict[str, Array] = {}
-        for name in node.buffers:
-            tensors[BUFFER + name] = weights[f"{vnode}.{name}"].base.parts[""]
-        for name, shape in node.param_shapes.items():
-            weight, kind = weights[f"{vnode}.{name}"], format_of(node, shape, wanted)
-            if not self.weights and not self.graph.is_frozen(vnode):
-                kind = FLOAT32  # rounding would lose some of what training has changed
-            elif (kind, self.graph.weights, weight.base.kind) == (INT4, INT4, INT8):
-                kind = INT8  # see `Checkpoint.kept_as`
-            for suffix, part in weight.stored_as(kind).items():
-                tensors[f"{PARAM}{name}:{suffix}" if suffix else PARAM + name] = part
-        return encode_state(tensors, 0)
 
 
 async def merge_network(

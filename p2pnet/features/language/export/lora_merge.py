@@ -1,6 +1,7 @@
 """Merges LoRA updates into the weights that they adapt, with equal bits on every CPU. Sans-I/O.
 
-Governors verify a release by merging it again, so any change to these bits needs a new version.
+Governors verify a release by merging it again, and trusted nodes rebuild superseded releases that
+way, so any change to these bits needs a new version.
 
 Base weights lie on their format's grid, and an update is often below half a step of it: rounding
 to nearest would erase it. Stochastic rounding keeps it in expectation (Gupta et al., "Deep Learning
@@ -21,11 +22,13 @@ from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.catalogue.shapes import as_int, matrices
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.compiler import packed_as
+from p2pnet.graph.compiler import from_json, packed_as
 from p2pnet.graph.draft import WEIGHTS
 from p2pnet.hops.tensors import Array
+from p2pnet.v1.kept_pb2 import KeptMerge
 from p2pnet.vnode.quantization import BFLOAT16, INT4, INT8, can_quantize, quantize
-from p2pnet.vnode.stored_weights import FLOAT32, StoredWeight
+from p2pnet.vnode.state import BUFFER, PARAM, encode_state, view_state
+from p2pnet.vnode.stored_weights import FLOAT32, StoredWeight, stored_weights
 
 _FACTOR_BITS = 21  # a sum of 1,024 products of two such numbers is exact in float64
 
@@ -106,6 +109,43 @@ def merged_weights(
             update = _Update(down.values(slice(None)), up.values(slice(None)), scale)
             merged[f"{vnode}.{matrix}"] = MergedWeight(weights[f"{vnode}.{matrix}"], update)
     return merged
+
+
+def merged_state(
+    graph: CompiledGraph, vnode: str, base: bytes, adapter: bytes, weights: str = ""
+) -> bytes:
+    """A VNode's state in the merged network, given its own and its adapter's, which may be empty.
+
+    `weights` is the merged network's format; "": `merged_format`.
+    """
+    stored = stored_weights(vnode, view_state(base)[0])
+    if adapter:
+        stored |= stored_weights(adapters_of(graph)[vnode].id, view_state(adapter)[0])
+    merged, node = merged_weights(graph, stored), graph.node(vnode)
+    tensors = {BUFFER + name: merged[f"{vnode}.{name}"].base.parts[""] for name in node.buffers}
+    for name, shape in node.param_shapes.items():
+        weight = merged[f"{vnode}.{name}"]
+        kind = format_of(node, shape, merged_format(graph, weights))
+        if not weights and not graph.is_frozen(vnode):
+            kind = FLOAT32  # rounding would lose some of what training has changed
+        elif (kind, graph.weights, weight.base.kind) == (INT4, INT4, INT8):
+            kind = INT8  # see `Checkpoint.kept_as`
+        for suffix, part in weight.stored_as(kind).items():
+            tensors[f"{PARAM}{name}:{suffix}" if suffix else PARAM + name] = part
+    return encode_state(tensors, 0)
+
+
+def patch_for(graph_json: bytes, vnode: str, adapter: bytes) -> bytes:
+    """What `apply_patch` needs besides a VNode's state, given its adapter's."""
+    params = {name: each for name, each in view_state(adapter)[0].items() if name.startswith(PARAM)}
+    patch = KeptMerge(graph=zlib.compress(graph_json), vnode=vnode, adapter=encode_state(params, 0))
+    return patch.SerializeToString(deterministic=True)
+
+
+def apply_patch(base: bytes, patch: bytes) -> bytes:
+    """A VNode's state in a release."""
+    kept = KeptMerge.FromString(patch)
+    return merged_state(from_json(zlib.decompress(kept.graph)), kept.vnode, base, kept.adapter)
 
 
 def merged_format(graph: CompiledGraph, wanted: str = "") -> str:

@@ -1,0 +1,190 @@
+"""A blob store that can keep a blob as a delta: another blob, its base, and a patch.
+
+    DIGEST-BASE-SIZE.delta   the patch, in a versioned file
+    DIGEST.dropped           marks a deleted blob that stays only as the base of others
+
+A blob may have both a delta and a full copy. Reading restores the copy, and `shrink` deletes it.
+All methods block.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pnet.base.datadir import write_whole
+from p2pnet.base.versioned_files import seal, unseal
+from p2pnet.errors import LocalError, NewerError, NotFoundError, ResourceError
+from p2pnet.platforms.files import open_shared
+from p2pnet.storage.blob_store import BlobStore
+
+logger = logging.getLogger(__name__)
+
+CHAIN_MAX = 7  # deltas that one read applies; the next blob of such a chain is stored in full
+_DELTA = re.compile(r"([0-9a-f]{64})-([0-9a-f]{64})-([0-9]+)\.delta")
+_DROPPED = ".dropped"
+_KIND, _VERSION = b"dlta", 1
+
+
+class _Delta(NamedTuple):
+    base: str
+    size_bytes: int
+
+
+class DeltaStore(BlobStore):
+    """The blobs of one process.
+
+    Attributes:
+        apply: returns a blob, given its base and its patch.
+    """
+
+    def __init__(self, path: Path, bytes_max: int) -> None:
+        super().__init__(path, bytes_max)
+        self.apply: Callable[[bytes, bytes], bytes] | None = None
+        names = [name for name, _ in self._files()]
+        found = filter(None, map(_DELTA.fullmatch, names))
+        self._deltas = {each[1]: _Delta(each[2], int(each[3])) for each in found}
+        self._dropped = {name.removesuffix(_DROPPED) for name in names if name.endswith(_DROPPED)}
+        self._changing = threading.RLock()  # guards these two
+        self._restoring = threading.Lock()  # so that readers of one blob share the work
+
+    def accepts_delta(self, digest: str, base: str) -> bool:
+        """Whether `add_delta` would add one. A blob that is a base already gets none."""
+        with self._changing:
+            is_new = digest != base and digest not in self._deltas and not self._is_base(digest)
+            is_short = len(self._chain(base)) <= CHAIN_MAX
+            return is_new and is_short and self.has(digest) and self.has(base)
+
+    def add_delta(self, digest: str, base: str, patch: bytes) -> None:
+        """Adds a delta to a blob, whose full copy stays.
+
+        Raises:
+            NotFoundError: the base is missing or damaged, or the patch gives another blob.
+            ResourceError: the delta cannot be written.
+        """
+        size_bytes = len(self._patched(digest, self._rebuilt(base), patch))
+        with self._changing:
+            if self.accepts_delta(digest, base):
+                delta = _Delta(base, size_bytes)
+                write_whole(self._delta_file(digest, delta), seal(_KIND, _VERSION, patch))
+                self._deltas[digest] = delta
+
+    def shrink(self, digest: str, age_s: float) -> None:
+        """Deletes a blob's full copy if it is that old and has a delta; raises like `get`."""
+        with suppress(FileNotFoundError):
+            if digest in self._deltas and self._file(digest).stat().st_mtime <= time.time() - age_s:
+                self._from_delta(digest)  # the disk may have damaged it, or its base
+                with self._changing:
+                    if digest in self._deltas:
+                        super().drop(digest)
+
+    def has(self, digest: str) -> bool:
+        return digest not in self._dropped and any(map(super().has, self._chain(digest)))
+
+    def size_of(self, digest: str) -> int:
+        delta = self._deltas.get(digest)
+        return (delta.size_bytes if delta else super().size_of(digest)) if self.has(digest) else 0
+
+    def written_at(self) -> dict[str, float]:
+        found = dict.fromkeys(self._deltas, 0.0) | super().written_at()
+        return {digest: at for digest, at in found.items() if digest not in self._dropped}
+
+    def drop(self, digest: str) -> None:
+        with self._changing:
+            if self._is_base(digest):
+                self._marker(digest).touch()
+                self._dropped.add(digest)
+                if digest in self._deltas:
+                    super().drop(digest)
+                return
+            super().drop(digest)
+            delta = self._forget_delta(digest)
+            self._undrop(digest)
+            if delta is not None and delta.base in self._dropped:
+                self.drop(delta.base)
+
+    def tidy(self) -> None:
+        super().tidy()
+        for digest in sorted(self._dropped):
+            self.drop(digest)
+
+    def _put(self, digest: str, size_bytes: int, write: Callable[[Path], None]) -> None:
+        with self._changing:
+            self._undrop(digest)
+        super()._put(digest, size_bytes, write)
+
+    @contextmanager
+    def _reading(self, digest: str) -> Iterator[Path]:
+        if digest in self._dropped:
+            raise NotFoundError(f"the state {digest[:12]}… is not in {self.path}")
+        if digest in self._deltas and not super().has(digest):
+            with self._restoring:
+                if not super().has(digest):
+                    data = self._from_delta(digest)
+                    with self._changing:
+                        if self.has(digest):  # not if it was deleted meanwhile
+                            self.put(data, digest)
+        with super()._reading(digest) as path:
+            yield path
+
+    def _rebuilt(self, digest: str) -> bytes:
+        """A blob, even a dropped one, without restoring its full copy."""
+        with suppress(NotFoundError), super()._reading(digest) as path, open_shared(path) as file:
+            if hashlib.sha256(data := file.read()).hexdigest() == digest:
+                return data
+            raise self._damaged(digest)
+        return self._from_delta(digest)
+
+    def _from_delta(self, digest: str) -> bytes:
+        if (delta := self._deltas.get(digest)) is None:
+            raise NotFoundError(f"the state {digest[:12]}… is not in {self.path}")
+        file = self._delta_file(digest, delta)
+        try:
+            patch = unseal(_KIND, _VERSION, file.read_bytes())
+        except NewerError:
+            raise NewerError(str(file)) from None
+        except (LocalError, FileNotFoundError):
+            logger.warning("%s is damaged, and is deleted", file)
+            self._forget_delta(digest)
+            raise NotFoundError(f"the state {digest[:12]}… in {self.path} is damaged") from None
+        except OSError as error:
+            raise ResourceError(f"{file} cannot be read: {error.strerror}") from error
+        return self._patched(digest, self._rebuilt(delta.base), patch)
+
+    def _patched(self, digest: str, base: bytes, patch: bytes) -> bytes:
+        data = self.apply(base, patch) if self.apply else b""
+        if hashlib.sha256(data).hexdigest() != digest:
+            raise NotFoundError(f"the state {digest[:12]}… cannot be rebuilt from its base")
+        return data
+
+    def _chain(self, digest: str) -> list[str]:
+        """A blob, its base, that one's base, and so on."""
+        delta = self._deltas.get(digest)
+        return [digest] if delta is None else [digest, *self._chain(delta.base)]
+
+    def _is_base(self, digest: str) -> bool:
+        return any(delta.base == digest for delta in self._deltas.values())
+
+    def _forget_delta(self, digest: str) -> _Delta | None:
+        with self._changing:
+            if (delta := self._deltas.pop(digest, None)) is not None:
+                self._delta_file(digest, delta).unlink(missing_ok=True)
+            return delta
+
+    def _undrop(self, digest: str) -> None:
+        if digest in self._dropped:
+            self._marker(digest).unlink(missing_ok=True)
+            self._dropped.remove(digest)
+
+    def _delta_file(self, digest: str, delta: _Delta) -> Path:
+        return self.path / f"{digest}-{delta.base}-{delta.size_bytes}.delta"
+
+    def _marker(self, digest: str) -> Path:
+        return self.path / f"{digest}{_DROPPED}"
