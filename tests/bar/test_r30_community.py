@@ -170,10 +170,11 @@ def with_a_stranger(original: Any, network: ControllerState) -> tuple[str, ...]:
 
 
 def the_fastest_aggregates(original: Any, self: CommunityTraining) -> None:
-    if not self._rounds:
+    if not self._chain.rounds:
         original(self)
         members, ready = self._network.hosts.members, self._roster.ready()
-        self._aggregator = self._aggregator and max(ready, key=lambda peer: members[peer].gflops)
+        if self._chain.aggregator:
+            self._chain.aggregator = max(ready, key=lambda peer: members[peer].gflops)
 
 
 def the_accuser_wins(original: Any, self: VerificationQueue, task: Task) -> Ruling:

@@ -14,6 +14,7 @@ import math
 import random
 import statistics
 from copy import copy
+from functools import partial
 
 from p2pnet.base.keys import short
 from p2pnet.base.units import format_duration
@@ -22,8 +23,9 @@ from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import assignment_in, samples_of
 from p2pnet.features.diloco.community import short_jobs
 from p2pnet.features.diloco.community.notices import Notices
-from p2pnet.features.diloco.community.open_rounds import UNCOMMITTED_MAX, OpenRound, Starts
+from p2pnet.features.diloco.community.open_rounds import OpenRound, RoundChain
 from p2pnet.features.diloco.community.polls import Polls
+from p2pnet.features.diloco.community.requests import Requests, has_work
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.scheduler import Scheduler
 from p2pnet.features.diloco.community.timed_round import TimedRound
@@ -39,16 +41,15 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.training.commits import UPLOAD_BYTES_PER_S, trusted_holders
+from p2pnet.orchestrator.training.commits import UPLOAD_BYTES_PER_S
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.observed_addresses import CHALLENGE_BYTES
 from p2pnet.v1 import orchestrator_pb2
-from p2pnet.v1.pnode_pb2 import Inspection, RoundReply, RoundRequest, RoundStart
+from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, RoundStart
 
 SLACK_S = 20.0  # for a transfer, plus its bytes
 # With more members, replies without a result are batched, since each batch scans them all.
 UNBATCHED_MAX, BATCH_EVERY_S, SCANNED_PER_S = 64, 0.25, 500
-SOURCES_MAX = 6  # volunteers that are named as holders of weights
 DISCARDED = "it has built on a result that was not committed"
 
 
@@ -66,15 +67,10 @@ class CommunityTraining(RoundStrategy):
         challenge = rng.randbytes(CHALLENGE_BYTES)
         self._verification = CommunityVerification(network, verifier, roster, rng)
         self._scheduler = Scheduler(network, roster, self._verification, rng)
-        self._trials = Trials(network, roster, self._verification, rng)
         self._notices = Notices(network.graph.name, roster, standings, self._scheduler.why_idle)
         self._polls = Polls(network, roster, challenge, self._notices.notice_for)
-        self._rng, self._is_published = rng, network.graph.training_version > 1
-        self._aggregator = ""
-        self._rounds: list[OpenRound] = []  # the earliest first
-        self._last: OpenRound | None = None  # that has begun in this job
-        self._starts = Starts()
-        self._committed = RoundStart()  # the step and base of the last commit
+        self._rng = rng
+        self._start_chain()
         self._seen = 0, False  # the log's length and `_wanted`, as of the last `_advance`
         self._batch_at = -math.inf  # until then, replies without a result wait
 
@@ -82,7 +78,7 @@ class CommunityTraining(RoundStrategy):
 
     def round_status(self) -> orchestrator_pb2.RoundStatus | None:
         """The current or last round; None if there was none."""
-        last = self._last
+        last = self._chain.last
         return (
             None if last is None else round_status(last.clock, last.plan, last.after, last.planner)
         )
@@ -90,7 +86,7 @@ class CommunityTraining(RoundStrategy):
     def volunteers_status(self) -> orchestrator_pb2.VolunteersStatus:
         """How updates are verified, what that costs, and each peer's standing."""
         check, verifiers = self._verification.terms
-        self._roster.follow_members(self._working())
+        self._roster.follow_members(self._requests.working())
         return orchestrator_pb2.VolunteersStatus(
             check=check,
             verifiers=verifiers,
@@ -105,16 +101,16 @@ class CommunityTraining(RoundStrategy):
         """A sentence about the round's progress, or why the job is blocked."""
         if not self._wanted:
             return super().detail
-        if self._rounds:
-            return round_detail(self._rounds[-1].clock, self._planner)
+        if self._chain.rounds:
+            return round_detail(self._chain.rounds[-1].clock, self._planner)
         if self._abort_reason:
             return f"the last round had no result: {self._abort_reason}"
-        if self._aggregator and (left_s := self._download_wait_s()):
+        if self._chain.aggregator and (left_s := self._download_wait_s()):
             return (
                 f"volunteers are still fetching the model, and so short a job would end without "
                 f"them: it starts within {format_duration(left_s)}"
             )
-        if self._aggregator:
+        if self._chain.aggregator:
             return "the next round is starting"
         roster = self._roster
         why = next(
@@ -135,7 +131,7 @@ class CommunityTraining(RoundStrategy):
         if network.job is not None:
             times.append(self._batch_at if now < self._batch_at else self._polls.deadline())
             times += [now + IDLE_POLL_S, self._verification.queue.deadline()]
-            times += [self._trials.deadline(), *(each.deadline() for each in self._rounds)]
+            times += [self._trials.deadline(), *(each.deadline() for each in self._chain.rounds)]
             times += [at for at in (self._gather_until or 0.0, self._waits_until) if at > now]
             if self._seen != (network.history.next_slot, self._wanted):
                 times.append(now)
@@ -146,15 +142,20 @@ class CommunityTraining(RoundStrategy):
         self.commits.tick()
         self._roster.log_lifts()
         if self._network.job is None and self._job and not self.commits.busy:
-            for each in self._rounds:
+            for each in self._chain.rounds:
                 self._wrap_up(each.clock.working, each.after)
-            self._job, self._rounds = b"", []
+            self._job, self._chain.rounds = b"", []
             self._verification.queue.tasks.clear()
         self._advance()
 
+    def _start_chain(self) -> None:
+        given = self._network, self._roster, self._verification, self._rng
+        self._chain = RoundChain(is_published=self._network.graph.training_version > 1)
+        self._trials = Trials(*given)
+        self._requests = Requests(*given, self._chain, self._scheduler, self._trials)
+
     def _forget_rounds(self) -> None:
-        self._rounds, self._last, self._starts, self._committed = [], None, Starts(), RoundStart()
-        self._trials = Trials(self._network, self._roster, self._verification, self._rng)
+        self._start_chain()
         self._verification.job_begins()
         self._polls.start_afresh(*self._roster.by_peer)
 
@@ -163,27 +164,27 @@ class CommunityTraining(RoundStrategy):
         network, members = self._network, self._roster.by_peer
         if not network.ready or network.job is None:
             return
-        self._follow_job()
-        self._roster.follow_members(self._working())
-        if self._seen[0] != network.history.next_slot or not self._committed.base:
+        self._follow_job()  # may replace the chain
+        chain, requests = self._chain, self._requests
+        self._roster.follow_members(requests.working())
+        if self._seen[0] != network.history.next_slot or not chain.committed.base:
             self._follow_commits()
         self._choose_aggregator()
-        if self._rounds and (newest := self._rounds[-1]).is_collecting:
+        if chain.rounds and (newest := chain.rounds[-1]).is_collecting:
             self._wrap_up(newest.collect(network.now), newest.after)
         for ruling in self._verification.advance():
             self._scheduler.offer(ruling.task.update.peer)
-            for each in self._rounds:
+            for each in chain.rounds:
                 each.ruled(ruling)
-        for each in list(self._rounds):
-            if each in self._rounds and not (each.is_collecting or each.is_committing):
+        for each in list(chain.rounds):
+            if each in chain.rounds and not (each.is_collecting or each.is_committing):
                 self._conclude(each)
-        last_s = self._last.clock.replay_s if self._last else math.inf
+        last_s = chain.last.clock.replay_s if chain.last else math.inf
         trial_s = min(last_s, mode_of(network.graph).slow_step_s()) + self._slack_s
-        self._trials.advance(
-            self._starts.newest if self._is_published else self._committed, trial_s
-        )
+        self._trials.advance(chain.newest if chain.is_published else chain.committed, trial_s)
         self._begin()
-        self._polls.send(self._involved(), self._task, self._add_starts)
+        task_of = partial(requests.task, may_commit=self._wanted)
+        self._polls.send(requests.involved(), task_of, requests.add_starts)
         self._seen = network.history.next_slot, self._wanted
         if len(members) > UNBATCHED_MAX:
             self._batch_at = network.now + max(BATCH_EVERY_S, len(members) / SCANNED_PER_S)
@@ -199,64 +200,51 @@ class CommunityTraining(RoundStrategy):
 
     def _follow_commits(self) -> None:
         """Drops the round that has been committed, and those that no longer follow the log."""
-        history = self._network.history
+        chain, history = self._chain, self._network.history
         if history.commit is None:
             return
-        before, base = self._committed, rounds.base_in(history, history.commit)
-        self._committed = RoundStart(step=history.commit.step, base=base)
+        before, base = chain.committed, rounds.base_in(history, history.commit)
+        chain.committed = RoundStart(step=history.commit.step, base=base)
         if base == before.base:
             return
-        first = self._rounds[0] if self._rounds else None
+        first = chain.rounds[0] if chain.rounds else None
         if first is not None and first.is_committing and first.new_step == history.commit.step:
-            del self._rounds[0]
+            del chain.rounds[0]
             if first.result_base in (b"", base):
                 return
         self._discard(0)  # the network was rolled back
-        self._starts.move_to(None)
+        chain.move_to(None)
         if before.step != history.commit.step:
             self._plan_afresh()
 
     def _choose_aggregator(self) -> None:
         """Keeps the aggregator while it holds updates, and otherwise prefers this node."""
-        workers, me, old = self._roster.by_peer, self._network.key.peer_id, self._aggregator
+        chain = self._chain
+        workers, me, old = self._roster.by_peer, self._network.key.peer_id, chain.aggregator
         ready = self._roster.ready((me, *self._roster.trusted))
-        if self._rounds and self._rounds[0].is_committing and not self.commits.busy:
+        if chain.rounds and chain.rounds[0].is_committing and not self.commits.busy:
             self._discard(0)  # a new term has dropped its commit
-        if old not in ready and (lost := [each for each in self._rounds if not each.is_committing]):
+        if old not in ready and (lost := [each for each in chain.rounds if not each.is_committing]):
             why = (workers[old].why or "it computes wrongly") if old in workers else "it has left"
             self._give_up(lost[0], f"its aggregator, {short(old)}, has failed: {why}")
-        if old not in ready or not (self._rounds or self._verification.queue.tasks):
-            self._aggregator = next(iter(ready), "")
-        if old != self._aggregator:
-            self._starts.move_to(None)
-
-    def _next_start(self) -> RoundStart | None:
-        """What a round that began now would start from; None if none may begin."""
-        job, start = self._network.job, self._starts.newest
-        if not self._is_published:
-            return self._committed if self._wanted and not self._rounds else None
-        assert job is not None
-        if start is None or start.step >= job.last_step or not (self._wanted or self._last):
-            return None
-        has_room = len(self._rounds) < UNCOMMITTED_MAX
-        return start if has_room and all(each.result for each in self._rounds) else None
+        if old not in ready or not (chain.rounds or self._verification.queue.tasks):
+            chain.aggregator = next(iter(ready), "")
+        if old != chain.aggregator:
+            chain.move_to(None)
 
     def _begin(self) -> None:
-        roster, start = self._roster, self._next_start()
-        if start is None or not self._aggregator:
+        chain, roster = self._chain, self._roster
+        start = chain.next_start(self._network.job, is_wanted=self._wanted)
+        if start is None or not chain.aggregator:
             return
-        if not self._may_begin(
-            lambda: not self._last and any(map(self._is_coming, roster.by_peer))
-        ):
-            return
-        if self._download_wait_s():
+        if not self._may_begin(self._is_anybody_coming) or self._download_wait_s():
             return
         planner, after = copy(self._planner), int(start.step)
         roster.round += 1
-        if self._is_published:
-            clock = self._last.clock if self._last else None
+        if chain.is_published:
+            clock = chain.last.clock if chain.last else None
             round_s = math.inf if clock is None else clock.expected_s or clock.usual_s
-            given = self._times, self._aggregator, self._starts.recent(), round_s
+            given = self._times, chain.aggregator, chain.recent(), round_s
             plan = self._scheduler.plan_beside_replays(planner, after, *given)
         else:
             plan = self._scheduler.plan(planner, after)
@@ -264,20 +252,23 @@ class CommunityTraining(RoundStrategy):
             roster.round -= 1
             return
         self._planner = planner
-        self._last = OpenRound(start, planner, plan, self._clock(plan), roster, self._verification)
-        self._rounds.append(self._last)
+        chain.last = OpenRound(start, planner, plan, self._clock(plan), roster, self._verification)
+        chain.rounds.append(chain.last)
         tasks = (blind(task.update).base for task in self._verification.queue.tasks)
         trials = (trial.start.base for trial in self._trials.running.values())
-        self._starts.keep((*tasks, *trials, *(each.start.base for each in self._rounds)))
+        chain.keep((*tasks, *trials, *(each.start.base for each in chain.rounds)))
         self._begun(after, list(plan))
 
     def _download_wait_s(self) -> float:
         """How much longer the job's first round waits for volunteers, at most."""
-        if self._last or self._gather_until is None:
+        if self._chain.last or self._gather_until is None:
             return 0.0
         verifiers, rate = self._verification.terms[1], self._verification.rate
         given = self._network, self._roster, lambda peer: verifiers * rate(peer), self._is_coming
         return short_jobs.wait_s(*given, since=self._gather_until)
+
+    def _is_anybody_coming(self) -> bool:
+        return not self._chain.last and any(map(self._is_coming, self._roster.by_peer))
 
     def _is_coming(self, peer: str) -> bool:
         roster, worker = self._roster, self._roster.by_peer[peer]
@@ -291,7 +282,7 @@ class CommunityTraining(RoundStrategy):
         samples = {peer: each.samples_in(each.steps) for peer, each in plan.items()}
         times = [samples[peer] / speeds[peer] for peer in plan if peer in speeds]
         expected_s = statistics.median_low(times or [0.0])
-        is_planned = self._is_published and 2 * len(times) > len(plan) > 1
+        is_planned = self._chain.is_published and 2 * len(times) > len(plan) > 1
         return TimedRound(
             {peer: each.samples for peer, each in plan.items()},
             self._roster.trusted,
@@ -305,16 +296,16 @@ class CommunityTraining(RoundStrategy):
 
     def _conclude(self, current: OpenRound) -> None:
         """Fixes the updates that count, again if one is found to be wrong before the commit."""
-        clock, now = current.clock, self._network.now
-        if not (self._is_published or current.is_verified):
+        chain, clock, now = self._chain, current.clock, self._network.now
+        if not (chain.is_published or current.is_verified):
             return
         counted = current.valid()
         if not counted:
             self._give_up(current, next(part.why for part in clock.parts.values() if part.why))
             return
         if clock.counted not in ((), counted):
-            self._discard(self._rounds.index(current) + 1)
-            self._starts.move_to(current.start if self._is_published else None)
+            self._discard(chain.rounds.index(current) + 1)
+            chain.move_to(current.start)
             clock.counted, current.result = (), None
         is_sure = (self._verification.is_sure(current.updates[peer]) for peer in counted)
         if not clock.counted and (
@@ -322,17 +313,12 @@ class CommunityTraining(RoundStrategy):
         ):
             clock.counted, current.waiting_since, current.due = counted, now, math.inf
             current.new_step = current.planner.conclude(opened(current.units), {})
-        if not (current.awaits_outer_step or self._awaits_copies(current)):
+        if not (current.awaits_outer_step or (self._wanted and chain.awaits_copies(current))):
             current.due = math.inf
         elif now >= current.due:
             self._give_up(current, "its outer step was not stored on another trusted node in time")
         else:
             current.due = min(current.due, now + rounds.STALL_S + clock.slack_s)
-
-    def _awaits_copies(self, current: OpenRound) -> bool:
-        """Whether a round is committed as soon as other trusted nodes have its states."""
-        is_next = current is self._rounds[0] and current.result is not None
-        return is_next and not current.is_committing and self._wanted and current.is_verified
 
     def _commit(self, current: OpenRound, reply: RoundReply) -> None:
         self._ended(current.clock, current.after)
@@ -347,101 +333,25 @@ class CommunityTraining(RoundStrategy):
         self._commit_round(current.planner, current.new_step, states, current.units, credits)
 
     def _give_up(self, current: OpenRound, why: str) -> None:
-        self._discard(self._rounds.index(current) + 1)
-        self._rounds.pop()
+        self._discard(self._chain.rounds.index(current) + 1)
+        self._chain.rounds.pop()
         self._ended(current.clock, current.after, why)
         self._account(current)
-        self._back_to(current)
+        self._planner = self._chain.back_to(current)
 
     def _discard(self, index: int) -> None:
         """Drops the rounds from this one on, without blame. Their verification continues."""
-        dropped, self._rounds = self._rounds[index:], self._rounds[:index]
+        chain = self._chain
+        dropped, chain.rounds = chain.rounds[index:], chain.rounds[:index]
         for each in dropped:
             if not each.is_committing:
                 report_end(self._network, each.clock, each.after, DISCARDED)
         if dropped:
-            self._back_to(dropped[0])
-
-    def _back_to(self, dropped: OpenRound) -> None:
-        """Has the next round start where a dropped one did."""
-        self._planner = (self._rounds[-1] if self._rounds else dropped).planner
-        self._starts.move_to(dropped.start if self._is_published else None)
+            self._planner = chain.back_to(dropped[0])
 
     def _account(self, current: OpenRound) -> None:
         self._scheduler.round_ended(has_rejection=current.has_rejection)
         current.note_rejections()
-
-    # Requests
-
-    def _working(self) -> set[str]:
-        """The peers that train or replay."""
-        working = {peer for task in self._verification.queue.tasks for peer in task.awaited}
-        return working.union(self._trials.running, *(each.clock.working for each in self._rounds))
-
-    def _involved(self) -> set[str]:
-        """The peers that have work, or weights and updates to keep."""
-        involved = self._working()
-        if self._is_published:
-            tasks = self._verification.queue.tasks
-            involved.update(self._scheduler.followers, self._roster.trusted)
-            involved.update(peer for task in tasks for peer in (task.update.peer, *task.results))
-            involved.update(peer for each in self._rounds for peer in each.clock.unsure)
-        elif self._inspections() or any(each.awaits_outer_step for each in self._rounds):
-            involved.add(self._aggregator)
-        return involved
-
-    def _task(self, peer: str) -> RoundRequest:
-        """What an involved peer should do now."""
-        newest, last = self._starts.newest, self._rounds[-1] if self._rounds else None
-        request = RoundRequest(after_step=(newest or self._committed).step)
-        if newest is not None and peer in self._scheduler.followers:
-            request.base = newest.base
-        is_replaying = self._verification.ask(peer, request)
-        if peer in self._trials.running:
-            self._trials.ask(peer, request)
-        elif last is not None and peer in last.clock.working:
-            if not (is_replaying and self._is_published):
-                last.asked_at.setdefault(peer, self._network.now)
-            if peer in last.asked_at:
-                request.base = last.start.base
-                request.MergeFrom(last.planner.request(last.plan[peer], None))
-        elif last is not None and not (self._is_published or last.is_committing):
-            request.base = last.start.base
-        if peer == self._aggregator:
-            self._ask_aggregator(request)
-        return request
-
-    def _ask_aggregator(self, request: RoundRequest) -> None:
-        request.inspect.extend(self._inspections())
-        if self._is_published and self._starts.newest is None and not self._rounds:
-            request.publish, request.base = bool(self._committed.base), self._committed.base
-        for each in self._rounds:
-            if each.awaits_outer_step:
-                request.MergeFrom(each.planner.request(None, None))
-                request.over = True
-                request.units.extend(each.units)
-            elif self._awaits_copies(each):
-                request.commit = each.result_base
-        if request.commit or (request.over and not self._is_published):
-            request.copy_to.extend(trusted_holders(self._network, self._aggregator))
-
-    def _inspections(self) -> list[Inspection]:
-        unheld = (each for each in self._rounds if each.is_collecting)
-        holds = [Inspection(unit=r.updates[peer].signed) for r in unheld for peer in r.clock.unsure]
-        return holds + self._verification.inspections()
-
-    def _add_starts(self, peer: str, request: RoundRequest) -> None:
-        """Lists the starts, and for a peer that is far behind, volunteers that have them."""
-        request.starts.extend(self._starts.all())
-        bases, recent = self._roster.bases, self._starts.recent()
-        if bases.get(peer) in recent or not (request.base or request.HasField("replay")):
-            return
-        for start in (each for each in request.starts if each.base in recent):
-            later = recent[: recent.index(start.base) + 1]
-            holders = [each for each in self._scheduler.followers if bases.get(each) in later]
-            holders = [each for each in holders if each != self._aggregator]
-            for ref in start.weights:
-                ref.holders.extend(self._rng.sample(holders, min(len(holders), SOURCES_MAX)))
 
     # Replies
 
@@ -451,20 +361,13 @@ class CommunityTraining(RoundStrategy):
             has_result = event.reply.HasField("unit") or event.reply.HasField("repeated")
         elif event.code == BUSY:  # it does not know that commit
             self._polls.start_afresh(peer)
-        is_urgent = peer in self._roster.trusted or (
-            has_result and self._has_work(event.call.request)
-        )
+        is_urgent = peer in self._roster.trusted or (has_result and has_work(event.call.request))
         if is_urgent or self._network.now >= self._batch_at:
             self._advance()
 
-    def _has_work(self, request: RoundRequest) -> bool:
-        """Whether a request asks for a result."""
-        aggregates = request.over or request.publish or request.commit or request.inspect
-        return bool(aggregates or request.HasField("replay") or assignment_in(request))
-
     def _refused(self, peer: str, request: RoundRequest, code: int, reason: str) -> None:
         """A false update can make every inner loop fail that builds on it. That blames nobody."""
-        current = self._rounds[-1] if len(self._rounds) > 1 else None
+        current = self._chain.rounds[-1] if len(self._chain.rounds) > 1 else None
         if current and code == BAD_REQUEST and peer in current.clock.working:
             current.clock.leave_out(peer, clip(reason))
             current.failed.append(peer)
@@ -473,12 +376,12 @@ class CommunityTraining(RoundStrategy):
 
     def _drop(self, peer: str, request: RoundRequest, why: str) -> None:
         roster = self._roster
-        if peer in self._working():
+        if peer in self._requests.working():
             roster.interrupted(roster.groups.get(peer, ""))
         roster.bases.pop(peer, None)
         self._polls.start_afresh(peer)
         self._trials.running.pop(peer, None)
-        for each in self._rounds:
+        for each in self._chain.rounds:
             if peer in each.clock.working:
                 each.clock.leave_out(peer, why)
 
@@ -499,19 +402,19 @@ class CommunityTraining(RoundStrategy):
         roster.bases[peer] = reply.has_base[: len(request.job)]
         if request.HasField("replay") and (reply.HasField("repeated") or reply.replay_failed):
             self._verification.replayed(peer, request, reply)
-        if peer == self._aggregator:
+        if peer == self._chain.aggregator:
             self._inspected(request, reply)
             self._aggregated(request, reply)
         asked, trial = (request.base, assignment_in(request)), self._trials.running.get(peer)
         if trial and asked == (trial.start.base, trial.assignment) and reply.HasField("unit"):
             self._trials.reported(peer, reply.unit)
-        for each in self._rounds:
+        for each in self._chain.rounds:
             if peer in each.clock.working and asked == (each.start.base, each.plan[peer]):
                 self._take_progress(peer, each, reply)
         self._scheduler.offer(peer)
         self._trials.offer(peer)
         is_fetching = bool(request.starts) and request.base not in (b"", reply.has_base)
-        if worker.ready and not (is_fetching or self._has_work(request)):
+        if worker.ready and not (is_fetching or has_work(request)):
             self._polls.rest(peer, is_reserve=len(roster.by_peer) > UNBATCHED_MAX)
 
     def _inspected(self, request: RoundRequest, reply: RoundReply) -> None:
@@ -521,25 +424,26 @@ class CommunityTraining(RoundStrategy):
             asked = request.inspect[found.index]
             if asked.HasField("reference"):
                 self._verification.inspected(asked, found)
-            elif self._rounds:
-                self._rounds[-1].inspected(asked.unit, self._network.now, is_held=found.held)
+            elif self._chain.rounds:
+                self._chain.rounds[-1].inspected(asked.unit, self._network.now, is_held=found.held)
 
     def _aggregated(self, request: RoundRequest, reply: RoundReply) -> None:
         """Takes the aggregator's starts, outer steps and copies."""
-        is_wanted = self._starts.newest is None and not self._rounds
-        if request.publish and is_wanted and reply.start.base == self._committed.base:
-            self._starts.move_to(reply.start)
-        for each in list(self._rounds):
+        chain = self._chain
+        if request.publish and chain.lacks_start and reply.start.base == chain.committed.base:
+            chain.move_to(reply.start)
+        for each in list(chain.rounds):
+            may_commit = reply.states and self._wanted
             if each.awaits_outer_step and list(request.units) == each.units:
                 if reply.missing or reply.invalid:
                     self._give_up(each, "the aggregator has lost an update")
                 elif reply.HasField("start"):
                     each.result = reply.start
-                    self._starts.move_to(reply.start)
+                    chain.move_to(reply.start)
                     self._times.ended(each.holding_s + self._network.now - each.waiting_since)
-                elif reply.states and self._wanted and not self._is_published:
+                elif may_commit and not chain.is_published:
                     self._commit(each, reply)
-            elif reply.states and request.commit == each.result_base and self._awaits_copies(each):
+            elif may_commit and request.commit == each.result_base and chain.awaits_copies(each):
                 self._commit(each, reply)
 
     def _take_progress(self, peer: str, current: OpenRound, reply: RoundReply) -> None:

@@ -17,6 +17,7 @@ from p2pnet.features.diloco.community.timed_round import WITHHELD, TimedRound
 from p2pnet.features.diloco.community.verification import CommunityVerification, result_of
 from p2pnet.features.diloco.community.verification_queue import Result, Ruling
 from p2pnet.features.diloco.planners import Plan, RoundPlanner
+from p2pnet.log.jobs import Job
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import RoundStart, Unit
 
@@ -176,23 +177,57 @@ class OpenRound:
             self.roster.rejected[peer] = left_out and f"its last update did not count: {left_out}"
 
 
-class Starts:
-    """The starts that the aggregator has published, as long as they may be needed.
+class RoundChain:
+    """A job's uncommitted rounds, and their starts for as long as those may be needed.
 
     Attributes:
-        newest: the one that the next round starts from; None until the last commit is published.
+        is_published: the aggregator publishes each start, as in training version 2.
+        aggregator: holds their updates; "" if no trusted node is ready.
+        rounds: the earliest first.
+        last: the last round that has begun, even if it is over.
+        committed: the step and base of the last commit.
+        newest: the next round's start; None until the last commit is published.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_published: bool) -> None:
+        self.is_published, self.aggregator = is_published, ""
+        self.rounds: list[OpenRound] = []
+        self.last: OpenRound | None = None
+        self.committed = RoundStart()
         self.newest: RoundStart | None = None
         self._by_base: dict[bytes, RoundStart] = {}
 
+    @property
+    def lacks_start(self) -> bool:
+        """Whether the aggregator should publish the last commit."""
+        return self.is_published and self.newest is None and not self.rounds
+
+    def next_start(self, job: Job | None, *, is_wanted: bool) -> RoundStart | None:
+        """What a round that began now would start from; None if none may begin."""
+        if not self.is_published:
+            return self.committed if is_wanted and not self.rounds else None
+        assert job is not None
+        if self.newest is None or self.newest.step >= job.last_step or not (is_wanted or self.last):
+            return None
+        has_room = len(self.rounds) < UNCOMMITTED_MAX
+        return self.newest if has_room and all(each.result for each in self.rounds) else None
+
+    def awaits_copies(self, current: OpenRound) -> bool:
+        """Whether a round may be committed as soon as other trusted nodes have its states."""
+        is_next = current is self.rounds[0] and current.result is not None
+        return is_next and not current.is_committing and current.is_verified
+
+    def back_to(self, dropped: OpenRound) -> RoundPlanner:
+        """Has the next round start where a dropped one did, and returns its planner."""
+        self.move_to(dropped.start)
+        return (self.rounds[-1] if self.rounds else dropped).planner
+
     def move_to(self, start: RoundStart | None) -> None:
-        """Sets `newest`."""
-        self.newest = start
-        if start is not None:
-            self._by_base.pop(start.base, None)
-            self._by_base[start.base] = start
+        """Sets `newest`, if starts are published."""
+        self.newest = start if self.is_published else None
+        if self.newest is not None:
+            self._by_base.pop(self.newest.base, None)
+            self._by_base[self.newest.base] = self.newest
 
     def recent(self) -> list[bytes]:
         """The bases from which few deltas lead to the newest start, including its own."""
