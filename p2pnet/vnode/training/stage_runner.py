@@ -25,6 +25,7 @@ from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import training_graph
 from p2pnet.graph.stages import stages_of
 from p2pnet.graph.tiles import is_tiled
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
 from p2pnet.vnode.inference.runner import InferenceRunner, as_received
@@ -74,9 +75,9 @@ class StageRunner(InferenceRunner):
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str = "cpu") -> None:
         super().__init__(graph, vnodes, device)
-        if graph.max_length:
-            self._made = StagePlanner(training_graph(graph))
-            self.stages = stages_of(training_graph(graph), self.vnodes)
+        self._mode = mode_of(graph)
+        if (trained := training_graph(graph)) is not graph:
+            self._made, self.stages = StagePlanner(trained), stages_of(trained, self.vnodes)
             self._runs = tuple(map(self._made.of_stage, self.stages))
         self.step = 0  # the step of the current states
         self._base_step = 0  # the step of the initial states
@@ -155,7 +156,7 @@ class StageRunner(InferenceRunner):
         step = 0
         if state is not None:
             tensors, step = view_state(state)
-            if self.graph.trainable and frozen and not self.graph.max_length:
+            if frozen and not self._mode.keeps_quantized:
                 tensors = plain(tensors)
             made.load(tensors, step, may_rest=self.graph.experts == TRAIN)
         self._add(vnode, made)
@@ -215,7 +216,7 @@ class StageRunner(InferenceRunner):
         if micro_batch and metrics == _NO_LABELS and has_fillers(self.graph):
             metrics = Metrics(0.0, 0, 0)  # a filler
         # The loss is a mean over the batch: each micro-batch's gradient counts by its share.
-        samples = metrics.samples if metrics and self.graph.max_length else len(inputs[0])
+        samples = metrics.samples if metrics and self._mode.counts_tokens else len(inputs[0])
         if samples > batch_samples:
             raise MalformedError(
                 f"a micro-batch has {samples} samples, more than its batch of {batch_samples}"
