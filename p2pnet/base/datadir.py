@@ -39,7 +39,6 @@ import contextlib
 import hashlib
 import json
 import os
-import shlex
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -51,6 +50,7 @@ from p2pnet.platforms import files
 from p2pnet.platforms.file_systems import keeps_permissions
 from p2pnet.platforms.permissions import current_user, is_private, protect_folder, why_inaccessible
 from p2pnet.platforms.sockets import HAS_UNIX_SOCKETS
+from p2pnet.platforms.terminal import command_line
 
 # sun_path of a Unix socket holds 108 bytes on Linux and 104 on macOS and the BSDs.
 SOCKET_PATH_BYTES_MAX = 100
@@ -134,7 +134,7 @@ class DataDir:
         try:
             lock_file(lock, self.path)
         except BlockingIOError:
-            here = shlex.quote(str(self.path))
+            here = command_line(str(self.path))
             raise ResourceError(
                 f"another node is running in {self.path}: stop it with `p2pnet leave --data-dir "
                 f"{here}`, or choose another data dir with --data-dir"

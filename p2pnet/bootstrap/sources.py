@@ -18,6 +18,7 @@ from p2pnet.bootstrap import introduction, remote
 from p2pnet.bootstrap.link import DNSADDR, Link, is_link, parse_link
 from p2pnet.errors import MalformedError, UnreachableError, UsageError
 from p2pnet.net.multiaddr import encode, parse
+from p2pnet.platforms import system
 
 LIST_NAME = "bootstrap_peers.txt"
 _CLONE_FILES = (LIST_NAME, "p2pnet/__init__.py", "setup.py")  # these identify a clone
@@ -218,6 +219,8 @@ def check_hivemind(addr: str) -> None:
 
 def check_installed() -> None:
     """Raises UsageError if hivemind is not installed. Does not import it."""
+    if system.NAME == "Windows":
+        raise UsageError("hivemind does not run on Windows: use a node on Linux or in WSL for it")
     if util.find_spec("hivemind") is None:
         raise UsageError(NOT_INSTALLED)
 

@@ -19,6 +19,7 @@ from p2pnet.cli.log import TextLines, dated, plain, print_error
 from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
 from p2pnet.cli.terminal import accept_any_locale, print_last
 from p2pnet.errors import P2PNetError
+from p2pnet.platforms.terminal import is_broken_pipe
 from p2pnet.wiring import Slot
 
 # Long-running commands, which do not report what they are waiting for.
@@ -87,17 +88,18 @@ def main() -> None:
     """The entry point: reports every error as one sentence and an exit code."""
     accept_any_locale()
     try:
-        sys.exit(cli.main(prog_name="p2pnet", standalone_mode=False))
+        # On Windows, click would expand patterns and variables even in quoted arguments.
+        sys.exit(cli.main(prog_name="p2pnet", standalone_mode=False, windows_expand_args=False))
     except (click.exceptions.Abort, KeyboardInterrupt):
         click.echo("p2pnet: interrupted", err=True)
         sys.exit(130)
     except click.ClickException as error:
         error.show()
         sys.exit(error.exit_code)
-    except BrokenPipeError:
-        sys.stderr.close()
-        sys.exit(1)
     except Exception as error:
+        if is_broken_pipe(error):
+            sys.stderr.close()
+            sys.exit(1)
         if Debug.on:
             raise
         print_last("", end="")  # discards output that cannot be written

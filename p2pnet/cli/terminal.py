@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 import click
 
 from p2pnet.platforms.processes import on_signal, stop_signals
-from p2pnet.platforms.terminal import use_utf8_in_pipes
+from p2pnet.platforms.terminal import prepare_streams
 
 if TYPE_CHECKING:
     import asyncio
@@ -36,7 +36,7 @@ def _substitute(error: UnicodeError) -> tuple[str, int]:
 def accept_any_locale() -> None:
     """Makes output substitute plain ASCII for characters that the encoding lacks."""
     codecs.register_error("substitute", _substitute)
-    use_utf8_in_pipes()
+    prepare_streams()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # None if there is no terminal
             with suppress(OSError):  # the terminal is already closed

@@ -48,6 +48,7 @@ from p2pnet.client.training.epochs import EpochBatches, epochs_of, is_data
 from p2pnet.errors import CancelledByUs
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread
+from p2pnet.platforms.processes import next_of
 from p2pnet.records.manifest import community_of
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ class Portal:
         future = self._thread.submit(run_and_signal)
         future.add_done_callback(lambda _: self._work.put(None))
         try:
-            while (work := self._work.get()) is not None:
+            while (work := next_of(self._work)) is not None:
                 work()
             return future.result()
         except CancelledError:

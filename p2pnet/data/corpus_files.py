@@ -251,9 +251,12 @@ def _list(place: str) -> list[str]:
 
 def _shuffled(files: list[str]) -> list[str]:
     root = os.path.commonpath(files) or "."  # so that a copy elsewhere has the same order
-    return sorted(
-        files, key=lambda file: hashlib.sha256(os.fsencode(os.path.relpath(file, root))).digest()
-    )
+
+    def rank(file: str) -> bytes:
+        name = os.path.relpath(file, root).replace(os.sep, "/")
+        return hashlib.sha256(os.fsencode(name)).digest()
+
+    return sorted(files, key=rank)
 
 
 def _walk(root: str) -> Iterator[str]:
@@ -297,11 +300,12 @@ def _local(file: str) -> Iterator[Path]:
     elif os.path.isfile(file):
         yield Path(file)
     else:
-        with tempfile.NamedTemporaryFile(prefix="p2pnet-") as copy:
-            with read_errors(Path(file)), open(file, "rb") as pipe:
+        with tempfile.TemporaryDirectory(prefix="p2pnet-") as folder:
+            path = Path(folder, "copy")
+            with path.open("wb") as copy, read_errors(Path(file)), open(file, "rb") as pipe:
                 shutil.copyfileobj(pipe, copy)
                 copy.flush()
-            yield Path(copy.name)
+            yield path
 
 
 def _pieces(name: Path, raw: IO[bytes]) -> Iterator[str]:

@@ -27,6 +27,7 @@ from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.waits import waiting
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.net.object_store import open_bucket
+from p2pnet.platforms.paths import file_name
 
 PINNED = "#sha256="
 URLS = ("http://", "https://", "s3://")
@@ -80,7 +81,7 @@ def name_in(url: str) -> Path:
     parts = urlsplit(url)
     names = [unquote(parts.path), *(value for _, value in parse_qsl(parts.query))]
     name = next((name for name in names if Path(name).suffix), names[0])
-    return Path(Path(name).name or "data")
+    return Path(file_name(name) or "data")
 
 
 def _from_bucket(url: str, path: Path) -> None:

@@ -143,7 +143,7 @@ def files_of(pattern: str, suffixes: Sequence[str]) -> list[str]:
         )
     if len(files) > FILES_MAX:
         raise UsageError(f"{pattern} matches {len(files)} files, more than {FILES_MAX}")
-    return sorted(files)
+    return sorted(files, key=lambda path: path.replace(os.sep, "/"))
 
 
 def _glob_local(pattern: str) -> list[str]:
@@ -173,4 +173,4 @@ def path_matches(parts: Sequence[str], wanted: Sequence[str]) -> bool:
 
 def _is_hidden(path: str) -> bool:
     """Whether a file is one that tools leave next to data, such as .part.crc or _SUCCESS."""
-    return path.rpartition("/")[2].startswith((".", "_"))
+    return os.path.basename(path).startswith((".", "_"))

@@ -6,7 +6,6 @@ import asyncio
 import json
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -65,6 +64,11 @@ def _narrow(array: Array) -> Array:
     return array.astype(np.uint8) if is_small else array
 
 
+def _on_disk(dtype: str, shape: tuple[int, ...]) -> Array:
+    with tempfile.TemporaryFile(prefix="p2pnet-data-") as file:  # the mapping outlives it
+        return np.memmap(file, np.dtype(dtype), "w+", shape=shape)
+
+
 class DiskDataset:
     """Samples `x` and targets `y` in memory-mapped temporary files, so that they may exceed RAM.
 
@@ -78,11 +82,7 @@ class DiskDataset:
         """Raises ResourceError if there is not enough space."""
         self.names = Names()
         try:
-            with tempfile.TemporaryDirectory(prefix="p2pnet-data-") as folder:
-                self.x, self.y = (  # the mappings outlive the deleted files
-                    np.memmap(Path(folder, name), np.dtype(dtype), "w+", shape=(samples, *shape))
-                    for name, (dtype, shape) in zip("xy", columns, strict=True)
-                )
+            self.x, self.y = (_on_disk(dtype, (samples, *shape)) for dtype, shape in columns)
         except (OSError, ValueError) as error:
             raise ResourceError(f"there is no space for the training data: {error}") from None
 

@@ -18,6 +18,7 @@ from typing import Any, Self, TypeVar, TypeVarTuple, Unpack
 import trio
 
 from p2pnet.errors import CancelledByUs, LocalError, ResourceError
+from p2pnet.platforms.processes import result_of
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +94,7 @@ class AsyncioThread:
         """
         future = self._spawn(coro)
         try:
-            return future.result(timeout_s)
+            return result_of(future, timeout_s)
         except concurrent.futures.CancelledError:
             raise CancelledByUs(_STOPPING) from None
         finally:

@@ -22,11 +22,12 @@ from datetime import timedelta
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from p2pnet.base.waits import waiting
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.net.s3_settings import s3_settings
+from p2pnet.platforms.paths import local_path
 
 if TYPE_CHECKING:
     from obstore import GetOptions, ObjectMeta
@@ -289,10 +290,9 @@ def check_bucket_url(url: str) -> None:
 
 def path_of(url: str) -> Path:
     """The absolute path in a file:// URL; raises UsageError for anything else."""
-    parts = urlsplit(url)
-    if parts.scheme != "file" or parts.netloc not in ("", "localhost") or len(parts.path) < 2:
+    if (path := local_path(url)) is None:
         raise UsageError(
             f"{url!r} is not a URL of a local file or bucket: use for example file:///srv/p2pnet "
             "or s3://bucket/prefix"
         )
-    return Path(unquote(parts.path))
+    return path

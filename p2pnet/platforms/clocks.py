@@ -1,9 +1,12 @@
-"""The system's best monotonic clock."""
+"""The system's monotonic and CPU clocks."""
 
 from __future__ import annotations
 
 import sys
 import time
+
+#: The steps in which `time.thread_time` advances.
+CPU_TIME_STEP_S = 1 / 64 if sys.platform == "win32" else 0.0
 
 
 def monotonic() -> float:

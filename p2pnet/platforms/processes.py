@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import os
+import queue
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     import asyncio
+    from concurrent.futures import Future
 
+T = TypeVar("T")
+
+# Ctrl-C does not interrupt a thread's wait on Windows, so there it waits in slices.
+WAIT_SLICE_S = 0.2 if sys.platform == "win32" else None
 CONSOLE_CLOSE_S = 20.0  # longer than Windows waits for a process whose console was closed
 
 if sys.platform == "win32":
@@ -60,6 +68,40 @@ def on_signal(loop: asyncio.AbstractEventLoop, number: int, call: Callable[[], o
         signal.signal(number, handle)
     else:
         loop.add_signal_handler(number, call)
+
+
+def result_of(future: Future[T], timeout_s: float | None) -> T:
+    """Like `future.result`, but Ctrl-C interrupts it on every system."""
+    if WAIT_SLICE_S is None:
+        return future.result(timeout_s)
+    deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+    while not future.done() and (left_s := deadline - time.monotonic()) > 0:
+        with suppress(TimeoutError):
+            future.exception(min(left_s, WAIT_SLICE_S))
+    return future.result(0)
+
+
+def next_of(items: queue.SimpleQueue[T]) -> T:
+    """Like `items.get`, but Ctrl-C interrupts it on every system."""
+    while True:
+        with suppress(queue.Empty):
+            return items.get(timeout=WAIT_SLICE_S)
+
+
+def ask_to_stop(node: subprocess.Popen[str]) -> None:
+    """Makes a `join --until-eof` leave. On Windows, `terminate` would kill it."""
+    if sys.platform == "win32" and node.stdin is not None:
+        node.stdin.close()
+    else:
+        node.terminate()
+
+
+def kill_group(leader: int) -> None:
+    """Kills a child that has its `OWN_GROUP`, and on Unix its children too. Raises OSError."""
+    if sys.platform == "win32":
+        os.kill(leader, signal.SIGTERM)
+    else:
+        os.killpg(leader, signal.SIGKILL)
 
 
 async def wait_for_end_of_input() -> None:

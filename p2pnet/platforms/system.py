@@ -17,6 +17,7 @@ from typing import Any
 import psutil
 
 IS_LINUX = sys.platform == "linux"
+NAME = {"linux": "Linux", "darwin": "Darwin", "win32": "Windows"}.get(sys.platform, sys.platform)
 _M_ARENA_MAX = -8  # malloc.h
 
 

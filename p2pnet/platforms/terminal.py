@@ -1,9 +1,11 @@
-"""The terminal's modes and job control, and the encoding of standard streams."""
+"""The terminal's modes and job control, the encoding of standard streams, and shell quoting."""
 
 from __future__ import annotations
 
-import io
+import errno
 import os
+import re
+import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -16,15 +18,39 @@ if sys.platform != "win32":
 _VIRTUAL_TERMINAL_PROCESSING = 4  # a console mode of Windows
 
 
-def use_utf8_in_pipes() -> None:
+def prepare_streams() -> None:
     """On Windows, gives redirected standard streams the encoding and newlines of other systems."""
-    if sys.platform == "win32" and not os.environ.get("PYTHONIOENCODING"):
-        for stream in (sys.stdin, sys.stdout, sys.stderr):
-            if isinstance(stream, io.TextIOWrapper) and not stream.isatty():
-                if stream is sys.stdin:  # PowerShell may send a byte order mark
-                    stream.reconfigure(encoding="utf-8-sig", errors="replace")
-                else:
-                    stream.reconfigure(encoding="utf-8", newline="\n")
+    if sys.platform == "win32":
+        for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+            stream = getattr(sys, name)
+            if stream is None:  # pythonw.exe has no console
+                setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115
+            elif stream.isatty() or os.environ.get("PYTHONIOENCODING"):
+                continue
+            elif mode == "r":  # PowerShell may send a byte order mark
+                stream.reconfigure(encoding="utf-8-sig", errors="replace")
+            else:
+                stream.reconfigure(encoding="utf-8", newline="\n")
+
+
+def is_broken_pipe(error: Exception) -> bool:
+    """Whether an error says that our output has no reader. Windows reports that as EINVAL."""
+    if sys.platform == "win32" and isinstance(error, OSError) and error.errno == errno.EINVAL:
+        try:
+            sys.stdout.flush()
+        except OSError:
+            return True
+    return isinstance(error, BrokenPipeError)
+
+
+def command_line(*words: str) -> str:
+    """Quotes words for this system's shell. Windows's Command Prompt knows only double quotes."""
+    if sys.platform == "win32":
+        return " ".join(
+            word if re.fullmatch(r"[\w:=./\\-]+", word) else f'"{word}"' for word in words
+        )
+    else:
+        return shlex.join(words)
 
 
 def enable_escape_sequences(out: TextIO) -> bool:

@@ -16,6 +16,7 @@ from typing import IO, Any, Self
 
 from p2pnet.client.api import Client
 from p2pnet.errors import LocalError
+from p2pnet.platforms.processes import OWN_GROUP, ask_to_stop
 
 P2PNET = (sys.executable, "-m", "p2pnet")
 READY_TIMEOUT_S = 30.0
@@ -112,9 +113,9 @@ class LocalSwarm:
             stdin=subprocess.PIPE,  # closes however this process ends, which makes the node exit
             stdout=subprocess.PIPE,
             stderr=log,
-            text=True,
+            encoding="utf-8",
             env=environment,
-            start_new_session=True,  # Ctrl-C reaches only this process, which then stops the nodes
+            **OWN_GROUP,  # Ctrl-C reaches only this process, which then stops the nodes
         )
         return LocalNode(number, data_dir, process, log)
 
@@ -134,8 +135,8 @@ class LocalSwarm:
 
     def log_of(self, node: LocalNode) -> str:
         """Returns the last lines of a node's log."""
-        lines = (self.directory / f"node{node.number}.log").read_text().splitlines()
-        return "\n".join(lines[-10:])
+        text = (self.directory / f"node{node.number}.log").read_text("utf-8", "replace")
+        return "\n".join(text.splitlines()[-10:])
 
     def logs(self) -> str:
         """Returns the last lines of every node's log."""
@@ -149,7 +150,7 @@ class LocalSwarm:
         return next(node for node in self.nodes if node.peer_id == peer_id)
 
     def kill(self, node: LocalNode) -> None:
-        """Kills a node with SIGKILL."""
+        """Kills a node without warning."""
         node.process.kill()
         node.process.wait()
 
@@ -157,7 +158,7 @@ class LocalSwarm:
         """Stops all nodes that are still running, and kills those that take too long."""
         for node in self.nodes:
             if node.alive:
-                node.process.terminate()
+                ask_to_stop(node.process)
         deadline = time.monotonic() + timeout_s
         for node in self.nodes:
             try:

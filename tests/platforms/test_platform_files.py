@@ -118,7 +118,8 @@ def test_key_is_private_in_a_shared_folder_and_refused_once_shared(folder: Path)
     share(folder / "identity")
     with pytest.raises(ResourceError, match="others can open.*" + ("icacls" if WINDOWS else "600")):
         identity.load(folder / "identity")
-    make_private(folder / "identity")
+    for path in (folder, folder / "identity"):
+        make_private(path)
     assert identity.load(folder / "identity").seed == key.seed
 
 

@@ -1,9 +1,11 @@
-"""`p2pnet service-file`: prints a systemd unit or launchd job that starts a node at boot."""
+"""`p2pnet service-file`: prints a systemd unit, launchd job or Windows task that starts a node."""
 
 from __future__ import annotations
 
+import html
 import os
 import plistlib
+import subprocess
 import sys
 from pathlib import Path
 
@@ -12,6 +14,7 @@ import click
 from p2pnet.cli.node.join import join
 from p2pnet.cli.options import AnyPath, data_dir_option
 from p2pnet.node.timings import SERVICE_STOP_S
+from p2pnet.platforms.permissions import current_user
 
 NAME = "p2pnet"
 _UNIT = """\
@@ -27,12 +30,34 @@ TimeoutStopSec={stop_s}
 [Install]
 WantedBy=default.target
 """
+# By default a task stops on battery and after three days. The node lowers its priority itself.
+_TASK = """\
+<Task version="1.2" xmlns="http://schemas.microsoft.com/windows/2004/02/mit/task">
+  <Triggers><LogonTrigger><UserId>{user}</UserId></LogonTrigger></Triggers>
+  <Principals>
+    <Principal id="User"><UserId>{user}</UserId><LogonType>InteractiveToken</LogonType></Principal>
+  </Principals>
+  <Settings>
+    <DisallowStartIfOnBatteries>false</DisallowStartIfOnBatteries>
+    <StopIfGoingOnBatteries>false</StopIfGoingOnBatteries>
+    <ExecutionTimeLimit>PT0S</ExecutionTimeLimit>
+    <Priority>5</Priority>
+    <RestartOnFailure><Interval>PT1M</Interval><Count>255</Count></RestartOnFailure>
+  </Settings>
+  <Actions Context="User">
+    <Exec><Command>{program}</Command><Arguments>{arguments}</Arguments></Exec>
+  </Actions>
+</Task>
+"""
 _HOW = {
     "systemd": f"Save this as ~/.config/systemd/user/{NAME}.service, then run:\n"
     f"    systemctl --user daemon-reload && systemctl --user enable --now {NAME}\n"
     "    loginctl enable-linger    # also while you are not logged in",
     "launchd": f"Save this as ~/Library/LaunchAgents/{NAME}.plist, then run:\n"
     f"    launchctl bootstrap gui/$UID ~/Library/LaunchAgents/{NAME}.plist",
+    "windows": f"Save this as {NAME}.xml, then run:\n"
+    f"    schtasks /Create /TN {NAME} /XML {NAME}.xml\n"
+    f"    schtasks /Run /TN {NAME}",
 }
 
 
@@ -44,17 +69,20 @@ _HOW = {
     help="The node's configuration. Default: config.toml in the data directory.",
 )  # fmt: skip
 def service_file(kind: str, data_dir: Path, config: Path | None) -> None:
-    """Print a systemd or launchd file that starts a node at boot.
+    """Print a file that starts a node at boot or logon.
 
-    Instructions for installing it go to standard error. Put the node's flags in its configuration
-    file; see `p2pnet config show`.
+    It is for systemd, launchd, or Windows's Task Scheduler. Instructions for installing it go to
+    standard error. Put the node's flags in its configuration file; see `p2pnet config show`.
     """
     flags = ["--data-dir", str(data_dir.expanduser().absolute())]
     if config is not None:
         flags += ["--config", str(config.expanduser().absolute())]
     join.make_context("p2pnet join", list(flags))  # reports an invalid configuration now
-    command = [*_program(), "join", *flags]
-    click.echo(_unit(command) if kind == "systemd" else _plist(command), nl=False)
+    if kind == "windows":
+        click.echo(_task(["join", *flags]), nl=False)
+    else:
+        command = [*_program(), "join", *flags]
+        click.echo(_unit(command) if kind == "systemd" else _plist(command), nl=False)
     click.echo(_HOW[kind], err=True)
 
 
@@ -84,3 +112,11 @@ def _plist(command: list[str]) -> str:
         "LowPriorityIO": True,
     }
     return plistlib.dumps(job, sort_keys=False).decode()
+
+
+def _task(words: list[str]) -> str:
+    """In ASCII, since Windows's shells save redirected output in different encodings."""
+    program = html.escape(f'"{Path(sys.executable).with_name("pythonw.exe")}"')  # has no window
+    arguments = html.escape(subprocess.list2cmdline(["-m", "p2pnet", *words]))
+    task = _TASK.format(user=current_user(), program=program, arguments=arguments)
+    return task.encode("ascii", "xmlcharrefreplace").decode()

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
 from p2pnet.base.datadir import is_newer, read_whole, write_whole
 from p2pnet.errors import NewerError, ResourceError
 from p2pnet.platforms.permissions import why_inaccessible
+from p2pnet.platforms.terminal import command_line
 
 NAME = "join.json"
 LEFT = "left_community"  # an empty file: the community in the flags has been left
@@ -93,7 +93,7 @@ def as_typed(flags: Flags) -> str:
     for key, value in flags.items():
         for text in texts_of(value):
             words += [f"--{key}"] if value is True else [f"--{key}", text]
-    return shlex.join(words)
+    return command_line(*words)
 
 
 def _is_value(value: object) -> bool:

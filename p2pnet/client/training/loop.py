@@ -31,7 +31,7 @@ class EpochMetrics:
 
     def __init__(self, number: int) -> None:
         self._number = number
-        self._began = time.monotonic()
+        self._began = time.perf_counter()
         self._samples = self._tokens = 0
         self._predictions = 0  # one per sample, or per token
         self._loss = 0.0
@@ -56,7 +56,7 @@ class EpochMetrics:
         """
         if not self._samples:
             raise UsageError("there is nothing to train on: the data has no batches")
-        predictions, seconds = self._predictions or math.nan, time.monotonic() - self._began
+        predictions, seconds = self._predictions or math.nan, time.perf_counter() - self._began
         return {
             "epoch": self._number,
             "loss": self._loss / predictions,

@@ -14,6 +14,7 @@ from typing import Any
 from p2pnet.errors import LocalError
 from p2pnet.features.demo.local_demo import Reporter
 from p2pnet.features.demo.virtual_internet import Internet
+from p2pnet.platforms.processes import OWN_GROUP
 from p2pnet.testing.local_swarm import P2PNET, LocalNode, LocalSwarm
 
 COMMAND_TIMEOUT_S = 3600.0
@@ -88,10 +89,10 @@ class People(LocalSwarm):
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=stderr,
-            text=True,
+            encoding="utf-8",
             cwd=self.directory,
             env={**environment, "P2PNET_DATA_DIR": str(node.data_dir)},
-            start_new_session=True,
+            **OWN_GROUP,
         ) as process:
             watchdog = threading.Timer(COMMAND_TIMEOUT_S, process.kill)
             watchdog.start()

@@ -11,10 +11,11 @@ import ctypes
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Self
+
+from p2pnet.platforms.system import IS_LINUX
 
 _CLONE_NEWNET = 0x40000000  # for setns(2), which `os` only wraps from Python 3.12 on
 _TOOLS = ("ip", "nft", "nsenter", "sysctl", "unshare")
@@ -22,7 +23,7 @@ _TOOLS = ("ip", "nft", "nsenter", "sysctl", "unshare")
 
 def missing_requirement() -> str:
     """One sentence on what this machine lacks to create networks with NAT, or ""."""
-    if sys.platform != "linux":
+    if not IS_LINUX:
         return "Networks with NAT can only be made on Linux."
     if missing := [tool for tool in _TOOLS if shutil.which(tool) is None]:
         return (

@@ -82,7 +82,7 @@ def _options_of(path: Path) -> dict[str, Any]:
             return {"weights": next((kind for kind in FILE_TYPES if FILE_TYPES[kind] == type), "")}
         if not (path / CONFIG).exists():
             return {}
-        config = parse_object(CONFIG, (path / CONFIG).read_text(errors="replace"))
+        config = parse_object(CONFIG, (path / CONFIG).read_text("utf-8", "replace"))
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from None
     halved = config.get("dtype", config.get("torch_dtype")) == BFLOAT16

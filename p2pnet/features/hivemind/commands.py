@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import logging
 import os
 import threading
@@ -16,7 +15,6 @@ from p2pnet.base import source_code
 from p2pnet.cli.options import CommandGroup, FiniteFloat, data_dir_option, json_option, option
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last, stop_event
-from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
     import asyncio
@@ -85,10 +83,9 @@ def hivemind(
     JSON: {"gateway": "hivemind", "addrs", "peer_id", "node"} when it is ready, and {"event":
     "left"} at the end.
     """
-    if importlib.util.find_spec("hivemind") is None:
-        raise UsageError(
-            "hivemind is not installed: install it with `pip install 'p2pnet[hivemind]'`"
-        )
+    from p2pnet.bootstrap.sources import check_installed
+
+    check_installed()
     import asyncio
 
     import uvloop

@@ -20,6 +20,8 @@ from pathlib import Path
 from p2pnet.base.datadir import SOCKET_PATH_BYTES_MAX, lock_file, read_ports, write_whole
 from p2pnet.errors import ResourceError
 from p2pnet.platforms.file_systems import keeps_permissions
+from p2pnet.platforms.files import open_descriptor
+from p2pnet.platforms.permissions import current_user
 
 _RUN = "run-"
 _SOCKET_NAME_BYTES = 40  # the longest one, including `run-…/`
@@ -43,7 +45,7 @@ class GatewayDir:
         """
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            lock = open_descriptor(self.path / "lock", os.O_RDWR | os.O_CREAT)
         except OSError as error:
             raise ResourceError(
                 f"cannot use {self.path} ({error.strerror}): choose another data dir with "
@@ -61,7 +63,7 @@ class GatewayDir:
         self._lock = lock
         try:
             os.ftruncate(lock, 0)
-            os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
+            os.write(lock, f"{os.getpid()}\n".encode())
         except OSError as error:
             raise ResourceError(f"cannot write to {self.path}: {error.strerror}") from error
         self._remove_run_dirs()
@@ -109,12 +111,12 @@ class GatewayDir:
         if is_short and keeps_permissions(self.path):
             return self.path, _RUN
         name = hashlib.sha256(os.fsencode(self.path)).hexdigest()[:16]
-        return Path(tempfile.gettempdir()), f"p2pnet-gateway-{os.getuid()}-{name}-"
+        return Path(tempfile.gettempdir()), f"p2pnet-gateway-{current_user()}-{name}-"
 
     def _remove_run_dirs(self) -> None:
         folder, prefix = self._run_place()
         for path in folder.glob(f"{prefix}*"):
-            if path.is_dir() and path.lstat().st_uid == os.getuid():
+            if path.is_dir() and str(path.lstat().st_uid) == current_user():
                 shutil.rmtree(path, ignore_errors=True)
 
 

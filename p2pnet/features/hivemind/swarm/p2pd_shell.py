@@ -11,7 +11,6 @@ import contextlib
 import logging
 import os
 import shutil
-import signal
 import sys
 from collections import deque
 from collections.abc import Awaitable, Sequence
@@ -26,6 +25,7 @@ from hivemind.utils.multiaddr import Multiaddr
 
 from p2pnet.errors import ResourceError
 from p2pnet.features.hivemind.swarm import daemon_errors
+from p2pnet.platforms.processes import kill_group
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -136,7 +136,7 @@ class GoDaemon:
         code = self._process.returncode
         if code is None or code < 0:  # p2pd hangs, or the `sh` was killed
             with contextlib.suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
+                kill_group(self._process.pid)
         await self.ended
         await asyncio.wait({self._reading}, timeout=STOP_TIMEOUT_S)
         self._reading.cancel()

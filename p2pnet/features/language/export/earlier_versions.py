@@ -102,7 +102,7 @@ def _is_same_adapter(given: Path, fresh: Path) -> bool:
 
 
 def _json(path: Path) -> dict[str, Any]:
-    return parse_object(path.name, path.read_text(errors="replace"))
+    return parse_object(path.name, path.read_text("utf-8", "replace"))
 
 
 def _read_gguf(path: Path) -> tuple[dict[str, Any], object]:

@@ -12,8 +12,10 @@ from contextlib import contextmanager
 from queue import SimpleQueue
 
 from p2pnet.base.backoff import Backoff
+from p2pnet.platforms.clocks import CPU_TIME_STEP_S
 
-WINDOW_S = 0.06  # of launches, between decisions; several of the scheduler's time slices
+# Of launches, between decisions: several of the scheduler's time slices, and of the clock's steps.
+WINDOW_S = max(0.06, 16 * CPU_TIME_STEP_S)
 RUNNING_MIN = 0.7  # the share of that time for which the caller must have a CPU
 RETRY_S, RETRY_MAX_S = 0.12, 2.0  # of launches, until more threads are tried again
 
