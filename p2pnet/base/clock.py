@@ -8,15 +8,14 @@ from collections.abc import Callable
 
 from p2pnet.base.hlc import HybridClock, Timestamp, parse_timestamp
 from p2pnet.errors import MalformedError
-
-_BOOTTIME = getattr(time, "CLOCK_BOOTTIME", None)  # Linux; elsewhere the monotonic clock
+from p2pnet.platforms.clocks import monotonic
 
 
 class Clocks:
     """The machine's real clocks."""
 
     def now(self) -> float:
-        return time.clock_gettime(_BOOTTIME) if _BOOTTIME is not None else time.monotonic()
+        return monotonic()
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000

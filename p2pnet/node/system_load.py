@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import subprocess
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 import psutil
 
@@ -14,11 +12,8 @@ from p2pnet.net import multiaddr
 from p2pnet.net.interfaces import is_our_host
 from p2pnet.node.contribution import MachineState
 from p2pnet.platforms import system
+from p2pnet.platforms.power import MeteredCheck, is_on_battery
 from p2pnet.records.community import Community
-
-_SUPPLIES = Path("/sys/class/power_supply")
-_BUSCTL_S = 2
-_ASK_AGAIN_S = 60.0
 
 NICENESS_MAX = 19  # the lowest priority
 # For all threads except compute workers. Not the lowest, because peers declare a node failed if
@@ -44,7 +39,7 @@ class MachineMonitor:
 
     def __init__(self, members: Callable[[], Sequence[Member]]) -> None:
         self._members = members
-        self._connection = _MeteredCheck()
+        self._connection = MeteredCheck()
         self._before = _cpu_s()
 
     def __call__(self) -> MachineState:
@@ -54,7 +49,7 @@ class MachineMonitor:
         others, passed = (late - early for early, late in zip(before, now, strict=True))
         at = time.localtime()
         return MachineState(
-            on_battery=_is_on_battery(),
+            on_battery=is_on_battery(),
             busy=min(1.0, max(0.0, others) / passed) if passed > 0 else 0.0,
             minute=60 * at.tm_hour + at.tm_min,
             metered=self._connection.is_metered(),
@@ -84,56 +79,3 @@ def _cpu_s() -> tuple[float, float]:
     # Linux also counts guest time in `user` and `nice`.
     twice = getattr(times, "guest", 0.0) + getattr(times, "guest_nice", 0.0)
     return system.other_programs_cpu_s(times), sum(times) - twice
-
-
-def _is_on_battery() -> bool:
-    if not (system.IS_LINUX and _SUPPLIES.is_dir()):
-        try:
-            battery = psutil.sensors_battery()
-        except (AttributeError, OSError, RuntimeError, ValueError):  # none, or not readable
-            return False
-        return battery is not None and battery.power_plugged is False
-    # Drivers choose arbitrary names. Supplies with the scope "Device" belong to peripherals.
-    own = [supply for supply in _SUPPLIES.glob("*") if _read(supply / "scope") != "Device"]
-    batteries = [supply for supply in own if _read(supply / "type") in ("Battery", "UPS")]
-    plugged = any(
-        _read(supply / "online") in ("1", "2") for supply in own if supply not in batteries
-    )
-    return not plugged and any(_read(battery / "status") == "Discharging" for battery in batteries)
-
-
-def _read(file: Path) -> str:
-    return system.read_kernel(file).strip()
-
-
-class _MeteredCheck:
-    """Asks NetworkManager, on Linux, whether this machine's connection is metered."""
-
-    _METERED = ("u 1", "u 3")  # "yes" and "guessed yes"
-    _ASK = (
-        *("busctl", "--system", "--auto-start=no", f"--timeout={_BUSCTL_S}", "get-property"),
-        *("org.freedesktop.NetworkManager", "/org/freedesktop/NetworkManager"),
-        *("org.freedesktop.NetworkManager", "Metered"),
-    )
-
-    def __init__(self) -> None:
-        self._metered = False
-        self._ask_at = 0.0
-
-    def is_metered(self) -> bool:
-        """Returns False if NetworkManager does not answer, and then skips the query for a while."""
-        if not system.IS_LINUX or time.monotonic() < self._ask_at:
-            return False
-        try:
-            done = subprocess.run(
-                self._ASK, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL, timeout=2 * _BUSCTL_S, check=True,
-            )  # fmt: skip
-        except (OSError, subprocess.SubprocessError):
-            if self._metered:  # NetworkManager may just be restarting
-                self._metered = False
-                return True
-            self._ask_at = time.monotonic() + _ASK_AGAIN_S
-            return False
-        self._metered = done.stdout.decode(errors="replace").strip() in self._METERED
-        return self._metered

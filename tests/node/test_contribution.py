@@ -178,7 +178,7 @@ def test_battery_state_is_read_from_sysfs(
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
-    monkeypatch.setattr("p2pnet.node.system_load._SUPPLIES", tmp_path)
+    monkeypatch.setattr("p2pnet.platforms.power._SUPPLIES", tmp_path)
     assert MachineMonitor(list)().on_battery is on_battery
 
 

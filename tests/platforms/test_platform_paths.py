@@ -59,6 +59,6 @@ def test_tokens_stay_readable_when_their_entry_is_evicted(
 
     written, reopened = cached(1), cached(1)
     assert [len(name) for name in os.listdir(tmp_path)] == [64]
-    monkeypatch.setattr(token_cache, "ENTRIES_MAX", 1)
+    monkeypatch.setattr(token_cache, "CACHED_ENTRIES_MAX", 1)
     for tokens, key in ((cached(2), 2), (written, 1), (reopened, 1)):
         assert next(tokens.read(np.array([0]))).tokens.tolist() == [key] * 9

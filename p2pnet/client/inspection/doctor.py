@@ -14,7 +14,6 @@ import trio
 
 from p2pnet import __version__
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.datadir import why_inaccessible
 from p2pnet.base.keys import short
 from p2pnet.base.text import counted
 from p2pnet.base.units import AUTO, format_size
@@ -29,7 +28,9 @@ from p2pnet.node.cgroups import own_limits
 from p2pnet.node.clock_check import ClockReport, compare, read_clocks
 from p2pnet.node.hardware import choose_device, local_capabilities
 from p2pnet.node.nat.dial_back import accepts
+from p2pnet.platforms import system
 from p2pnet.platforms.file_systems import why_exposed
+from p2pnet.platforms.permissions import why_inaccessible
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
 
 DISK_BYTES_MIN = 1 << 30
@@ -69,7 +70,7 @@ def of_machine(data_dir: Path, clocks: ClockReport | None = None) -> list[Findin
     """
     return [
         Finding("version", f"p2pnet {__version__}, Python {platform.python_version()}"),
-        _system(platform.system(), platform.release()),
+        _system(system.NAME, platform.release()),
         _clock(wall_ms(), clocks),
         _disk(data_dir.expanduser()),
         *_memory(),
@@ -83,12 +84,8 @@ def _system(name: str, release: str) -> Finding:
     """Checks whether p2pnet supports this operating system (docs/systems.md)."""
     if "microsoft" in release.lower():
         return Finding("system", "Linux in Windows (WSL), which others reach only through Windows")
-    if name == "Linux":
-        return Finding("system", "Linux")
-    advice = "tell us what fails: p2pnet is tested only on Linux" if name == "Darwin" else (
-        "run p2pnet in WSL 2, see docs/systems.md"
-    )  # fmt: skip
-    return Finding("system", name, advice)
+    is_known = name in ("Linux", "Windows")
+    return Finding("system", name, "" if is_known else "tell us what fails: it is not tested")
 
 
 async def compare_clocks(session: Session) -> ClockReport:

@@ -64,7 +64,7 @@ def test_ip_versions_are_reported(
         ("Linux", "6.1.0-18-amd64", "Linux", ""),
         ("Linux", "5.15.153.1-microsoft-standard-WSL2", "WSL", ""),
         ("Darwin", "24.1.0", "Darwin", "tell us what fails"),
-        ("Windows", "11", "Windows", "WSL 2"),
+        ("Windows", "11", "Windows", ""),
     ],
 )
 def test_systems(name: str, release: str, message: str, advice: str) -> None:
