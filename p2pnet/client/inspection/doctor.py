@@ -31,6 +31,7 @@ from p2pnet.node.nat.dial_back import accepts
 from p2pnet.platforms import system
 from p2pnet.platforms.file_systems import why_exposed
 from p2pnet.platforms.permissions import why_inaccessible
+from p2pnet.platforms.routes import default_route
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
 
 DISK_BYTES_MIN = 1 << 30
@@ -76,6 +77,7 @@ def of_machine(data_dir: Path, clocks: ClockReport | None = None) -> list[Findin
         *_memory(),
         _port(),
         _network(),
+        *_undetected(),
         _device(),
     ]
 
@@ -167,6 +169,16 @@ def _network() -> Finding:
         detail = "IPv6 only: peers that have only IPv4 cannot be reached, nor reach this machine"
         return Finding("network", detail)
     return Finding("network", "IPv4 and IPv6" if versions == {4, 6} else "IPv4")
+
+
+def _undetected() -> Iterator[Finding]:
+    """Names what is off because this system does not tell."""
+    if machine_ips() and not any(default_route(version).interface for version in (4, 6)):
+        detail = "no default route is known: PCP and NAT-PMP are off, and no address is preferred"
+        yield Finding("route", detail)
+    if not system.IS_LINUX:
+        detail = "such connections are not detected on this system: use `p2pnet pause` on one"
+        yield Finding("metered", detail)
 
 
 def _device() -> Finding:

@@ -14,6 +14,8 @@ from p2pnet.client.inspection import doctor
 from p2pnet.client.inspection.doctor import Finding, of_bootstrap, of_machine, of_reach, of_swarm
 from p2pnet.net.libp2p import open_network
 from p2pnet.net.multiaddr import named, parse
+from p2pnet.platforms import system
+from p2pnet.platforms.routes import Route
 from p2pnet.v1.control_pb2 import CheckReachReply
 
 NOBODY = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWJ4aVKaXFY7TscaN2jrx1utZbpKQupvuhfxSYfqf53v1n"
@@ -31,6 +33,17 @@ def advised(found: list[Finding]) -> dict[str, bool]:
 def test_healthy_machine_gets_no_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "machine_ips", lambda: [ip_address("192.0.2.7")])
     assert advised(of_machine(tmp_path / "not" / "yet")) == {}
+
+
+def test_what_the_system_does_not_tell_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "machine_ips", lambda: [ip_address("192.0.2.7")])
+    for route, is_linux, checks in (
+        (Route("eth0"), True, []),
+        (Route(), False, ["route", "metered"]),
+    ):
+        monkeypatch.setattr(doctor, "default_route", lambda _, route=route: route)
+        monkeypatch.setattr(system, "IS_LINUX", is_linux)
+        assert [finding.check for finding in doctor._undetected()] == checks
 
 
 def test_fatal_machine_problems_are_reported(
