@@ -14,7 +14,7 @@ from aiohttp import web
 
 from p2pnet.errors import UsageError
 from p2pnet.net.multiaddr import in_url, is_loopback
-from p2pnet.platforms.sockets import accept_all
+from p2pnet.platforms.accept_loop import accept_all
 
 
 def rejection_reason(request: web.Request, allowed_origin: str = "") -> str:

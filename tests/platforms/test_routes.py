@@ -8,7 +8,7 @@ import struct
 import psutil
 import pytest
 
-from p2pnet.platforms import routes
+from p2pnet.platforms import route_tables, routes
 
 NETSTAT = """Routing tables
 
@@ -23,10 +23,10 @@ default            10.0.0.1           UGScIg                en7
 
 
 def test_macos() -> None:
-    assert routes.of_netstat(NETSTAT) == ("en0", "192.168.1.1")
-    assert routes.of_netstat(f"0/1  10.8.0.1  UGScg  utun4\n{NETSTAT}") == ("en0", "10.8.0.1")
-    assert routes.of_netstat("default  fe80::1%en0  UGcg  en0") == ("en0", "")
-    assert routes.of_netstat("") == ("", "")
+    assert route_tables.of_netstat(NETSTAT) == ("en0", "192.168.1.1")
+    assert route_tables.of_netstat(f"0/1  10.8.0.1  UGScg  utun4\n{NETSTAT}") == ("en0", "10.8.0.1")
+    assert route_tables.of_netstat("default  fe80::1%en0  UGcg  en0") == ("en0", "")
+    assert route_tables.of_netstat("") == ("", "")
 
 
 def test_windows() -> None:
@@ -37,14 +37,16 @@ def test_windows() -> None:
 
     def read(*rows: bytes) -> routes.Route:
         table = struct.pack("<I", len(rows)) + b"".join(rows) + bytes(60)  # a buffer may be longer
-        return routes.of_forward_table(table, {7: "Wi-Fi", 8: "Ethernet", 9: "VPN"}.__getitem__)
+        return route_tables.of_forward_table(
+            table, {7: "Wi-Fi", 8: "Ethernet", 9: "VPN"}.__getitem__
+        )
 
     wifi = row("0.0.0.0", "0.0.0.0", "10.0.0.1", 7, 4, 50)
     cable = row("0.0.0.0", "0.0.0.0", "192.168.1.1", 8, 4, 25)
     subnet = row("10.1.0.0", "255.255.0.0", "10.0.0.9", 7, 4, 1)
     assert read(wifi, cable, subnet) == ("Ethernet", "192.168.1.1")
     assert read(wifi, row("0.0.0.0", "0.0.0.0", "10.8.0.2", 9, 3, 0)) == ("VPN", "10.0.0.1")
-    assert read(subnet) == routes.of_forward_table(b"", str) == ("", "")
+    assert read(subnet) == route_tables.of_forward_table(b"", str) == ("", "")
 
 
 def test_this_systems_default_route_is_on_one_of_its_interfaces() -> None:

@@ -16,7 +16,7 @@ from p2pnet.base import clock
 from p2pnet.net.connection_limits import group_of
 from p2pnet.net.multiaddr import of_socket
 from p2pnet.net.rpc.connection_gate import UNSCANNED_MAX, Connection, ConnectionGate, multiaddr_of
-from p2pnet.platforms.sockets import accept_all
+from p2pnet.platforms.accept_loop import accept_all
 
 LOOPBACK = "127.0.0.1"
 PIECE_BYTES = 128 << 10
