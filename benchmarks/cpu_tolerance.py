@@ -20,12 +20,10 @@ from pathlib import Path
 import numpy as np
 
 import p2pnet
-from p2pnet.features.diloco import outer_step
+from p2pnet.features.demo.machine_benchmark import change
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
-from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.state import PARAM, decode_state
 
 THIS_CPU, OTHER_SAMPLES = "this", "other-samples"
 # The environment under which torch, MKL and oneDNN take each CPU type's code paths.
@@ -59,16 +57,6 @@ def train(options: argparse.Namespace) -> None:
     update, _ = asyncio.run(work)
     compute.close()
     np.save(options.output, change(graph, states, update))
-
-
-def change(graph: CompiledGraph, states: Mapping[str, bytes], update: bytes) -> np.ndarray:
-    """An update as one vector, after quantization."""
-    after, _ = outer_step.apply_outer_step(graph, states, {"": (1, update)}, 1)
-    parts = []
-    for vnode, state in after.items():
-        old, new = decode_state(states[vnode])[0], decode_state(state)[0]
-        parts += [(new[name] - old[name]).ravel() for name in new if name.startswith(PARAM)]
-    return np.concatenate(parts)
 
 
 def main() -> None:

@@ -39,6 +39,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     "introduction": {"community": "p2pnet.features.governance.commands.community:introduce"},
     "community report": {"join": "p2pnet.features.dashboard.terminal.community_report:report"},
     "community status": {"status": "p2pnet.features.dashboard.community_state:show"},
+    "machine benchmark": {"doctor": "p2pnet.features.demo.machine_benchmark:benchmark"},
     "fault injector": {"faults": "p2pnet.features.demo.faults:Faults"},
     "live view": {"join": "p2pnet.features.dashboard.terminal.live:live_view"},
     "purge check": {"hivemind": "p2pnet.features.hivemind.datadir:check_stopped"},

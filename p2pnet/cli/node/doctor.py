@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from p2pnet.cli.options import CommonOptions, client_options, query
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
+from p2pnet.wiring import Slot
+
+if TYPE_CHECKING:
+    from p2pnet.client.inspection.doctor import Finding
 
 
 @click.command()
+@click.option(
+    "--benchmark", is_flag=True,
+    help="Instead, measure training on the CPU and the GPU, and whether other machines get the "
+    "same results. It takes up to two minutes, needs no node, and prints nothing private.",
+)  # fmt: skip
 @client_options
-def doctor(common: CommonOptions) -> None:
+def doctor(common: CommonOptions, benchmark: bool) -> None:
     """Check this machine, its bootstrap peers and the running node.
 
     Checks the clock, disk, memory, ports and compute device, and suggests fixes. If a node is
@@ -21,8 +32,29 @@ def doctor(common: CommonOptions) -> None:
     are those of --bootstrap, else the running node's, else those that `join` would use. Exits with
     1 if a problem prevents a node from working.
 
-    JSON: a list of {"check", "ok", "fatal", "detail", "advice"}.
+    JSON: a list of {"check", "ok", "fatal", "detail", "advice"}. With --benchmark, the checks
+    "training", "update" and "kernels" also have a "value": tokens/s, a relative distance, a digest.
     """
+    found = _benchmark() if benchmark else _examine(common)
+    lines = (
+        f"{'✗' if finding.fatal else '!' if finding.advice else '✓'} "
+        f"{finding.check}: {finding.detail}" + (f" → {finding.advice}" if finding.advice else "")
+        for finding in found
+    )
+    common.print([finding.json() for finding in found], lines)
+    if any(finding.fatal for finding in found):
+        raise click.exceptions.Exit(1)
+
+
+def _benchmark() -> list[Finding]:
+    from p2pnet.node.hardware import NEEDS_TORCH, can_compute
+
+    if not can_compute():
+        raise UsageError(NEEDS_TORCH)
+    return Slot[Callable[[], "list[Finding]"]]("machine benchmark")["doctor"]()
+
+
+def _examine(common: CommonOptions) -> list[Finding]:
     from p2pnet.client.inspection import doctor as examine
     from p2pnet.client.inspection.describe import member_json
     from p2pnet.v1.control_pb2 import CheckReachReply, CheckReachRequest
@@ -53,14 +85,7 @@ def doctor(common: CommonOptions) -> None:
         found += examine.of_bootstrap(sources, alive)
     except P2PNetError as error:
         found.append(examine.Finding("config", str(error), "`p2pnet join` refuses it", fatal=True))
-    lines = (
-        f"{'✗' if finding.fatal else '!' if finding.advice else '✓'} "
-        f"{finding.check}: {finding.detail}" + (f" → {finding.advice}" if finding.advice else "")
-        for finding in found
-    )
-    common.print([finding.json() for finding in found], lines)
-    if any(finding.fatal for finding in found):
-        raise click.exceptions.Exit(1)
+    return found
 
 
 def _sources_of_join(data_dir: Path) -> tuple[str, ...]:
