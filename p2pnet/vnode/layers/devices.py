@@ -10,11 +10,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakTensorKeyDictionary
+
+from p2pnet.hops.tensors import Array
 
 CPU = torch.device("cpu")
 _UPLOADS: Any = WeakTensorKeyDictionary()  # a node has one GPU
@@ -47,6 +50,13 @@ def is_out_of_memory(error: BaseException | None) -> bool:
     # Only CUDA's allocator has an exception type for it.
     is_said = any(text in str(error) for text in ("out of memory", "_STATUS_ALLOC_FAILED"))
     return (isinstance(error, RuntimeError) and is_said) or is_out_of_memory(error.__context__)
+
+
+def copied(array: Array) -> Tensor:
+    """A copy of an array of a state, in torch."""
+    if array.dtype == np.uint16:  # numpy has no bfloat16
+        return torch.from_numpy(array.view(np.int16).copy()).view(torch.bfloat16)
+    return torch.from_numpy(np.array(array))
 
 
 def moved(tensor: Tensor, device: torch.device) -> Tensor:

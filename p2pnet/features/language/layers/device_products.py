@@ -15,6 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from p2pnet.vnode.layers.devices import copied
 from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES, dequantize, quantize
 
 logger = logging.getLogger(__name__)
@@ -43,8 +44,6 @@ def fused_product(parts: Mapping[str, Tensor], device: torch.device) -> Product:
 @cache
 def has_fused_product(kind: str, device: torch.device) -> bool:
     """Whether a device computes `fused_product` correctly for a kind of weights."""
-    from p2pnet.features.language.layers.quantized import copied  # which imports this module
-
     values = np.random.default_rng(0).standard_normal((66, 256), np.float32)
     x, parts = torch.from_numpy(values[:2]), quantize(values[2:], kind)
     wanted = F.linear(x, torch.from_numpy(dequantize(parts)))

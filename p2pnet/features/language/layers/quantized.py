@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
@@ -17,6 +16,7 @@ from torch import Tensor
 from p2pnet.features.language.layers.device_products import fused_product, has_fused_product
 from p2pnet.features.language.layers.projections import FrozenMatrix
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode.layers.devices import copied
 from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, KINDS, SCALES
 
 Stored = TypeVar("Stored", Tensor, Array)
@@ -57,13 +57,6 @@ def selected(
         else part[rows, part.shape[1] * begin // width : part.shape[1] * end // width]
         for suffix, part in parts.items()
     }
-
-
-def copied(array: Array) -> Tensor:
-    """A copy of an array of a state, in torch."""
-    if array.dtype == np.uint16:  # numpy has no bfloat16
-        return torch.from_numpy(array.view(np.int16).copy()).view(torch.bfloat16)
-    return torch.from_numpy(np.array(array))
 
 
 class _Matrix(FrozenMatrix):
