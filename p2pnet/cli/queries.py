@@ -199,8 +199,8 @@ def status(name: str | None, common: CommonOptions) -> None:
 
     with common.connect() as client:
         session, names = client.session, {}
-        if community := client.run(session.community()):
-            is_whole = name in (community.name, community.community_id) and not common.as_json
+        if (policy := client.run(session.policy())).community_id:
+            is_whole = name in (policy.name, policy.community_id) and not common.as_json
             if is_whole and (found := client.run(_COMMUNITY_STATUS["status"](session))):
                 common.print(*found)
                 return

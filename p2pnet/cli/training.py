@@ -236,9 +236,9 @@ def _print_detached(client: Client, network: Network, steps: int, common: Common
     from p2pnet.client.training.expected_time import expected_s
 
     session, name = client.session, network.name
-    community, me = client.run(session.community()), client.run(session.info()).peer_id
+    policy, me = client.run(session.policy()), client.run(session.info()).peer_id
     needs = ", and no longer needs this machine."
-    if community is not None and me in community.trusted:
+    if me in policy.trusted:
         needs = ". Keep this node running: training needs a majority of the trusted nodes."
     row, takes = {"network": name, "steps": steps}, ""
     if (seconds := client.wait(expected_s(session, network.info)) or 0) >= ESTIMATE_S_MIN:

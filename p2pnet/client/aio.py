@@ -36,6 +36,7 @@ from p2pnet.client.training.data_sources import Data, opened
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.net import identity
+from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms
 from p2pnet.wiring import Slot
 
@@ -228,9 +229,11 @@ class AsyncClient:
         from p2pnet.graph.spec import load_spec, with_access
 
         preset: dict[str, Any] = {}
-        if community := await with_timeout(submission.governed_by(self.session, self.owner())):
-            presets.check_charter(community, charter)
-            charter, preset = "", presets.charter_access(community).shown()
+        policy = await with_timeout(self.session.policy())
+        policy.check_submitter(self.owner().peer_id)
+        if isinstance(policy, Community):
+            presets.check_charter(policy, charter)
+            charter, preset = "", policy.access.shown()
         overrides = {"check": settings.pop("check")} if "check" in settings else {}
         if charter:
             if access:
@@ -280,10 +283,9 @@ class AsyncClient:
             made = with_access(made, access or {})
             made = replace(made, name=name, keep=keep or made.keep)
             made.check()
-            if community is not None:
-                presets.check_access(community, made.access.shown())
-                if made.rounds and (overrides or made.round_check != OFF):
-                    presets.check_round_check(community, made.round_check)
+            policy.check_access(made.access.shown())
+            if made.rounds and (overrides or made.round_check != OFF):
+                policy.check_round_check(made.round_check)
             return regrouped(made)
 
         if known is not None and theirs is not None:

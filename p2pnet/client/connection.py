@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from p2pnet.base.backoff import Backoff
 from p2pnet.errors import UnreachableError
 from p2pnet.hops import refusals
-from p2pnet.records.community import Community
+from p2pnet.records.policy import Policy
 from p2pnet.v1 import Asks, gossip_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ class Connection(Protocol):
 
     async def call(self, peer_id: str, request: Asks[ReplyT], *, timeout_s: float) -> ReplyT: ...
 
-    async def community(self) -> Community | None: ...
+    async def policy(self) -> Policy: ...
 
     async def dht_records(self, *keys: bytes) -> list[records_pb2.HeldRecord]: ...
 

@@ -45,7 +45,6 @@ from p2pnet.records.datasets import (
 )
 from p2pnet.records.keyspace import dataset_key, dataset_name_key
 from p2pnet.records.manifest import is_network_id
-from p2pnet.records.training_mix import is_accepted
 from p2pnet.storage.dataset_service import COPIES, KEEP_TIMEOUT_S, nearest
 from p2pnet.v1 import common_pb2, data_pb2, records_pb2
 
@@ -106,7 +105,7 @@ async def check_name_free(session: Session, owner: KeyPair, name: str) -> None:
         is_taken = await find(session, name) is not None
     else:
         is_taken = any(
-            dataset.about.owner == owner.public_key or is_accepted(community, dataset)
+            dataset.about.owner == owner.public_key or community.accepts(dataset)
             for dataset, _ in (await held_by_trusted(session, community, name))[0].values()
         )
     if is_taken:
@@ -287,7 +286,7 @@ async def _look_up_name(
     found, statuses = await held_by_trusted(session, community, name)
     if statuses is None:
         raise no_trusted_error(community)
-    accepted = [row for row in found.values() if is_accepted(community, row[0])]
+    accepted = [row for row in found.values() if community.accepts(row[0])]
     rows = accepted or list(found.values())
     if len(rows) > 1:
         shown = sorted(

@@ -8,9 +8,8 @@ from p2pnet.v1.gossip_pb2 import Advert
 
 
 async def machine_names(session: Session) -> dict[str, str]:
-    """The names from `join --name` by peer id. Those in a community's charter take precedence."""
+    """The names from `join --name` by peer id. Those in a charter take precedence."""
     records = (Advert.FromString(row.advert.payload) for row in await session.members())
     names = [(record.peer_id, name_in(record.agent)) for record in records]
-    if (community := await session.community()) is not None:
-        names += community.terms.names.items()
+    names += (await session.policy()).names.items()
     return {peer_id: name for peer_id, name in names if name}

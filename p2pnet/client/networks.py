@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -20,39 +19,28 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import Connection
-from p2pnet.client.inference.held_release import held_log
-from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.replicated_logs import QUERIED_MAX, ReplicatedLog, find_logs, read_replicated_log
-from p2pnet.client.signed_lists import find as find_lists
-from p2pnet.client.signed_lists import released
 from p2pnet.errors import (
     NotFoundError,
     P2PNetError,
     RefusedError,
     RemoteError,
-    UnreachableError,
     UsageError,
 )
-from p2pnet.graph.community_presets import check_found
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import CLOSED
 from p2pnet.log.entries import access_in
 from p2pnet.log.history import History
-from p2pnet.log.trusted_nodes import on_former_nodes, why_not_run
 from p2pnet.records.access import Access
-from p2pnet.records.charter import is_release
-from p2pnet.records.community import Community
-from p2pnet.records.manifest import grants, is_network_id, open_manifest
-from p2pnet.records.release_numbers import identity_of, number_in
-from p2pnet.records.service import Service
-from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, orchestrator_pb2, pnode_pb2, records_pb2
+from p2pnet.records.manifest import grants, open_manifest
+from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.v1 import common_pb2, control_pb2, orchestrator_pb2, pnode_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
 ASK_LEASE_S = 3.0
 DESCRIBE_TIMEOUT_S = 5.0
 HOSTS_ASKED = 8
-COMMUNITIES_ASKED = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,188 +82,6 @@ class NetworkInfo:
             )
 
 
-async def find(connection: Connection, name: str) -> NetworkInfo:
-    """Finds a network by name or id, or a release by its charter's id or its community's name.
-
-    Those mean the current release, or with @vNUMBER or @STEP that one. The id of a network that has
-    moved to other trusted nodes means its successor.
-
-    Raises:
-        NotFoundError: there is no such network, or the release was pruned.
-        UsageError: several networks have that name, or several releases that step.
-        UnreachableError: no trusted node of the community is up.
-    """
-    community = await connection.community()
-    if community is not None and (named := community.release_named(name)):
-        return await _held_or_found(connection, community, named)
-    found = await look_up(connection, name)
-    # A charter comes before names, since anybody can name a network after its id.
-    if (found is None or found.network_id != name) and (
-        decided := await released(connection, name)
-    ):
-        found = await _running(connection, *decided)
-    if community is None:
-        await _check_namesakes(connection, name, found)
-    elif found is None and is_network_id(name):
-        found = await _successor(connection, name)
-    if found is None:
-        await check_not_ended(connection, name)
-        if community is not None:
-            await Recipients(connection, community).check_any_is_up()
-        model, _, step = name.rpartition("@")
-        if (step.isdecimal() or number_in(step)) and model and not is_network_id(model):
-            raise NotFoundError(
-                f"{'@' + step if number_in(step) else '--step'} chooses a release, so name the "
-                "model by its community's name or its charter's id"
-            )
-        # DHT keys are exact names, so try only a few likely spellings.
-        for near in dict.fromkeys((name.strip(), name.lower(), name.capitalize())):
-            if near != name and await _records(connection, near):
-                raise NotFoundError(
-                    f"there is no network {name!r} in this swarm, but one named {near!r}"
-                )
-        advice = "submit one with `p2pnet submit SPEC`"
-        if community is not None and community.release is not None:
-            advice = f"use {community.name!r} for the community's latest release"
-        raise NotFoundError(
-            f"there is no network {name!r} in this swarm: check the name, or {advice}"
-        )
-    return found
-
-
-async def _successor(connection: Connection, network_id: str) -> NetworkInfo | None:
-    """Finds the network that continues an ended one, whose id a charter may still have."""
-    ended = await look_up(connection, network_id, ended=True)
-    found = None if ended is None else await look_up(connection, ended.name)
-    return found if found is not None and network_id in found.lineage else None
-
-
-async def _running(
-    connection: Connection, charter: Service, release: records_pb2.Release, named: str
-) -> NetworkInfo | None:
-    """Finds the network of a release, given the results of `released`."""
-    found = await find_release(connection, release, Community.of(charter))
-    assert charter.charter is not None
-    if identity_of(release) != identity_of(charter.charter.release):
-        await _check_not_pruned(connection, charter, release, named, found)
-    return None if found is None else replace(found, charter=named, release=release)
-
-
-async def _check_not_pruned(
-    connection: Connection,
-    charter: Service,
-    release: records_pb2.Release,
-    named: str,
-    found: NetworkInfo | None,
-) -> None:
-    """Raises NotFoundError if a superseded release is gone. Its DHT records may outlive it."""
-    title = f"{charter.name}@{named.partition('@')[2]}"
-    network_id = release.network_id if found is None else found.network_id
-    for log in (await find_logs(connection, release.name, closed=True)).values():
-        if log.network_id == network_id or (found is None and await _was(connection, log, release)):
-            raise NotFoundError(
-                f"{title} was pruned, so its weights are deleted: `p2pnet releases` lists the "
-                "releases that are kept"
-            )
-    if found is None and (community := await connection.community()) is not None:
-        await Recipients(connection, community).check_any_is_up()
-        await check_not_ended(connection, release.name)
-        raise NotFoundError(
-            f"{title} was pruned, or none of the online trusted nodes has it: `p2pnet releases` "
-            "lists the releases that are kept"
-        )
-
-
-async def _was(connection: Connection, log: ReplicatedLog, release: records_pb2.Release) -> bool:
-    manifest = (await read_replicated_log(connection, log)).manifest
-    return manifest is not None and is_release(release, manifest)
-
-
-async def _held_or_found(connection: Connection, community: Community, named: str) -> NetworkInfo:
-    """Like `_community_release`, but the release that the user's node holds is always found."""
-    log = await held_log(connection, community)
-    if log is None or log.genesis is None or community.release is None:
-        return await _community_release(connection, community, named)
-    replicated = ReplicatedLog(log.network_id, community.release.name, log.log_replicas, (), ())
-    held = replace(
-        _info_of(replicated, log), charter=community.community_id, release=community.release
-    )
-    try:
-        if named == community.community_id:
-            await Recipients(connection, community).check_any_is_up()
-        found = await _community_release(connection, community, named)
-    except RemoteError:
-        if named == community.community_id:
-            found = held
-        elif (decided := await released(connection, named)) and decided[1] == held.release:
-            found = replace(held, charter=decided[2])
-        else:
-            raise
-    is_held = found.network_id == held.network_id
-    return replace(found, held_graph=log.genesis.graph) if is_held else found
-
-
-async def _community_release(
-    connection: Connection, community: Community, named: str
-) -> NetworkInfo:
-    """Finds a release of the user's community; see `released`. Errors say what to do instead."""
-    check_found(community)
-    try:
-        decided = await released(connection, named)
-    except NotFoundError:
-        if community.release is not None:
-            raise
-        names = ", ".join(str(row["name"]) for row in await list_networks(connection))
-        advice = f"use {names}" if names else "a governor can add a model with `p2pnet import`"
-        raise NotFoundError(
-            f"{community.name} means its community's latest release, and there is none yet: until "
-            f"the governors decide on `p2pnet propose --release STEP`, {advice}"
-        ) from None
-    if decided is None or (found := await _running(connection, *decided)) is None:
-        await Recipients(connection, community).check_any_is_up()
-        raise UnreachableError(
-            f"the release of {community.name} is not running on its trusted nodes: try again in a "
-            "minute; if they were changed, a governor must run `p2pnet charter migrate`"
-        )
-    return found
-
-
-async def _check_namesakes(connection: Connection, name: str, found: NetworkInfo | None) -> None:
-    """Tells a user outside any community that members belong to one with this name.
-
-    The name cannot mean that community's release: only a link or an id authenticates a charter.
-    """
-    joined = Counter(m.capabilities.community for m in await connection.live_member_records())
-    for charter_id, _ in joined.most_common(COMMUNITIES_ASKED):
-        charter = None
-        with suppress(RemoteError):
-            if is_network_id(charter_id):
-                charter = (await find_lists(connection, charter_id)).newest(charter_id).service
-        if charter is None or charter.name != name.partition("@")[0]:
-            continue
-        advice = f"for the release of the community {charter.name}, give its link as --bootstrap"
-        if found is None:
-            raise NotFoundError(f"there is no network {name!r} in this swarm: {advice}")
-        logger.warning("%s is a network that anybody may have submitted: %s", name, advice)
-        return
-
-
-async def find_release(
-    connection: Connection, release: records_pb2.Release, community: Community | None
-) -> NetworkInfo | None:
-    """Finds the network of a release. In a community, its id changes with the trusted nodes."""
-    if community is None:
-        return await look_up(connection, release.network_id)
-
-    def runs_it(info: NetworkInfo) -> bool:
-        return info.manifest is not None and community.runs_release(info.manifest, release)
-
-    if recorded := list(filter(runs_it, await _records(connection, release.name))):
-        return max(recorded, key=lambda info: (info.network_id, info.term))
-    found = await look_up(connection, release.name)  # it may have no orchestrator at present
-    return found if found is not None and runs_it(found) else None
-
-
 async def look_up(connection: Connection, name: str, *, ended: bool = False) -> NetworkInfo | None:
     """Finds a network by name or id, or returns None.
 
@@ -283,20 +89,20 @@ async def look_up(connection: Connection, name: str, *, ended: bool = False) -> 
     only its own networks are found. Of several, one on the current trusted nodes wins, and then the
     newest. Those on former trusted nodes have ended, and are found only with `ended`.
     """
-    community = await connection.community()
+    policy = await connection.policy()
     found: dict[str, NetworkInfo] = {}
-    for info in await _records(connection, name):
+    for info in await records_of(connection, name):
         known = found.get(info.network_id)
         if known is None or known.term < info.term:
             found[info.network_id] = info
-    is_found = any(runs_in(community, info) for info in found.values())
+    is_found = any(runs_in(policy, info) for info in found.values())
     for log in () if is_found else (await find_logs(connection, name)).values():
         with suppress(RemoteError):
-            info = _info_of(log, await read_replicated_log(connection, log))
-            if belongs_to(community, info):
+            info = info_of(log, await read_replicated_log(connection, log))
+            if belongs_to(policy, info):
                 found[log.network_id] = info
-    if community is not None:
-        running = [info for info in found.values() if runs_in(community, info)]
+    if policy.governors:  # only they have named these networks
+        running = [info for info in found.values() if runs_in(policy, info)]
         return max(running or (found.values() if ended else ()), key=_age, default=None)
     if len(found) > 1:
         ids = ", ".join(sorted(found))
@@ -306,37 +112,33 @@ async def look_up(connection: Connection, name: str, *, ended: bool = False) -> 
 
 async def check_not_ended(connection: Connection, name: str) -> None:
     """Raises UsageError if a name has only an ended network, or the charter is still unknown."""
-    if (community := await connection.community()) is not None:
-        check_found(community)
-        ended = await look_up(connection, name, ended=True)
-        if ended is None or runs_in(community, ended):
-            return
-        if not await _has_cancelled_successor(connection, community, ended):
-            raise UsageError(on_former_nodes(ended.name))
+    (policy := await connection.policy()).check_found()
+    ended = await look_up(connection, name, ended=True) if policy.trusted else None
+    why = ended and ended.manifest and policy.why_ended(ended.manifest)
+    if ended and why and not await _has_cancelled_successor(connection, policy, ended):
+        raise UsageError(why)
 
 
 async def _has_cancelled_successor(
-    connection: Connection, community: Community, ended: NetworkInfo
+    connection: Connection, policy: Policy, ended: NetworkInfo
 ) -> bool:
     """Whether an ended network's name is free again. Its own log is never closed."""
     for log in (await find_logs(connection, ended.name, closed=True)).values():
         with suppress(RemoteError):
-            info = _info_of(log, await read_replicated_log(connection, log))
-            if belongs_to(community, info) and ended.network_id in info.lineage[1:]:
+            info = info_of(log, await read_replicated_log(connection, log))
+            if belongs_to(policy, info) and ended.network_id in info.lineage[1:]:
                 return True
     return False
 
 
-def belongs_to(community: Community | None, network: NetworkInfo) -> bool:
-    """Whether a network is the community's; outside of one, every network counts."""
-    manifest = network.manifest
-    return community is None or (manifest is not None and not community.why_excluded(manifest))
+def belongs_to(policy: Policy, network: NetworkInfo) -> bool:
+    """Whether a network counts under a policy."""
+    return not policy.why_excluded(network.manifest or common_pb2.Signed())
 
 
-def runs_in(community: Community | None, network: NetworkInfo) -> bool:
+def runs_in(policy: Policy, network: NetworkInfo) -> bool:
     """Like `belongs_to`, for a network that has not ended."""
-    manifest = network.manifest
-    return community is None or (manifest is not None and not why_not_run(community, manifest))
+    return not policy.why_ended(network.manifest or common_pb2.Signed())
 
 
 def _age(network: NetworkInfo) -> tuple[int, int, str]:
@@ -346,23 +148,17 @@ def _age(network: NetworkInfo) -> tuple[int, int, str]:
     return manifest.generation, manifest.created_at_ms, network.network_id
 
 
-async def _eligible_hosts(connection: Connection) -> list[gossip_pb2.Advert]:
-    """The member records of the live hosts; in a community, of those that may compute for it."""
-    community, now_ms = await connection.community(), wall_ms()
-    return [
-        record
-        for record in await connection.hosting_member_records()
-        if community is None
-        or community.may_compute(record.peer_id, record.capabilities.credentials, now_ms)
-    ]
-
-
 async def list_networks(connection: Connection) -> list[dict[str, Any]]:
     """Lists the networks that members host or replicate the log of, sorted by name.
 
     In a large swarm, only the busiest members are asked.
     """
-    members = await _eligible_hosts(connection)
+    policy, now_ms = await connection.policy(), wall_ms()
+    members = [
+        record
+        for record in await connection.hosting_member_records()
+        if policy.may_compute(record.peer_id, record.capabilities.credentials, now_ms)
+    ]
     members.sort(key=lambda member: (-member.capabilities.vnodes, member.peer_id))
     asked = [member.peer_id for member in members[:QUERIED_MAX]]
     hosts: dict[str, list[str]] = {}
@@ -404,7 +200,7 @@ async def find_orchestrator(
         RemoteError: no peer answers.
     """
     try:
-        records = [network, *await _records(connection, network.network_id)]
+        records = [network, *await records_of(connection, network.network_id)]
     except P2PNetError as error:
         logger.info("no record of network %s: %s", network.name, error)
         records = [network]
@@ -440,7 +236,7 @@ async def find_orchestrator(
     return newest, False
 
 
-async def _records(connection: Connection, name: str) -> list[NetworkInfo]:
+async def records_of(connection: Connection, name: str) -> list[NetworkInfo]:
     """Returns every author's DHT record of networks with this name or id; see `belongs_to`."""
     reply = await connection.ask_node(control_pb2.FindNetworkRequest(name=name))
     infos = []
@@ -459,8 +255,8 @@ async def _records(connection: Connection, name: str) -> list[NetworkInfo]:
                 network.manifest,
             )
         )
-    community = await connection.community() if infos else None
-    return [info for info in infos if belongs_to(community, info)]
+    policy = await connection.policy() if infos else OPEN_SWARM
+    return [info for info in infos if belongs_to(policy, info)]
 
 
 async def _lease(
@@ -519,7 +315,7 @@ def check_owner(network: NetworkInfo, owner: KeyPair, what: str, more: str = "")
         )
 
 
-def _info_of(log: ReplicatedLog, history: History) -> NetworkInfo:
+def info_of(log: ReplicatedLog, history: History) -> NetworkInfo:
     """Describes a network from its log."""
     manifest = history.parsed_manifest
     return NetworkInfo(

@@ -138,8 +138,7 @@ async def reclaim(session: Session, network_id: str, first: Iterable[str] = ()) 
     """
     members = [record for record in await session.live_member_records() if record.grpc_targets]
     members.sort(key=lambda record: -record.capabilities.vnodes)
-    if (community := await session.community()) is not None:
-        first = (*first, *community.trusted)
+    first = (*first, *(await session.policy()).trusted)
     asked = dict.fromkeys((*first, *(record.peer_id for record in members)))
     request = vnode_pb2.ReclaimRequest(network_id=network_id)
     with suppress(TimeoutError):

@@ -56,15 +56,15 @@ async def find_logs(
 ) -> dict[str, ReplicatedLog]:
     """Returns the logs that members replicate, by network id, optionally for one name or id.
 
-    With `closed`, those of cancelled networks instead. In a community only its trusted nodes are
-    asked.
+    With `closed`, those of cancelled networks instead. Only the peers are asked that the policy
+    relies on.
     """
     members = await connection.live_member_records()
     alive = {record.peer_id for record in members}
-    asked = dict.fromkeys(record.peer_id for record in members if record.grpc_targets)
-    if (community := await connection.community()) is not None:
-        asked = dict.fromkeys(peer_id for peer_id in community.trusted if peer_id in asked)
-    elif name:
+    policy = await connection.policy()
+    callable_ids = (record.peer_id for record in members if record.grpc_targets)
+    asked = dict.fromkeys(filter(policy.relies_on, callable_ids))
+    if name and not policy.trusted:  # those are few, and all have every log
         info = await connection.ask_node(control_pb2.InfoRequest())
         near = [info.peer_id] if info.peer_id in asked else []
         for key in (name_key(name), network_key(name)):

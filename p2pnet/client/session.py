@@ -18,7 +18,7 @@ from typing import IO
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.base.waits import waiting
-from p2pnet.client import networks
+from p2pnet.client import networks, releases
 from p2pnet.client.connection import STEP_TIMEOUT_S, ReplyT, RetryBudget, raise_refusal
 from p2pnet.client.networks import NetworkInfo, find_orchestrator
 from p2pnet.client.replicated_logs import find_logs, read_replicated_log, status_of
@@ -39,7 +39,8 @@ from p2pnet.log.timings import SNAPSHOT_TIMEOUT_S
 from p2pnet.net.rpc.channel import Stream, method_of
 from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.records.community import Community, open_community
+from p2pnet.records.community import Community
+from p2pnet.records.policy import Policy, open_policy
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import BlobStore, open_state, store_exists
 from p2pnet.storage.chunk_download import ChunkDownload, is_shared
@@ -141,10 +142,14 @@ class Session(Transfers):
         """Returns the local node's identity and health."""
         return await self.ask_node(control_pb2.InfoRequest())
 
-    async def community(self) -> Community | None:
-        """Returns the community that the local node has joined, or None."""
+    async def policy(self) -> Policy:
+        """Returns who may do what in the local node's swarm, as of now."""
         info = await self.info()
-        return open_community(info.community, info.charter)
+        return open_policy(info.community, info.charter)
+
+    async def community(self) -> Community | None:
+        """For features that exist only in a community: the policy, if it is one."""
+        return policy if isinstance(policy := await self.policy(), Community) else None
 
     @asynccontextmanager
     async def control_stream(
@@ -239,7 +244,7 @@ class Session(Transfers):
 
     # Networks
 
-    find = networks.find
+    find = releases.find
     look_up = networks.look_up
     where_is = networks.where_is
     who_serves = networks.who_serves
@@ -373,12 +378,12 @@ class Session(Transfers):
             store = open_state(state_url, BLOBS_BYTES_MAX)
             return await append(into, await asyncio.to_thread(store.get, ref.digest.hex()))
         info = await self.info()
-        me, community = info.peer_id, open_community(info.community, info.charter)
-        if community is not None and is_shared(ref, community, me) and me not in ref.holders:
+        me, trusted = info.peer_id, open_policy(info.community, info.charter).trusted
+        if is_shared(ref, trusted, me) and me not in ref.holders:
             with suppress(RemoteError):
                 timeout_s = transfer_s(ref.size_bytes)
                 return await self.download_blob(me, ref.digest, into, timeout_s=timeout_s)
-            if await ChunkDownload(self, me, ref, "", community.trusted, self._history).run(into):
+            if await ChunkDownload(self, me, ref, "", trusted, self._history).run(into):
                 return
         others = [holder for holder in ref.holders if holder != me]
         denied: RefusedError | None = None

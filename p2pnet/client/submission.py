@@ -32,6 +32,7 @@ from p2pnet.log.trusted_nodes import TRUSTED_HOLDERS, on_trusted_nodes
 from p2pnet.records.access import ANYONE
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, network_id_of
+from p2pnet.records.policy import Policy
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import open_state, store_exists
 from p2pnet.storage.transfers import CHUNK_BYTES, transfer_s
@@ -107,18 +108,18 @@ async def submit(
     """
     terms = terms or Terms()
     terms.check()
+    policy = await session.policy()
+    policy.check_submitter(owner.peer_id)
+    terms = policy.preset_terms(terms, orchestrator, state_url or "")
     access, copies = graph.access, INITIAL_COPIES
-    if (community := await governed_by(session, owner)) is not None:
-        terms = presets.preset_terms(community, terms, orchestrator, state_url or "")
-        access, copies, state_url = presets.charter_access(community), TRUSTED_HOLDERS, ""
+    if isinstance(policy, Community):
+        access, copies, state_url = policy.access, TRUSTED_HOLDERS, ""
         if not terms.predecessors:  # a continuation keeps its graph, and its name
-            graph = presets.preset_graph(community, graph)
+            graph = presets.preset_graph(policy, graph)
             await check_not_ended(session, graph.name)
     if (taken := await session.look_up(graph.name)) is not None:
         raise name_taken(taken)
-    members = await _members_for(session, community)
-    if community is not None:
-        await check_trusted_nodes(session, graph)
+    members = await _members_for(session, policy, graph)
     alive = _new_enough(graph, [m for m in members if m.capabilities.hosting] or members)
     relayed = [member.peer_id for member in members if member.capabilities.relays]
     candidates = await _candidates(session, graph.name, alive, orchestrator, terms)
@@ -135,9 +136,7 @@ async def submit(
     # With two machines there is one log replica. Put it on the orchestrator, so that the other
     # machine may fail.
     first = terms.allow or ([chosen] if len(alive) == 2 else ())
-    log_replicas = first_log_replicas(graph.name, alive, first, relayed)
-    if community is not None:
-        log_replicas = community.trusted
+    log_replicas = policy.trusted or first_log_replicas(graph.name, alive, first, relayed)
     manifest = new_manifest(
         owner,
         graph,
@@ -148,7 +147,7 @@ async def submit(
         nonce=os.urandom(16),
     )
     network_id = network_id_of(manifest)
-    if community is not None and kept:
+    if kept and policy.trusted:
         states, kept = _upload_untrusted(session, states, kept, manifest)
     me = await session.info()
     # the local node first
@@ -179,8 +178,8 @@ async def submit(
     request = orchestrator_pb2.SubmitRequest(
         manifest=manifest, graph=graph.to_json(), states=kept, step=step, inherited=inherited
     )
-    if community is not None and community.charter is not None:
-        request.access.CopyFrom(first_access(owner, network_id, community.charter))
+    if policy.charter is not None:
+        request.access.CopyFrom(first_access(owner, network_id, policy.charter))
     for vnode, ref in uploaded.items():
         request.states[vnode].CopyFrom(ref)
         request.states[vnode].holders.extend(p for p in replicators if p not in ref.holders)
@@ -191,36 +190,28 @@ async def submit(
     return info
 
 
-async def governed_by(session: Session, owner: KeyPair) -> Community | None:
-    """The local node's community, or None. Raises UsageError if `owner` may not submit to it."""
-    community = await session.community()
-    if community is not None:
-        presets.check_submitter(community, owner.peer_id)
-    return community
-
-
-async def _members_for(session: Session, community: Community | None) -> list[gossip_pb2.Advert]:
+async def _members_for(
+    session: Session, policy: Policy, graph: CompiledGraph
+) -> list[gossip_pb2.Advert]:
     """The live members that may orchestrate a new network, and hold its log and states.
 
     Raises:
-        UsageError: too few of a community's trusted nodes are online.
+        UsageError: too few trusted nodes are online, or one is too old.
     """
-    if community is None:
-        hosting = await session.hosting_member_records()
-        members = [record for record in hosting if not record.capabilities.community]
-        if hosting and not members:
+    alive = await session.live_member_records()
+    members = [record for record in alive if record.grpc_targets and policy.may_store(record)]
+    if trusted := policy.trusted:
+        if len(members) < majority(trusted):
+            away = sorted({*trusted} - {record.peer_id for record in members})
             raise UsageError(
-                "all hosting peers work only for their community: join it with its link, or start "
-                "a node with `p2pnet join`"
+                f"{policy.name} needs {majority(trusted)} of its {len(trusted)} trusted nodes "
+                f"online, but has {len(members)}: start {', '.join(map(short, away))}"
             )
-        return members
-    alive, trusted = await session.live_member_records(), community.trusted
-    members = [record for record in alive if record.peer_id in trusted and record.grpc_targets]
-    if len(members) < majority(trusted):
-        away = sorted({*trusted} - {record.peer_id for record in members})
+        await check_trusted_nodes(session, graph)
+    elif not members and await session.hosting():
         raise UsageError(
-            f"{community.name} needs {majority(trusted)} of its {len(trusted)} trusted nodes "
-            f"online, but has {len(members)}: start {', '.join(map(short, away))}"
+            "all hosting peers work only for their community: join it with its link, or start "
+            "a node with `p2pnet join`"
         )
     return members
 

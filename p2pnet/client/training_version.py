@@ -18,12 +18,7 @@ NAMED_MAX = 3  # peers in a message
 
 async def outdated_peers(session: Session) -> list[str]:
     """The live trusted nodes, or in an open swarm the hosts, without the latest version."""
-    if (community := await session.community()) is None:
-        members = [
-            m for m in await session.hosting_member_records() if not m.capabilities.community
-        ]
-    else:
-        members = [m for m in await session.live_member_records() if m.peer_id in community.trusted]
+    members = filter((await session.policy()).may_store, await session.live_member_records())
     return [m.peer_id for m in members if m.capabilities.training_version < TRAINING_VERSION]
 
 
@@ -47,14 +42,14 @@ async def with_usual_version(
         version = max(graph.training_version, existing.training_version)
         plans_steps = graph.plans_steps or (may_plan and existing.plans_steps)
         return replace(graph, training_version=version, plans_steps=plans_steps)
-    community = await session.community()
-    if not graph.rounds or not (graph.is_packed or community):
+    has_trusted = bool((await session.policy()).trusted)
+    if not graph.rounds or not (graph.is_packed or has_trusted):
         return graph
     if graph.training_version < TRAINING_VERSION and (outdated := await outdated_peers(session)):
         logger.warning(
             "%d %s run an earlier version, so %s will train by the slower rules of training "
             "version 1: for the latest, update p2pnet on %s and start anew",
-            len(outdated), "trusted node(s)" if community else "hosting peer(s)", graph.name,
+            len(outdated), "trusted node(s)" if has_trusted else "hosting peer(s)", graph.name,
             _named(outdated),
         )  # fmt: skip
         return graph
@@ -63,7 +58,7 @@ async def with_usual_version(
 
 
 async def check_trusted_nodes(session: Session, graph: CompiledGraph) -> None:
-    """In a community: raises UsageError if a trusted node could not replicate a network's log."""
+    """Raises UsageError if a trusted node could not replicate a network's log."""
     if graph.training_version > 1 and (outdated := await outdated_peers(session)):
         raise UsageError(
             f"{graph.name} needs training version {graph.training_version}, which {len(outdated)} "

@@ -43,7 +43,7 @@ UNSENT_BYTES_MAX = 64 << 20  # per stream; beyond it callers wait
 CALLER_STREAMS_MAX = 8  # per caller
 ALL_EXCHANGES_MAX = 4096  # of all callers together
 ALL_BYTES_MAX = 1 << 30  # received and not yet released, of all callers together
-GROUP_SHARE = 0.75  # of those two limits, for a community's callers in one IP group
+GROUP_SHARE = 0.75  # of those two limits, for the callers in one IP group
 UNKNOWN_QUOTA_BYTES = UNKNOWN_BYTES_MAX + (1 << 20)  # for unknown networks, per caller
 ALL_UNKNOWN_QUOTA_BYTES = 192 << 20  # for unknown networks, of all callers together
 
@@ -321,7 +321,7 @@ class HopsServer:
             unknown.
         screen: may raise RefusedError before a request's payload is read. Its last argument is
             whether the network is known.
-        in_community: whether an IP group gets only `GROUP_SHARE`. Other swarms are often one
+        limits_groups: whether an IP group gets only `GROUP_SHARE`. An open swarm is often one
             subnet.
     """
 
@@ -330,11 +330,11 @@ class HopsServer:
         hop: Handler,
         bytes_max: Callable[[Request], int | None],
         screen: Screen | None = None,
-        in_community: Callable[[], bool] = bool,
+        limits_groups: Callable[[], bool] = bool,
     ) -> None:
         self._hop = hop
         self._bytes_max = bytes_max
-        self._screen, self._in_community = screen, in_community
+        self._screen, self._limits_groups = screen, limits_groups
         self._room = Quota(ALL_EXCHANGES_MAX, ALL_BYTES_MAX)
         self._unknown = Quota(ALL_EXCHANGES_MAX, ALL_UNKNOWN_QUOTA_BYTES)
         self._callers: dict[str, tuple[Quota, Quota, int]] = {}  # and open streams
@@ -386,7 +386,7 @@ class HopsServer:
 
     def _quotas(self, caller: Caller) -> tuple[Quota, Quota]:
         within = self._room
-        if self._in_community():
+        if self._limits_groups():
             share = int(GROUP_SHARE * ALL_EXCHANGES_MAX), int(GROUP_SHARE * ALL_BYTES_MAX)
             within = self._groups.setdefault(caller.ip_group, Quota(*share, self._room))
         room = Quota(EXCHANGES_MAX, QUOTA_BYTES, within)

@@ -19,8 +19,8 @@ from p2pnet.errors import MalformedError
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.net.multiaddr import parse
-from p2pnet.records.community import Community
 from p2pnet.records.keyspace import vnode_key
+from p2pnet.records.policy import Policy
 from p2pnet.records.record import OpenRecord
 from p2pnet.v1 import Asks, common_pb2, records_pb2, vnode_pb2
 
@@ -56,7 +56,7 @@ class MemberView:
     exempts: bool = field(default=True, repr=False)  # its version supports `Settings.decay`
     trims_logs: bool = field(default=True, repr=False)  # its version accepts trimmed checkpoints
     training_version: int = field(default=TRAINING_VERSION, repr=False)  # the latest that it knows
-    credentials: tuple[bytes, ...] = field(default=(), repr=False)  # for `Community.may_compute`
+    credentials: tuple[bytes, ...] = field(default=(), repr=False)  # for `Policy.may_compute`
     community: str = field(default="", repr=False)  # that it claims to have joined; only a hint
     workers: int = field(default=1, repr=False)  # compute workers, each with `gflops`
 
@@ -98,8 +98,8 @@ class Peers(Protocol):
     def members(self) -> Sequence[MemberView]:
         """All known members including this node, ordered by peer id."""
 
-    def community(self) -> Community | None:
-        """The community that this node has joined, as it is now, or None."""
+    def policy(self) -> Policy:
+        """Who may do what in this swarm, as of now."""
 
     async def call(self, peer_id: str, request: Asks[ReplyT], *, timeout_s: float) -> ReplyT:
         """Makes one unary RPC to a peer; the request's type selects the method.
@@ -182,12 +182,12 @@ class Peers(Protocol):
 
 
 def may_compute(swarm: Peers, peer_id: str, now_ms: int) -> bool:
-    """Whether this node's community lets a peer host and see inputs; outside of one, all may."""
-    community = swarm.community()
-    if community is None or peer_id in community.trusted:
+    """Asks the policy with the credentials that a peer shows, if it needs any."""
+    policy = swarm.policy()
+    if policy.may_compute(peer_id, (), now_ms):
         return True
     shown = (member.credentials for member in swarm.members() if member.peer_id == peer_id)
-    return community.may_compute(peer_id, next(shown, ()), now_ms)
+    return policy.may_compute(peer_id, next(shown, ()), now_ms)
 
 
 async def find_allocations(

@@ -23,7 +23,7 @@ class LogRole(Role):
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node, self._swarm = node, roles.find(Peers)
         self.replica = LogReplicaService(node.keypair, node.directory / "keeper", node.events.emit)
-        self.replica.community = node.community
+        self.replica.policy = node.policy
 
     def services(self) -> Services:
         return {**self.replica.services(), "Control": served(self._read_log)}

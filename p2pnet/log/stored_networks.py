@@ -8,37 +8,36 @@ from __future__ import annotations
 
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.history import History
-from p2pnet.log.trusted_nodes import why_not_run
 from p2pnet.records.charter import is_release
-from p2pnet.records.community import Community
 from p2pnet.records.manifest import network_id_of
+from p2pnet.records.policy import Policy
 from p2pnet.v1 import common_pb2, orchestrator_pb2, records_pb2
 
 STORED = "stored"  # the state in a status
 
 
-def is_superseded(community: Community | None, signed: common_pb2.Signed | None) -> bool:
+def is_superseded(policy: Policy, signed: common_pb2.Signed | None) -> bool:
     """Whether a network is a release other than the current one, or the origin of only such.
 
     That includes a release that is only proposed.
     """
-    if community is None or community.charter is None or signed is None:
+    if policy.charter is None or signed is None:
         return False
-    manifest, current = records_pb2.Manifest.FromString(signed.payload), community.release
+    manifest, current = records_pb2.Manifest.FromString(signed.payload), policy.release
     lineage = {network_id_of(signed), *manifest.predecessors}
     if is_community_release(manifest):
         return current is None or not is_release(current, signed)
-    is_listed = not lineage.isdisjoint(community.charter.networks)  # as every release's origin is
+    is_listed = not lineage.isdisjoint(policy.charter.networks)  # as every release's origin is
     return is_listed and current is not None and current.of not in lineage
 
 
-def is_storable(community: Community | None, history: History) -> bool:
+def is_storable(policy: Policy, history: History) -> bool:
     """Whether a network is hosted only on demand: it is superseded, open, and has no job."""
     is_training = history.job is not None and history.job.end is None
     if is_training or history.revert_to or history.closing is not None or history.manifest is None:
         return False
     signed = history.manifest
-    return is_superseded(community, signed) and not why_not_run(community, signed)
+    return is_superseded(policy, signed) and not policy.why_ended(signed)
 
 
 def logged_status(history: History, state: str, detail: str) -> orchestrator_pb2.StatusReply:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from p2pnet.records.community import Community
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 #: The holders of each state. Every majority of up to nine trusted nodes then includes one.
@@ -51,25 +50,3 @@ def on_trusted_nodes(
         )
         for vnode, ref in states.items()
     }
-
-
-def why_not_run(community: Community | None, signed: common_pb2.Signed) -> str:
-    """Why a node in `community`, or in none, must not run a network; "" if it may.
-
-    `signed` is the network's verified manifest.
-    """
-    if community is not None and (why := community.why_excluded(signed)):
-        return why
-    manifest = records_pb2.Manifest.FromString(signed.payload)
-    if community is None:
-        outside = f"{manifest.name} belongs to a community that this peer has not joined"
-        return outside if manifest.community else ""
-    return "" if community.is_current(manifest) else on_former_nodes(manifest.name)
-
-
-def on_former_nodes(name: str) -> str:
-    """The message that a network has ended, because governors have changed the trusted nodes."""
-    return (
-        f"{name} is still on the former trusted nodes: unless it is being moved now, a governor "
-        "must run `p2pnet charter migrate`"
-    )

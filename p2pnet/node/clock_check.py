@@ -145,7 +145,7 @@ async def watch_clock(node: NodeContext) -> None:
     """Corrects a volunteer's time, and warns when a difference of clocks keeps it from working."""
     last, again_at, pause_s, epoch_ms = ClockReport(""), 0.0, SOON_S, 0.0
     while True:
-        is_joining = (community := node.community()) is not None and community.charter is None
+        is_joining = node.policy().community_id and node.policy().charter is None
         await trio.sleep(JOINING_POLL_S if is_joining else POLL_S)
         before_ms, epoch_ms = epoch_ms, clock.clocks.wall_ms() - 1000 * clock.now()
         has_jumped = abs(epoch_ms - before_ms) > TOLERATED_MS  # as when its user sets it right
@@ -172,8 +172,8 @@ async def watch_clock(node: NodeContext) -> None:
 
 async def _check(node: NodeContext, peers: list[str]) -> ClockReport | None:
     """Reads some clocks, and corrects this node's time by them; None if no peer answers."""
-    me, trusted = node.keypair.peer_id, node.dht.trusted()
-    if node.community() is not None and not trusted:  # its clock may hide the charter from it
+    me, trusted = node.keypair.peer_id, node.policy().trusted
+    if node.policy().community_id and not trusted:  # its clock may hide the charter from it
         trusted = [peer.peer_id for peer in node.dht.first_peers if peer.peer_id in peers]
     node.rng.shuffle(peers)
     try:

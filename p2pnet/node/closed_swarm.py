@@ -17,8 +17,8 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.net.allowlist import Allowlist, Refuses
-from p2pnet.node.host_policy import refresh_list
 from p2pnet.node.list_store_shell import NodeDht
+from p2pnet.node.policy_source import refresh_list
 from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential, revocations_id
 
 logger = logging.getLogger(__name__)

@@ -27,12 +27,12 @@ from p2pnet.node.community.gate import CommunityGate
 from p2pnet.node.discovery import Discovery
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.hardware import NEEDS_TORCH, can_compute
-from p2pnet.node.host_policy import MakePolicy
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.local_record import LocalRecord
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.peers import NodePeers
-from p2pnet.records.community import Community
+from p2pnet.node.policy_source import MakeSource
+from p2pnet.records.policy import Policy
 
 if TYPE_CHECKING:
     from p2pnet.net.rpc.bandwidth_limit import Bandwidth
@@ -50,7 +50,7 @@ class NodeContext:
         stop: set when the node is to leave.
         socket: the path of the control socket.
         cleanup: blocking callbacks that run after gRPC has stopped, such as joining a thread.
-        policy: replaced when the node's user founds a community, so do not keep it.
+        policy_source: replaced when the node's user founds a community, so do not keep it.
         link: the link with which the node joined its community, if any.
         urls: the base URL of each HTTP server in this process, by the name of its role.
     """
@@ -65,7 +65,7 @@ class NodeContext:
         network: Libp2pNetwork,
         bridge: Bridge,
         events: EventBus,
-        make_policy: MakePolicy,
+        make_source: MakeSource,
     ) -> None:
         self.config, self.stop, self.keypair = config, stop, keypair
         self.network, self.bridge, self.events = network, bridge, events
@@ -98,9 +98,9 @@ class NodeContext:
             client=config.client,
         )
         self.record = LocalRecord(network, gossip, capabilities)
-        self.policy = make_policy(dht, events, rng)
+        self.policy_source = make_source(dht, events, rng)
         self.link = config.community
-        dht.community, dht.addrs_of = self.community, self._addrs_of
+        dht.policy, dht.addrs_of = self.policy, self._addrs_of
         dht.offers = self._offers
         dht.has_credentials = bool(config.credentials)
         dht.first_peers = _named_peers(config.bootstrap)
@@ -115,11 +115,11 @@ class NodeContext:
             credentials=config.credentials,
         )
         self.peers = NodePeers(keypair.peer_id, self.dialer)
-        self.gate = CommunityGate(keypair.peer_id, self.community, self.peers.credentials_of)
+        self.gate = CommunityGate(keypair.peer_id, self.policy, self.peers.credentials_of)
 
-    def community(self) -> Community | None:
-        """The community that this node has joined, as it is now, or None. Thread-safe."""
-        return self.policy.community()
+    def policy(self) -> Policy:
+        """Who may do what in this node's swarm, as of now. Thread-safe."""
+        return self.policy_source.policy()
 
     def _addrs_of(self, peer_id: str) -> tuple[str, ...] | None:
         member = self.gossip.member(peer_id)
@@ -130,8 +130,8 @@ class NodeContext:
         return {member.peer_id: member.member_record.capabilities for member in live}
 
     def computes_for(self, network_id: str, owner: bytes) -> str:
-        """Like `HostPolicy.hosts`, for hosting and orchestrating, which need torch. Thread-safe."""
-        return self.policy.hosts(network_id, owner) if can_compute() else NEEDS_TORCH
+        """Like `why_unlisted`, for hosting and orchestrating, which need torch. Thread-safe."""
+        return self.policy().why_unlisted(network_id, owner) if can_compute() else NEEDS_TORCH
 
     async def on_trio(self, async_fn: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """From the gRPC thread, awaits `async_fn(*args)` on the trio thread."""

@@ -100,13 +100,12 @@ class ContributionShell:
 
     def advertise_usage(self) -> None:
         """Puts the roles' usage and the node's community into the member record. Runs on trio."""
-        record, community = self._node.record, self._node.community()
-        joined = "" if community is None else community.community_id
+        record, policy = self._node.record, self._node.policy()
         capabilities = replace(
             record.capabilities,
-            community=joined,
-            charter_version=community.charter.version if community and community.charter else 0,
-            user=self._user if joined else b"",
+            community=policy.community_id,
+            charter_version=policy.charter.version if policy.charter else 0,
+            user=self._user if policy.community_id else b"",
         )
         for role in self._roles:
             capabilities = role.advertise(capabilities)
@@ -128,7 +127,7 @@ class ContributionShell:
 
     def _substitutes(self) -> Sequence[Member]:
         node = self._node
-        return substitutes(node.keypair.peer_id, node.peers.members, node.community())
+        return substitutes(node.keypair.peer_id, node.peers.members, node.policy().trusted)
 
     async def _wait_for_transition(self) -> None:
         if self._transition is not None:

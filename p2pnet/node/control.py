@@ -68,8 +68,8 @@ class Control:
         return {"Control": methods}
 
     async def _info(self, request: pb.InfoRequest, caller: Caller) -> pb.InfoReply:
-        node, health, community = self.node, self.health, self.node.community()
-        charter = None if community is None else community.charter
+        node, health, policy = self.node, self.health, self.node.policy()
+        charter = policy.charter
         return pb.InfoReply(
             peer_id=node.keypair.peer_id,
             addrs=named(node.network.addrs(), node.keypair.peer_id),
@@ -81,7 +81,7 @@ class Control:
             internal_errors=health.errors,
             last_internal_error=health.last_error,
             needs_restart=health.needs_restart,
-            community="" if community is None else community.community_id,
+            community=policy.community_id,
             charter=charter.signed.SerializeToString(deterministic=True) if charter else b"",
             link=str(node.link or ""),
             join_flags=node.config.join_flags,

@@ -82,7 +82,7 @@ class Discovery:
             joined_near=joined.send_nowait,
         )
         self.saved = SavedState(
-            directory, network.peer_id, gossip, dht, rng=rng, trusted=dht.trusted
+            directory, network.peer_id, gossip, dht, rng=rng, trusted=lambda: dht.policy().trusted
         )
         self._known: Sequence[KnownMember] = ()
         self._lan: MdnsDiscovery | None = None

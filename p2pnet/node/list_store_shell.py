@@ -37,10 +37,10 @@ from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError, U
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.network import Network, PeerInfo
 from p2pnet.records import proposals
-from p2pnet.records.community import Community
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import TRUSTED_MAX
+from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.proposals import ranks_by_key
 from p2pnet.records.record import AUTHORS_MAX, SERVICE, OpenRecord, OwnRecords
 from p2pnet.records.service import SIGNED_BYTES_MAX, Service, open_draft, parse_signed
@@ -73,7 +73,7 @@ class NodeDht(Dht):
     `directory` is where the lists are persisted; None keeps them in memory only.
 
     Attributes:
-        community: returns the community that the node has joined, or None.
+        policy: returns the node's current policy.
         addrs_of: returns a live member's addresses, or None.
         offers: returns the capabilities of all live members, by peer id.
         first_peers: stand in for the trusted nodes while none of those is known to be online.
@@ -96,7 +96,7 @@ class NodeDht(Dht):
             network, open_record, rng=rng, keypair=keypair, server=server, protocol=protocol,
             now=now, wall_ms=wall_ms,
         )  # fmt: skip
-        self.community: Callable[[], Community | None] = lambda: None
+        self.policy: Callable[[], Policy] = lambda: OPEN_SWARM
         self.addrs_of: Callable[[str], tuple[str, ...] | None] = lambda peer_id: None
         self.offers: Callable[[], Mapping[str, Capabilities]] = dict
         self._visited: Sequence[str] = ()
@@ -122,29 +122,19 @@ class NodeDht(Dht):
             if not self.lists.missing_from(key, ()):
                 raise
         self.lists.known.add_found(found)
-        if self.community() is not None:
+        if not self.policy().serves_strangers:
             found = [r for r in self.lists.complete(key, found) if not self.lists.is_spam(r)]
         return found + self.lists.missing_from(key, found)
 
-    def community_id(self) -> str:
-        """The id of the community that the node has joined, or ""."""
-        community = self.community()
-        return "" if community is None else community.community_id
-
-    def trusted(self) -> Sequence[str]:
-        """The trusted nodes of the community that the node has joined, if any."""
-        community = self.community()
-        return () if community is None else community.trusted
-
     def is_volunteer(self) -> bool:
         """Whether the node is a community's member that can host none of its networks."""
-        is_host = self.has_credentials or self._network.peer_id in self.trusted()
-        return self.community() is not None and not is_host
+        policy = self.policy()
+        return not (self.has_credentials or policy.may_compute(self._network.peer_id, (), 0))
 
     def extra_holders(self) -> Sequence[PeerInfo]:
         """The peers that get all of this node's reads and writes: in a community, trusted nodes."""
-        is_member = self.community() is not None
-        holders = self.trusted() if is_member else self._visited_hosts()
+        is_member = not self.policy().serves_strangers
+        holders = self.policy().trusted if is_member else self._visited_hosts()
         found = ((peer_id, self.addrs_of(peer_id)) for peer_id in holders)
         online = [PeerInfo(peer_id, addrs) for peer_id, addrs in found if addrs is not None]
         return online or self.first_peers[: TRUSTED_MAX * is_member]
@@ -162,16 +152,16 @@ class NodeDht(Dht):
         return self._visited
 
     def _is_by_trusted_node(self, record: OpenRecord) -> bool:
-        return record.author in self.trusted()
+        return record.author in self.policy().trusted
 
     def _received(self, records: Sequence[OpenRecord]) -> None:
-        if self.community() is not None:
+        if not self.policy().serves_strangers:
             self.lists.known.add_found(records, "others")
 
     def held(self) -> StoreSnapshot:
         """Like `Dht.held`, but a community's member writes only pinned records to its disk."""
         held = super().held()
-        if self.community() is None:
+        if self.policy().serves_strangers:
             return held
         records = [(record, source) for record, source in held.records if source == PINNED]
         return StoreSnapshot(records, [mark for mark in held.marks if mark.source == PINNED])
@@ -201,7 +191,7 @@ class ListStoreShell:
     ) -> None:
         """Loads the files. An unreadable file is left untouched and recorded in `unreadable`."""
         self._dht = dht
-        self.known = lists = ListStore(dht.community_id)
+        self.known = lists = ListStore(lambda: dht.policy().community_id)
         self._keypair = keypair
         self._directory = directory
         self._rng = rng
@@ -237,7 +227,7 @@ class ListStoreShell:
             for service_id in known:
                 if checks[service_id] <= trio.current_time():
                     wait_s = CHECK_S * self._rng.uniform(1, 1.5)
-                    is_rare = self.known.is_past(service_id) or self._dht.community_id()
+                    is_rare = self.known.is_past(service_id) or self._dht.policy().community_id
                     wait_s *= PAST_CHECKS if is_rare else 1
                     checks[service_id] = trio.current_time() + wait_s
                     await self._check(service_id)

@@ -37,7 +37,7 @@ class MemberWatcher:
         self._changed.set()
         if change.peer_id == node.keypair.peer_id:
             return
-        node.policy.member_seen(change.peer_id, change.member_record.capabilities)
+        node.policy_source.member_seen(change.peer_id, change.member_record.capabilities)
         was_live = change.old is not None and change.old.live
         if self._has_resumed(change) and was_live:  # orchestrators treat a paused host as leaving
             node.bridge.thread.start_soon(self._notify_roles, change.peer_id, True, "")

@@ -13,7 +13,7 @@ from p2pnet.bootstrap.link import Link
 from p2pnet.bootstrap.sources import HivemindSource
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.net.allowlist import Allowlist
-from p2pnet.records.community import Community
+from p2pnet.records.policy import OPEN_SWARM, Policy
 
 NO_STATE_URL = "a community keeps its states on its trusted nodes, so --state would have no effect"
 
@@ -126,10 +126,10 @@ class NodeInfo:
     device: str
     """The compute device, for display."""
     service: Mapping[str, Any] | None
-    """See `HostPolicy.describe`."""
+    """See `PolicySource.describe`."""
     urls: Mapping[str, str] = field(default_factory=dict)
     """The base URLs of "api" and "dashboard", if the node serves them."""
-    community: Community | None = None
+    policy: Policy = OPEN_SWARM
 
 
 class NodeListener:

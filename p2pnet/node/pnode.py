@@ -45,7 +45,6 @@ from p2pnet.node.daily_totals import DailyTotals
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.hardware import can_compute, detect_resources
 from p2pnet.node.health import Health
-from p2pnet.node.host_policy import load_policy
 from p2pnet.node.local_record import hosts_of
 from p2pnet.node.member_watcher import MemberWatcher
 from p2pnet.node.monthly_traffic import MonthlyTraffic
@@ -53,6 +52,7 @@ from p2pnet.node.nat.connectivity import Connectivity
 from p2pnet.node.nat.direct_routes import DirectRoutes
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.node.persistence import Ports
+from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import Drainer, Roles, Services
 from p2pnet.node.timings import DRAIN_TIMEOUT_S
 
@@ -75,7 +75,7 @@ async def run_node(config: NodeConfig, listener: NodeListener, stop: trio.Event)
         UsageError: the configuration is invalid, or needs something that is not installed.
     """
     link = config.community
-    make_policy = load_policy(config.service, link.community_id if link else "")
+    make_source = load_source(config.service, link.community_id if link else "")
     async with AsyncExitStack() as stack:
         data = DataDir(config.data_dir)
         data.open()
@@ -100,7 +100,7 @@ async def run_node(config: NodeConfig, listener: NodeListener, stop: trio.Event)
         events = EventBus(events_file, on_event=listener.event)
         stack.callback(events.close)
         context = NodeContext(
-            config, stop, data, keypair, resources, network, bridge, events, make_policy
+            config, stop, data, keypair, resources, network, bridge, events, make_source
         )
         stack.enter_context(context.cleanup)
         node = PNode(context, listener, closed, stack)
@@ -203,9 +203,9 @@ class PNode:
             node.socket,
             starts_new_network=starts_new,
             device=node.device.title,
-            service=node.policy.describe(),
+            service=node.policy_source.describe(),
             urls=node.urls,
-            community=node.community(),
+            policy=node.policy(),
         )
         self._listener.ready(info)
         if neighbour:

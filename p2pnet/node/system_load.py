@@ -13,7 +13,6 @@ from p2pnet.net.interfaces import is_our_host
 from p2pnet.node.contribution import MachineState
 from p2pnet.platforms import system
 from p2pnet.platforms.power import MeteredCheck, is_on_battery
-from p2pnet.records.community import Community
 
 NICENESS_MAX = 19  # the lowest priority
 # For all threads except compute workers. Not the lowest, because peers declare a node failed if
@@ -57,11 +56,8 @@ class MachineMonitor:
         )
 
 
-def substitutes(
-    me: str, members: Sequence[Member], community: Community | None
-) -> Sequence[Member]:
+def substitutes(me: str, members: Sequence[Member], trusted: Sequence[str]) -> Sequence[Member]:
     """The members that could take over a node's work. Only a trusted node can replace one."""
-    trusted = community.trusted if community else ()
     return [each for each in members if each.peer_id in trusted] if me in trusted else members
 
 

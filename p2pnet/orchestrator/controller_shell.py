@@ -24,7 +24,6 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.placement.eligibility import eligibility_note, eligible
 from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_for, unplanned
 from p2pnet.orchestrator.placement.replicas import NO_LIMITS
 from p2pnet.orchestrator.placement.sharing import with_shared_weights
@@ -68,9 +67,10 @@ class PlannerShell:
         }
         members = [member for member in self._swarm.members() if member.alive]
         barred = {*request.exclude, *absent}
-        community = self._swarm.community()
-        hosts, note = hosts_for(self._graph, eligible(members, community, wall_ms()))
-        note += eligibility_note(community)
+        policy, now_ms = self._swarm.policy(), wall_ms()
+        eligible = [member for member in members if policy.may_host(member, now_ms)]
+        hosts, note = hosts_for(self._graph, eligible)
+        note += policy.hosts_note
         usable = [host for host in hosts if host.peer_id not in barred]
         states = states or {}
         likely = {peer for ref in states.values() for peer in ref.holders}

@@ -140,15 +140,10 @@ class NetworkCalls:
             what="job",
             signed=request.terms,
             may_train=may_train,
-            by_governor=signer in self._governors(network.state),
+            by_governor=signer in self._swarm.policy().governors_of(network.state.access),
         )
         await network.ask(statement, APPEND_WAIT_S)
         return pb.JobReply()
-
-    def _governors(self, state: ControllerState) -> tuple[str, ...]:
-        """A network's governors. A community's charter may be newer than its copy in the log."""
-        community = self._swarm.community()
-        return state.access.governors if community is None else community.governors
 
     # Training
 

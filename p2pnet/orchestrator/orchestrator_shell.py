@@ -39,7 +39,6 @@ from p2pnet.log.cache import LogCache
 from p2pnet.log.history import History
 from p2pnet.log.jobs import OpenJob
 from p2pnet.log.timings import CLAIM_LEASE_S, PLACE_WAIT_S, SUBMIT_HANDLER_S
-from p2pnet.log.trusted_nodes import why_not_run
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.timings import LEAVE_TIMEOUT_S
 from p2pnet.orchestrator import controller_events as m
@@ -55,7 +54,6 @@ from p2pnet.orchestrator.leader_takeover import (
 from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
 from p2pnet.orchestrator.overview import Overview
-from p2pnet.orchestrator.placement.eligibility import eligible
 from p2pnet.orchestrator.stored_networks import StoredNetworks
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.community import MOVING
@@ -126,7 +124,7 @@ class Orchestrator:
         self._tasks = TaskSet("the orchestrator role")
         self._takeover = LeaderTakeoverShell(
             swarm,
-            partial(self._follow_charter, local_networks),
+            partial(self._follow_policy, local_networks),
             holds=self._term_of,
             take_over=self._take_over,
             is_stored=self._stored.__contains__,
@@ -206,22 +204,19 @@ class Orchestrator:
             network.feed(event)
         self._takeover.members_changed()
 
-    def _follow_charter(self, local_networks: ListNetworks) -> Iterable[KnownNetwork]:
-        """Applies changes of the community, every second; returns the networks to watch."""
-        community = self._swarm.community()
-        if community is None:
-            return local_networks()
+    def _follow_policy(self, local_networks: ListNetworks) -> Iterable[KnownNetwork]:
+        """Applies changes of the policy, every second; returns the networks to watch."""
+        policy, now_ms = self._swarm.policy(), wall_ms()
         for network in list(self._networks.values()):
-            if why := why_not_run(community, network.state.manifest):
-                is_moving = not community.why_excluded(network.state.manifest)
-                network.feed(m.Excluded(MOVING if is_moving else why))
-            elif others := {*network.state.current_hosts} - {*community.trusted}:
-                hosts = [member for member in self._swarm.members() if member.peer_id in others]
-                vouched = eligible(hosts, community, wall_ms())
-                for host in (host for host in hosts if host not in vouched):
-                    network.feed(m.HostDistrusted(host.peer_id))
+            manifest, hosts = network.state.manifest, network.state.current_hosts
+            if why := policy.why_ended(manifest):
+                network.feed(m.Excluded(why if policy.why_excluded(manifest) else MOVING))
+            elif others := {host for host in hosts if not policy.relies_on(host)}:
+                for host in self._swarm.members():
+                    if host.peer_id in others and not policy.may_host(host, now_ms):
+                        network.feed(m.HostDistrusted(host.peer_id))
         self._stored.unload_unused()
-        return [known for known in local_networks() if not why_not_run(community, known.manifest)]
+        return [known for known in local_networks() if not policy.why_ended(known.manifest)]
 
     # Starting and taking over networks
 
@@ -314,8 +309,9 @@ class Orchestrator:
             raise RefusedError(
                 f"this peer was not started with --state {parsed.state_url}", code=NOT_GRANTED
             )
-        community = self._swarm.community()
-        if why := why_not_run(community, signed) or self._serves(network_id, parsed.owner):
+        if why := self._swarm.policy().why_not_run(signed) or self._serves(
+            network_id, parsed.owner
+        ):
             raise RefusedError(why, code=NOT_IN_SERVICE)
 
     def _start_controller(
@@ -378,9 +374,7 @@ class Orchestrator:
 
     async def _overview(self, request: pb.OverviewRequest, caller: Caller) -> pb.OverviewReply:
         self._trusted_key()
-        community = self._swarm.community()
-        assert community is not None
-        return self._summary.reply(request, community, self._swarm.now())
+        return self._summary.reply(request, self._swarm.policy(), self._swarm.now())
 
     def _status_of(self, network_id: str) -> pb.StatusReply | None:
         network = self._networks.get(network_id)
@@ -397,8 +391,7 @@ class Orchestrator:
 
     def _trusted_key(self) -> KeyPair:
         """This node's key. Raises RefusedError unless a community trusts it."""
-        community, key = self._swarm.community(), self._swarm.keypair
-        if community is None or key.peer_id not in community.trusted:
+        if (key := self._swarm.keypair).peer_id not in self._swarm.policy().trusted:
             raise RefusedError("this peer is no community's trusted node", code=NOT_GRANTED)
         return key
 

@@ -14,9 +14,8 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.memory import host_bytes
 from p2pnet.log.community_credits import by_peer, credits_in, current_logs, summed
 from p2pnet.log.history import History
-from p2pnet.log.trusted_nodes import why_not_run
 from p2pnet.orchestrator.training.job_metrics import seconds_left
-from p2pnet.records.community import Community
+from p2pnet.records.policy import Policy
 from p2pnet.v1 import log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
@@ -47,16 +46,14 @@ class Overview:
         self._credits: dict[str, log_pb2.Credit] = {}  # by peer
         self._total = log_pb2.Credit()
 
-    def reply(
-        self, request: pb.OverviewRequest, community: Community, now: float
-    ) -> pb.OverviewReply:
+    def reply(self, request: pb.OverviewRequest, policy: Policy, now: float) -> pb.OverviewReply:
         """The summary for one member."""
-        logs = current_logs(community.community_id, self._logs())
+        logs = current_logs(policy.community_id, self._logs())
         keyed = {(log.network_id, log.next_slot): log for log in logs}
         if has_grown := keyed.keys() != self._by_log.keys():
             self._count_credits(keyed)
         if has_grown or now >= self._made_at + SUMMARY_FRESH_S:
-            self._made_at, self._common = now, self._summarize(community, logs)
+            self._made_at, self._common = now, self._summarize(policy, logs)
         reply = pb.OverviewReply(own=self._credits.get(request.peer_id), total=self._total)
         reply.MergeFrom(self._common)
         if request.all_credits:
@@ -69,9 +66,9 @@ class Overview:
         self._credits = by_peer(row for rows in self._by_log.values() for row in rows)
         self._total = summed(self._credits.values())
 
-    def _summarize(self, community: Community, logs: list[History]) -> pb.OverviewReply:
+    def _summarize(self, policy: Policy, logs: list[History]) -> pb.OverviewReply:
         def runs(log: History) -> bool:
-            return bool(log.manifest and not (log.closing or why_not_run(community, log.manifest)))
+            return bool(log.manifest and not (log.closing or policy.why_ended(log.manifest)))
 
         logs = sorted(filter(runs, logs), key=_recency, reverse=True)
         with_job = [log for log in logs if log.job is not None]

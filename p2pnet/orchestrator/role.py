@@ -37,8 +37,8 @@ class OrchestratorRole(Orchestrator, Role, LocalOrchestrator):
 
     async def _plan(self, request: PlanRequest, caller: Caller) -> PlanReply:
         members = await self._node.on_trio(self._settled_members)
-        me, community = self._node.keypair.peer_id, self._node.community()
-        return await answer_plan(self._peers, request, members, me, community)
+        me, policy = self._node.keypair.peer_id, self._node.policy()
+        return await answer_plan(self._peers, request, members, me, policy)
 
     async def _settled_members(self) -> list[MemberView]:
         await self._node.discovery.settle()

@@ -60,7 +60,7 @@ class StoredNetworks:
 
     def _log_of(self, network_id: str) -> History | None:
         history = None if network_id in self._loaded else self._local_log(network_id)
-        return history if history and is_storable(self._swarm.community(), history) else None
+        return history if history and is_storable(self._swarm.policy(), history) else None
 
     def status(self, network_id: str) -> pb.StatusReply | None:
         """The status of a stored network; None for any other."""
@@ -106,11 +106,11 @@ class StoredNetworks:
 
     def unload_unused(self) -> None:
         """Stops the controllers of superseded networks whose time is up. Called periodically."""
-        community, now = self._swarm.community(), self._swarm.now()
+        policy, now = self._swarm.policy(), self._swarm.now()
         before, self._unload_at = self._unload_at, {}
         for network_id, network in list(self._loaded.items()):
             state, is_known = network.state, network_id in before
-            if not is_storable(community, state.history):
+            if not is_storable(policy, state.history):
                 continue
             if not (is_known or network.settled.is_set()):
                 continue  # its submitter is waiting

@@ -7,24 +7,40 @@ Other members only do work that can be repeated, and it is verified before it co
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
-from dataclasses import dataclass
-from functools import lru_cache
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar, Protocol
 
 from p2pnet.base import keys
-from p2pnet.records.charter import is_release
+from p2pnet.errors import UsageError
+from p2pnet.records.access import USES, Access
+from p2pnet.records.charter import access_of, is_release, mix_of
 from p2pnet.records.credentials import authorities_of
-from p2pnet.records.manifest import network_id_of
-from p2pnet.records.service import Service, open_service, parse_signed
-from p2pnet.v1 import common_pb2, records_pb2
+from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.manifest import Terms, network_id_of, open_manifest
+from p2pnet.records.service import Service, why_unlisted
+from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
 
 #: Why an orchestrator ends a network that is no longer current.
 MOVING = "the governors are moving it to a new network, which continues from its last commit"
 
 
+class Member(Protocol):
+    """What a member says about itself."""
+
+    @property
+    def peer_id(self) -> str: ...
+
+    @property
+    def credentials(self) -> Sequence[bytes]: ...
+
+    @property
+    def community(self) -> str: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Community:
-    """A member's view of its community.
+    """A member's view of its community, and its policy: see `p2pnet.records.policy`.
 
     Attributes:
         charter: the version in force. Until it is found, nobody is trusted and no network belongs
@@ -35,6 +51,7 @@ class Community:
     community_id: str
     charter: Service | None = None
     revoked: Container[str] = frozenset()
+    serves_strangers: ClassVar[bool] = False
 
     @classmethod
     def of(cls, charter: Service | None) -> Community | None:
@@ -61,9 +78,19 @@ class Community:
         return tuple(self.terms.trusted)
 
     @property
+    def generation(self) -> int:
+        """How often its networks have had to move."""
+        return self.terms.generation
+
+    @property
     def governors(self) -> tuple[str, ...]:
         """The governors' keys, as peer ids."""
         return () if self.charter is None else tuple(map(keys.peer_id_of, self.charter.governors))
+
+    @property
+    def names(self) -> Mapping[str, str]:
+        """The names of the trusted nodes and governors, by peer id."""
+        return self.terms.names
 
     @property
     def release(self) -> records_pb2.Release | None:
@@ -71,12 +98,64 @@ class Community:
         charter = None if self.charter is None else self.charter.charter
         return charter.release if charter is not None and charter.HasField("release") else None
 
-    def release_named(self, name: str) -> str:
-        """Turns NAME, NAME@vNUMBER or NAME@STEP into the same with the id; "" for other names."""
-        for prefix in (self.name, self.community_id):
-            if name == prefix or name.startswith(f"{prefix}@"):
-                return self.community_id + name.removeprefix(prefix)
-        return ""
+    @property
+    def access(self) -> Access:
+        """Who may train, run and export the community's networks."""
+        charter = None if self.charter is None else self.charter.charter
+        return Access() if charter is None else access_of(charter)
+
+    @property
+    def mix(self) -> dict[str, float]:
+        """The training mix: the weight of each listed dataset, by id."""
+        charter = None if self.charter is None else self.charter.charter
+        return {} if charter is None else mix_of(charter)
+
+    @property
+    def hosts_note(self) -> str:
+        return (
+            f"; in {self.name} only trusted nodes and hosts with a governor's credential count: "
+            "give them more --memory, or add one with `p2pnet propose --add-trusted MACHINE` or "
+            "`p2pnet trust issue MACHINE`"
+        )
+
+    @property
+    def _not_found(self) -> str:
+        return f"the charter of the community {self.community_id} has not been found yet"
+
+    # Peers
+
+    def may_store(self, member: gossip_pb2.Advert) -> bool:
+        return member.peer_id in self.trusted
+
+    def may_host(self, member: Member, now_ms: int) -> bool:
+        return self.may_compute(member.peer_id, member.credentials, now_ms)
+
+    def may_compute(self, peer_id: str, credentials: Sequence[bytes], now_ms: int) -> bool:
+        """Whether a peer may host VNodes and see prompts: it is trusted, or a governor vouches."""
+        if peer_id in self.trusted:
+            return True
+        vouching = authorities_of(credentials, peer_id, now_ms)
+        return peer_id not in self.revoked and any(key in self.governors for key in vouching)
+
+    def relies_on(self, peer_id: str) -> bool:
+        return peer_id in self.trusted
+
+    def governors_of(self, access: Access) -> tuple[str, ...]:
+        """The charter may be newer than its copy in a network's log."""
+        return self.governors
+
+    def may_continue(self, signed: common_pb2.Signed, peer_ids: Sequence[str]) -> bool:
+        """A governor may read an ended network's states, since its log may have no quorum."""
+        if self.why_excluded(signed) or not any(key in self.governors for key in peer_ids):
+            return False
+        return not self.is_current(open_manifest(signed))
+
+    # Networks and datasets
+
+    def why_unlisted(self, network_id: str, owner: bytes) -> str:
+        if self.charter is None:
+            return self._not_found
+        return why_unlisted(self.charter, self.community_id, network_id, owner)
 
     def why_excluded(self, signed: common_pb2.Signed) -> str:
         """Why the network with this verified manifest is not the community's; "" if it is.
@@ -85,7 +164,7 @@ class Community:
         see `is_current`.
         """
         if self.charter is None:
-            return f"the charter of the community {self.community_id} has not been found yet"
+            return self._not_found
         manifest = records_pb2.Manifest.FromString(signed.payload)
         is_listed = self.charter.lists(network_id_of(signed), manifest.owner)
         if manifest.community == self.community_id and is_listed:
@@ -95,34 +174,95 @@ class Community:
             f"{manifest.name} is not one of them"
         )
 
+    def why_ended(self, signed: common_pb2.Signed) -> str:
+        manifest = records_pb2.Manifest.FromString(signed.payload)
+        if (why := self.why_excluded(signed)) or self.is_current(manifest):
+            return why
+        return (
+            f"{manifest.name} is still on the former trusted nodes: unless it is being moved now, "
+            "a governor must run `p2pnet charter migrate`"
+        )
+
+    why_not_run = why_ended
+
     def is_current(self, manifest: records_pb2.Manifest) -> bool:
         """Whether a network runs on the nodes that are trusted now. Otherwise it has ended.
 
         The generation keeps an ended network from returning when the same nodes are trusted again.
         """
-        is_same_generation = manifest.generation == self.terms.generation
+        is_same_generation = manifest.generation == self.generation
         return is_same_generation and tuple(manifest.orchestrators) == self.trusted
 
     def runs_release(self, signed: common_pb2.Signed, release: records_pb2.Release) -> bool:
         """Whether the network with this verified manifest runs a release on the trusted nodes."""
-        is_current = self.is_current(records_pb2.Manifest.FromString(signed.payload))
-        return is_current and not self.why_excluded(signed) and is_release(release, signed)
+        return not self.why_ended(signed) and is_release(release, signed)
 
-    def may_compute(self, peer_id: str, credentials: Sequence[bytes], now_ms: int) -> bool:
-        """Whether a peer may host VNodes and see prompts: it is trusted, or a governor vouches."""
-        if peer_id in self.trusted:
-            return True
-        vouching = authorities_of(credentials, peer_id, now_ms)
-        return peer_id not in self.revoked and any(key in self.governors for key in vouching)
+    def release_named(self, name: str) -> str:
+        """Turns NAME, NAME@vNUMBER or NAME@STEP into the same with the id; "" for other names."""
+        for prefix in (self.name, self.community_id):
+            if name == prefix or name.startswith(f"{prefix}@"):
+                return self.community_id + name.removeprefix(prefix)
+        return ""
 
+    def is_by_governor(self, dataset: OpenDataset) -> bool:
+        """Whether a current governor registered a dataset."""
+        return keys.peer_id_of(dataset.about.owner) in self.governors
 
-@lru_cache(maxsize=4)
-def open_community(community_id: str, charter: bytes) -> Community | None:
-    """Parses what a node reports as its community; `charter` is empty until it is found.
+    def accepts(self, dataset: OpenDataset) -> bool:
+        return self.is_by_governor(dataset) or dataset.dataset_id in self.mix
 
-    Raises:
-        ForgedError, MalformedError: see `open_service`.
-    """
-    if not community_id:
-        return None
-    return Community.of(open_service(parse_signed(charter))) if charter else Community(community_id)
+    # Submitting
+
+    def check_found(self) -> None:
+        if self.charter is None:
+            raise UsageError(
+                f"{self._not_found}: try again when this node has reached one of its members"
+            )
+
+    def check_submitter(self, peer_id: str) -> None:
+        self.check_found()
+        if peer_id not in self.governors:
+            raise UsageError(
+                f"only the governors of {self.name} may submit networks to it, and you are not "
+                "one: ask a governor, or start a swarm of your own with another --data-dir"
+            )
+
+    def check_access(self, given: Mapping[str, object]) -> None:
+        decided = self.access
+        wanted = decided.changed(given)
+        for use in USES:
+            if getattr(wanted, use) != getattr(decided, use):
+                raise UsageError(
+                    f"the charter of {self.name} decides who may {use} ({getattr(decided, use)}): "
+                    f"leave out --{use} and the spec's `access`, or change it with `p2pnet propose "
+                    f"--{use}`"
+                )
+
+    def check_round_check(self, check: str) -> None:
+        if check not in ("", self.terms.check):
+            raise UsageError(
+                f"the charter of {self.name} decides how rounds are verified "
+                f"({self.terms.check}): leave out `check`, or change it with `p2pnet propose "
+                "--check`"
+            )
+
+    def preset_terms(self, terms: Terms, orchestrator: str, state_url: str) -> Terms:
+        name, trusted = self.name, self.trusted
+        if terms.allow and set(terms.allow) != set(trusted):
+            raise UsageError(
+                f"the networks of {name} are orchestrated by all its trusted nodes, and only by "
+                "them: leave out --allow"
+            )
+        if orchestrator and orchestrator not in trusted:
+            raise UsageError(
+                f"{orchestrator} is not a trusted node of {name}: leave out --orchestrator, or "
+                "name one that `p2pnet charter show` lists"
+            )
+        if state_url:
+            raise UsageError(
+                f"the networks of {name} keep their logs and states on its trusted nodes, not in "
+                f"{state_url}: `p2pnet export` makes a copy elsewhere"
+            )
+        return replace(
+            terms, allow=trusted, community=self.community_id, generation=self.generation
+        )

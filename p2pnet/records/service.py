@@ -374,19 +374,23 @@ class ServiceTracker:
 
     def serves(self, network_id: str, owner: bytes) -> str:
         """The `Serves` of a peer that pins this service."""
-        service = self.service
-        if service is None:
+        if self.service is None:
             return (
                 f"this peer serves only the service {self.service_id}, whose manifest it has not "
                 "found yet: until then it accepts no networks"
             )
-        if service.lists(network_id, owner):
-            return ""
-        return (
-            f"this peer serves only the service {service.name} ({self.service_id}), whose version "
-            f"{service.version} does not list the network {network_id}: ask its governors, or "
-            "use peers without a service"
-        )
+        return why_unlisted(self.service, self.service_id, network_id, owner)
+
+
+def why_unlisted(service: Service, service_id: str, network_id: str, owner: bytes) -> str:
+    """Why a peer that pins `service_id`, and has this version, refuses a network, if it does."""
+    if service.lists(network_id, owner):
+        return ""
+    return (
+        f"this peer serves only the service {service.name} ({service_id}), whose version "
+        f"{service.version} does not list the network {network_id}: ask its governors, or "
+        "use peers without a service"
+    )
 
 
 def to_json(service: Service) -> dict[str, Any]:

@@ -32,9 +32,8 @@ from p2pnet.log.permissions import Permissions
 from p2pnet.log.trusted_nodes import trusted_nodes
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.records.access import EXPORT
-from p2pnet.records.community import Community
 from p2pnet.records.keyspace import network_key
-from p2pnet.records.manifest import network_id_of, open_manifest
+from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, kept_pb2
 
 logger = logging.getLogger(__name__)
@@ -148,7 +147,7 @@ class BlobAccess:
     async def _check(
         self, digest: bytes, network_id: str, manifest: common_pb2.Signed, caller: Caller
     ) -> None:
-        if may_continue(self._swarm.community(), manifest, caller):
+        if self._swarm.policy().may_continue(manifest, caller.peer_ids):
             return None
         rights = await self._read(network_id, manifest, self._swarm.now() - RIGHTS_FRESH_S)
         with suppress(RefusedError):
@@ -192,14 +191,6 @@ class BlobAccess:
             return ()
         record = network_record_in(found)
         return () if record is None else tuple(record.keepers)
-
-
-def may_continue(community: Community | None, manifest: common_pb2.Signed, caller: Caller) -> bool:
-    """Whether a governor asks for an ended network's state, whose log may have no quorum."""
-    if community is None or community.why_excluded(manifest):
-        return False
-    is_governor = any(key in community.governors for key in caller.peer_ids)
-    return is_governor and not community.is_current(open_manifest(manifest))
 
 
 def _load(path: Path) -> dict[str, common_pb2.Signed]:

@@ -32,7 +32,7 @@ class BlobDownloads:
 
     def turn(self, ref: common_pb2.BlobRef) -> AbstractAsyncContextManager[None]:
         """Makes a second download of a blob in chunks wait for the first."""
-        if not is_shared(ref, self._swarm.community(), self._swarm.keypair.peer_id):
+        if not is_shared(ref, self._swarm.policy().trusted, self._swarm.keypair.peer_id):
             return nullcontext()
         return self._locks.setdefault(ref.digest, asyncio.Lock())
 
@@ -54,14 +54,14 @@ class BlobDownloads:
             is_unreadable: it may be on this disk, so it does not count as lost.
             bytes_max: as for `BlobService.hold`; such a blob is fetched only from its holders.
         """
-        community, me = self._swarm.community(), self._swarm.keypair.peer_id
-        if community is not None and is_shared(ref, community, me) and not bytes_max:
+        trusted, me = self._swarm.policy().trusted, self._swarm.keypair.peer_id
+        if is_shared(ref, trusted, me) and not bytes_max:
 
             def serves() -> bool:
                 return is_public and not self._server.is_paused()
 
             download = ChunkDownload(
-                self._swarm, me, ref, network_id, community.trusted, self.history, serves
+                self._swarm, me, ref, network_id, trusted, self.history, serves
             )
             if is_public:
                 self._server.downloads[ref.digest] = download

@@ -138,8 +138,7 @@ class BlobServer:
     # The tracker
 
     def _is_trusted(self) -> bool:
-        community = self._swarm.community()
-        return community is not None and self._swarm.keypair.peer_id in community.trusted
+        return self._swarm.keypair.peer_id in self._swarm.policy().trusted
 
     async def _track(self, request: TrackRequest, caller: Caller) -> TrackReply:
         if not self._is_trusted():

@@ -20,7 +20,6 @@ from p2pnet.base.keys import short
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError, UnreachableError
 from p2pnet.hops.refusals import clip
 from p2pnet.net.rpc.channel import Stream
-from p2pnet.records.community import Community
 from p2pnet.storage import transfers
 from p2pnet.storage.chunk_file import ChunkFile, chunk_count
 from p2pnet.storage.chunk_picker import ChunkPicker, from_bitmap, indexes, to_bitmap
@@ -62,11 +61,10 @@ class Swarm(Protocol):
         """Whether a new call to a peer would go through a relay."""
 
 
-def is_shared(ref: common_pb2.BlobRef, community: Community | None, me: str) -> bool:
+def is_shared(ref: common_pb2.BlobRef, trusted: Sequence[str], me: str) -> bool:
     """Whether a blob is fetched in chunks. Trusted nodes copy from each other without queueing."""
-    if community is None or chunk_count(ref.size_bytes) <= SMALL_CHUNKS:
-        return False
-    return me not in community.trusted and any(peer in community.trusted for peer in ref.holders)
+    is_large = chunk_count(ref.size_bytes) > SMALL_CHUNKS
+    return is_large and me not in trusted and any(peer in trusted for peer in ref.holders)
 
 
 class ChunkDownload:

@@ -27,8 +27,6 @@ from p2pnet.records.charter import LAPSE_MS_MAX
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, OpenDataset, open_dataset, open_drop
 from p2pnet.records.manifest import TRUSTED_MAX
-from p2pnet.records.service import Serves, serves_all
-from p2pnet.records.training_mix import is_accepted, training_mix
 from p2pnet.storage import contributions
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.dataset_service import KEEP_TIMEOUT_S, DatasetService
@@ -73,13 +71,10 @@ class CommunityDatasets(DatasetService):
         file: Path | None = None,
         *,
         enabled: bool = True,
-        serves: Serves = serves_all,
         state_url: str = "",
     ) -> None:
         """Raises LocalError if a file is damaged."""
-        super().__init__(
-            swarm, blobs, directory, enabled=enabled, serves=serves, state_url=state_url
-        )
+        super().__init__(swarm, blobs, directory, enabled=enabled, state_url=state_url)
         self._file, self._saving = file, asyncio.Lock()
         self._statuses = {} if file is None else _load(file)
         self._saved = self._serialized()
@@ -98,8 +93,8 @@ class CommunityDatasets(DatasetService):
 
     def _as_trusted(self) -> Community:
         """This node's community. Raises RefusedError unless this node stores its datasets."""
-        community = self._swarm.community()
-        if community is None or self._swarm.keypair.peer_id not in community.trusted:
+        community, me = self._swarm.policy(), self._swarm.keypair.peer_id
+        if not isinstance(community, Community) or me not in community.trusted:
             raise RefusedError("only a community's trusted nodes store its data", code=NOT_GRANTED)
         if not self._enabled:
             raise RefusedError("this peer contributes no storage", code=NO_MEMORY)
@@ -111,7 +106,7 @@ class CommunityDatasets(DatasetService):
         Another trusted node has applied the member's limit to what is not an upload.
         """
         name = status.dataset_id
-        if name in self._dropped and name not in training_mix(community):
+        if name in self._dropped and name not in community.mix:
             raise RefusedError("this dataset was deleted", code=CLOSED)
         if is_upload and 0 < contributions.deleted_at_ms(status) < wall_ms():
             raise RefusedError("this dataset has expired: check the clock", code=CLOSED)
@@ -137,8 +132,8 @@ class CommunityDatasets(DatasetService):
         hands_over = any((community.community_id, peer) in self._were_trusted for peer in proven)
         return (
             peer_id_of(dataset.about.owner) in proven
-            or dataset.dataset_id in training_mix(community)
-            or (hands_over and is_accepted(community, dataset))
+            or dataset.dataset_id in community.mix
+            or (hands_over and community.accepts(dataset))
         )
 
     def _is_pending(self, community: Community, name: str) -> bool:
@@ -201,7 +196,7 @@ class CommunityDatasets(DatasetService):
     async def _list(
         self, request: data_pb2.ListDatasetsRequest, caller: Caller
     ) -> data_pb2.ListDatasetsReply:
-        if (community := self._swarm.community()) is None:
+        if not isinstance(community := self._swarm.policy(), Community):
             return await super()._list(request, caller)
         reply, known = data_pb2.ListDatasetsReply(), dict.fromkeys(request.known)
         for name, dataset in self._kept.items():
@@ -217,7 +212,7 @@ class CommunityDatasets(DatasetService):
         return reply
 
     async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
-        if self._swarm.community() is None:
+        if not isinstance(self._swarm.policy(), Community):
             return await super()._keep(request, caller)
         community, dataset = self._as_trusted(), open_dataset(request.dataset)
         name = dataset.dataset_id
@@ -262,16 +257,16 @@ class CommunityDatasets(DatasetService):
         )
         if _is_governor(community, caller) and not request.proposed_until_ms:
             # A governor recovers it from nodes that are no longer trusted.
-            status.by_governor |= not is_accepted(community, dataset)
+            status.by_governor |= not community.accepts(dataset)
             holders = request.holders[:TRUSTED_MAX]
-        elif not (is_accepted(community, dataset) and self._may_bring(community, dataset, caller)):
+        elif not (community.accepts(dataset) and self._may_bring(community, dataset, caller)):
             raise RefusedError("the dataset's shards were not uploaded", code=BAD_REQUEST)
         return await self._fetch(community, dataset, status, holders)
 
     async def _give_up(self, drop: common_pb2.Signed) -> None:
-        (name, signer), community = open_drop(drop), self._swarm.community()
+        (name, signer), community = open_drop(drop), self._swarm.policy()
         dataset = self._kept.get(name)
-        if community is None or dataset is None:
+        if not isinstance(community, Community) or dataset is None:
             return await super()._give_up(drop)
         if community.charter is None:
             raise RefusedError("this peer has not found its community's charter yet")
@@ -298,7 +293,7 @@ class CommunityDatasets(DatasetService):
     def _status_of(self, community: Community, dataset: OpenDataset) -> DatasetStatus | None:
         """A stored dataset's current status; None if it is not the community's."""
         name, now_ms = dataset.dataset_id, wall_ms()
-        if name not in self._statuses and is_accepted(community, dataset):
+        if name not in self._statuses and community.accepts(dataset):
             self._statuses[name] = contributions.new_status(community, dataset, "", now_ms)
         if (status := self._statuses.get(name)) is not None:
             contributions.review(community, status, dataset, now_ms)
@@ -365,8 +360,8 @@ class CommunityDatasets(DatasetService):
 
     async def _announce(self, dataset: OpenDataset) -> None:
         """Leaves out what no governor has asked for, so that members cannot flood the DHT."""
-        name, community = dataset.dataset_id, self._swarm.community()
-        if community is None:
+        name, community = dataset.dataset_id, self._swarm.policy()
+        if not isinstance(community, Community):
             await super()._announce(dataset)
         elif name not in self._announced and (
             not self._is_pending(community, name) or self._statuses[name].proposed_until_ms
@@ -387,7 +382,7 @@ class CommunityDatasets(DatasetService):
     # Maintenance
 
     async def _maintain(self) -> None:
-        if (community := self._swarm.community()) is None:
+        if not isinstance(community := self._swarm.policy(), Community):
             return await super()._maintain()
         if community.charter is None:
             return None
@@ -460,7 +455,7 @@ class CommunityDatasets(DatasetService):
             await self._fetch(community, dataset, status, [holder])
         except P2PNetError as error:
             name, is_full = dataset.dataset_id, isinstance(error, ResourceError)
-            if is_full and is_accepted(community, dataset) and name not in self._warned:
+            if is_full and community.accepts(dataset) and name not in self._warned:
                 keep_latest(self._warned, name, None, contributions.ACCEPTED_MAX)
                 logger.warning("this trusted node lacks the dataset %s: %s", name, error)
 
@@ -476,9 +471,9 @@ class CommunityDatasets(DatasetService):
                 continue
             lacking = [peer for peer in held if name not in held[peer]]
             is_safe = 2 * (len(held) - len(lacking)) > len(community.trusted)
-            if is_safe or (name in dropped and name not in training_mix(community)):
+            if is_safe or (name in dropped and name not in community.mix):
                 await self._delete(dataset)
-            elif is_accepted(community, dataset):
+            elif community.accepts(dataset):
                 await self._offer(dataset, lacking)
 
     async def _offer(self, dataset: OpenDataset, peers: Sequence[str]) -> None:

@@ -12,7 +12,6 @@ from p2pnet.base.keys import peer_id_of
 from p2pnet.base.units import format_size
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.records.training_mix import is_by_governor, training_mix
 from p2pnet.v1.data_pb2 import DatasetStatus
 
 PENDING_MS = 30 * 86400 * 1000
@@ -41,8 +40,8 @@ def review(community: Community, status: DatasetStatus, dataset: OpenDataset, no
 
     A former governor's datasets stay, because networks need them: tokenizers are datasets.
     """
-    status.by_governor |= is_by_governor(community, dataset)
-    if status.dataset_id in training_mix(community):
+    status.by_governor |= community.is_by_governor(dataset)
+    if status.dataset_id in community.mix:
         status.expires_at_ms = status.proposed_until_ms = 0
     elif status.by_governor:
         status.expires_at_ms = dataset.about.expires_at_ms
@@ -58,7 +57,7 @@ def deleted_at_ms(status: DatasetStatus) -> int:
 
 def pending(community: Community, statuses: Iterable[DatasetStatus]) -> list[DatasetStatus]:
     """The members' datasets that the charter does not list."""
-    listed = training_mix(community)
+    listed = community.mix
     return [each for each in statuses if not (each.by_governor or each.dataset_id in listed)]
 
 
@@ -103,7 +102,7 @@ def why_over_total(others: Collection[DatasetStatus], new: DatasetStatus, disk_b
 
 def why_not_dropped(community: Community, status: DatasetStatus, signer: str, now_ms: int) -> str:
     """Why `signer` may not delete a dataset; "" if it may."""
-    if status.dataset_id in training_mix(community):
+    if status.dataset_id in community.mix:
         return (
             f"it is in the training mix of {community.name}: a governor must first `p2pnet propose "
             f"--remove-data {status.dataset_id}`"

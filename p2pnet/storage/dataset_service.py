@@ -29,7 +29,6 @@ from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop
 from p2pnet.records.keyspace import by_distance, dataset_key
 from p2pnet.records.record import DATASET, OwnRecords
-from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.background_fetch import BackgroundFetcher
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.datasets_in_use import DatasetsInUse, Use
@@ -68,7 +67,6 @@ class DatasetService:
         directory: Path,
         *,
         enabled: bool = True,
-        serves: Serves = serves_all,
         state_url: str = "",
     ) -> None:
         """Loads the stored datasets; raises LocalError if a file is damaged."""
@@ -76,7 +74,6 @@ class DatasetService:
         self._blobs = blobs
         self._directory = directory
         self._enabled = enabled
-        self._serves = serves
         self._kept: dict[str, OpenDataset] = {}
         # Datasets from before a restart that may lack shards, and whether that was logged.
         self._suspect: dict[str, bool] = {}
@@ -172,7 +169,7 @@ class DatasetService:
     def _why_refused(self, dataset: OpenDataset) -> str:
         if not self._enabled:
             return "this peer contributes no storage"
-        if why := self._serves(dataset.dataset_id, dataset.about.owner):
+        if why := self._swarm.policy().why_unlisted(dataset.dataset_id, dataset.about.owner):
             return why
         if dataset.dataset_id in self._busy or len(self._kept) >= STORED_DATASETS_MAX:
             return "this peer is busy with datasets"

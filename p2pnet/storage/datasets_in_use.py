@@ -72,18 +72,18 @@ class DatasetsInUse:
         return uses
 
     async def _read(self, network_id: str, listings: Listings) -> _Log:
-        known, community = self._logs.get(network_id, _Log(0)), self._swarm.community()
+        known, policy = self._logs.get(network_id, _Log(0)), self._swarm.policy()
         if known.next_slot >= listings[0][1].next_slot:
             return known
         try:
             history = await read_from_any(self._swarm, network_id, [peer for peer, _ in listings])
         except RemoteError as error:
-            if community is not None:
+            if not policy.serves_strangers:
                 raise
             logger.info("the log of network %s is ignored: %s", network_id, error)
             return known  # any member can list a log, and must not block all deletion by that
         signed, manifest = history.manifest, history.parsed_manifest
-        is_current = community and signed and not community.why_excluded(signed)
+        is_current = policy.charter and signed and not policy.why_excluded(signed)
         ends = manifest.predecessors if manifest and is_current else ()
         return _Log(history.next_slot, tuple(_uses_in(history)), tuple(ends))
 

@@ -148,8 +148,7 @@ class GarbageCollector:
         return bool(self._needs.without_owner()) or not all(active.get(owner) for owner in owners)
 
     def _is_trusted(self) -> bool:
-        community = self._swarm.community()
-        return community is not None and self._swarm.keypair.peer_id in community.trusted
+        return self._swarm.keypair.peer_id in self._swarm.policy().trusted
 
     async def _is_active(self, owner: str) -> bool:
         """Whether the DHT lists a network or dataset, and no log replica reports it closed."""
@@ -189,9 +188,9 @@ class GarbageCollector:
 
     async def _continued(self, logs: Mapping[str, Listings]) -> dict[str, None]:
         """The community's networks that have a successor, and so have ended for good."""
-        community = self._swarm.community()
+        policy = self._swarm.policy()
         found: dict[str, None] = {}
-        if community is None or not community.terms.generation:
+        if not policy.generation:
             return found
         for network_id, listings in logs.items():
             with suppress(RemoteError):
@@ -199,7 +198,7 @@ class GarbageCollector:
                     replicas = [replica for replica, _ in listings]
                     signed = (await read_from_any(self._swarm, network_id, replicas)).manifest
                     keep_latest(self._manifests, network_id, signed, READ_LOGS_MAX)
-                if signed and not community.why_excluded(signed):
+                if signed and not policy.why_excluded(signed):
                     found |= dict.fromkeys(open_manifest(signed).predecessors)
         return found
 
@@ -272,12 +271,11 @@ class GarbageCollector:
 async def all_logs(swarm: Peers) -> dict[str, Listings]:
     """Lists all members' logs, by network; raises UnreachableError without a majority.
 
-    In a community only the trusted nodes count, and this node.
+    Only the peers count that the policy relies on, and this node.
     """
-    members = [member.peer_id for member in swarm.members() if member.alive]
-    if (community := swarm.community()) is not None:
-        counted = {*community.trusted, swarm.keypair.peer_id}
-        members = [peer_id for peer_id in members if peer_id in counted]
+    policy, me = swarm.policy(), swarm.keypair.peer_id
+    alive = (member.peer_id for member in swarm.members() if member.alive)
+    members = [peer_id for peer_id in alive if policy.relies_on(peer_id) or peer_id == me]
     replies = await _list_logs(swarm, members)
     if 2 * len(replies) <= len(members):
         raise UnreachableError(f"only {len(replies)} of {len(members)} members answer")

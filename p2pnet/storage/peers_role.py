@@ -20,8 +20,8 @@ from p2pnet.net.rpc.channel import Stream
 from p2pnet.node.context import NodeContext
 from p2pnet.node.discovery import DHT_TIMEOUT_S
 from p2pnet.node.roles import Role, Roles
-from p2pnet.records.community import Community
 from p2pnet.records.credentials import authorities_of
+from p2pnet.records.policy import Policy
 from p2pnet.records.record import OpenRecord
 from p2pnet.storage.transfers import Transfers
 from p2pnet.v1 import Asks, ReplyT, common_pb2, vnode_pb2
@@ -53,8 +53,8 @@ class PeersRole(Transfers, Role, Peers):
             self._views = members, tuple(map(view_of, members))
         return self._views[1]
 
-    def community(self) -> Community | None:
-        return self._node.community()
+    def policy(self) -> Policy:
+        return self._node.policy()
 
     def member_record(self) -> common_pb2.Signed | None:
         me = self.keypair.peer_id
@@ -96,7 +96,7 @@ class PeersRole(Transfers, Role, Peers):
         await self._on_trio(self._unpublish, key)
 
     async def provide(self, key: bytes) -> None:
-        if self.community() is None:  # its volunteers would store a hint for every VNode
+        if self.policy().serves_strangers:  # else volunteers would store a hint for every VNode
             await self._on_trio(self._node.dht.provide, key)
 
     def emit(self, event: str, **fields: Any) -> None:

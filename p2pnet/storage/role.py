@@ -25,7 +25,6 @@ class StorageRole(Role):
             directory / "datasets",
             directory / "dataset_statuses",
             enabled=not config.client and config.memory_bytes != 0,
-            serves=lambda network_id, owner: node.policy.hosts(network_id, owner),
             state_url=config.state_url,
         )
         self._cache = VolunteerCache(swarm, self.blobs, self._datasets.held)

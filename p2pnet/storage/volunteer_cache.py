@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import P2PNetError
 from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.log.replication.single_replica import read_from_any
-from p2pnet.records.community import Community
 from p2pnet.records.keyspace import dataset_key
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.referenced_states import needed_states
@@ -61,14 +60,12 @@ class VolunteerCache:
 
     async def evict(self) -> None:
         """Deletes what is no longer needed. Only that costs requests, mostly once."""
-        community, swarm = self._swarm.community(), self._swarm
-        if community is None or community.charter is None:
-            return
-        if may_compute(swarm, swarm.keypair.peer_id, wall_ms()):
+        policy, swarm = self._swarm.policy(), self._swarm
+        if policy.charter is None or may_compute(swarm, swarm.keypair.peer_id, wall_ms()):
             return
         used_at, now, blobs = self._blobs.last_uses(), swarm.now(), self._blobs
         self._ask_at = {owner: at for owner, at in self._ask_at.items() if owner in used_at}
-        release = community.release or Release()
+        release = policy.release or Release()
         kept = {*self._held(), blobs.own_release, release.network_id}
         for owner in sorted(used_at.keys() - kept, key=lambda name: (-used_at[name], name)):
             if owner == release.of:
@@ -80,7 +77,7 @@ class VolunteerCache:
                 continue
             self._ask_at[owner] = now + DELETE_RETRY_S
             try:
-                is_spare = await self._is_spare(community, owner, unused_s)
+                is_spare = await self._is_spare(policy.trusted, owner, unused_s)
             except P2PNetError as error:
                 logger.info("the blobs of %s stay for now: %s", owner, error)
                 continue
@@ -88,13 +85,13 @@ class VolunteerCache:
                 logger.info("deleting the blobs of %s, which this node no longer needs", owner)
                 await blobs.discard(owner)
 
-    async def _is_spare(self, community: Community, owner: str, unused_s: float) -> bool:
+    async def _is_spare(self, trusted: Sequence[str], owner: str, unused_s: float) -> bool:
         """Whether a dataset or network can go, since the trusted nodes have it."""
         swarm = self._swarm
         records = await swarm.find_records(dataset_key(owner), timeout_s=SLOW_LOOKUP_S)
-        if any(record.author in community.trusted for record in records):
+        if any(record.author in trusted for record in records):
             return unused_s >= DATA_KEPT_S
-        history = await read_from_any(swarm, owner, community.trusted)
+        history = await read_from_any(swarm, owner, trusted)
         if not self._blobs.last_trained:  # after a restart: the network with the newest blobs
             self._blobs.last_trained = owner
             del self._ask_at[owner]

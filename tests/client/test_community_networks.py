@@ -25,10 +25,10 @@ from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.governed import governed
-from p2pnet.orchestrator import controller_shell
 from p2pnet.records import credentials
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, open_manifest
+from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.vnode.hosting.tenancy_shell import why_untrusted_hosts
 from p2pnet.vnode.state import PARAM, encode_state
 
@@ -240,7 +240,7 @@ async def test_host_refuses_a_claim_that_names_an_untrusted_host(
         vouch_for(swarm, "x", 100)
         assert not why(hosts)
 
-        monkeypatch.setattr(controller_shell, "eligible", lambda members, *_: members)
+        monkeypatch.setattr(Community, "may_host", lambda *_: True)
         swarm["x"].credentials = ()
         with pytest.raises(UsageError, match="cannot be placed"):
             await submit(session, "", name="spread", hosts_min=3)
@@ -261,8 +261,8 @@ async def test_hosts_free_an_ended_network_without_its_orchestrator(tmp_path: Pa
 
 
 class Outsider(MemorySession):
-    def joined(self) -> None:
-        return None
+    def joined(self) -> Policy:
+        return OPEN_SWARM
 
 
 async def test_outsider_neither_takes_nor_shadows_a_name(tmp_path: Path) -> None:

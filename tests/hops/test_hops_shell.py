@@ -307,7 +307,7 @@ async def test_streams_per_caller_are_limited(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_one_subnet_cannot_use_up_a_hosts_requests_with_many_keys() -> None:
-    server = HopsServer(echo, lambda request: 1 << 26, in_community=lambda: True)
+    server = HopsServer(echo, lambda request: 1 << 26, limits_groups=lambda: True)
     flood = [server._quotas(Caller(f"key{n}", 5, ip_group="9.9.9.0/24"))[0] for n in range(100)]
     assert sum(room.take(EXCHANGES_MAX, 0) for room in flood) == 12
     assert sum(room.take(0, QUOTA_BYTES) for room in flood) == 2

@@ -291,7 +291,7 @@ def test_a_callers_share_is_well_below_half_of_all() -> None:
 def test_one_subnet_gets_the_whole_quota_only_outside_a_community(
     in_community: bool, quarters: int
 ) -> None:
-    server = HopsServer(print, len, in_community=lambda: in_community)
+    server = HopsServer(print, len, limits_groups=lambda: in_community)
     rooms = [server._quotas(Caller(peer, 1.0, ip_group="10.0.0.0/24"))[0] for peer in "abcd"]
     assert sum(room.take(1, ALL_BYTES_MAX // 4) for room in rooms) == quarters
     other, _ = server._quotas(Caller("e", 1.0, ip_group="10.0.1.0/24"))

@@ -15,6 +15,7 @@ from p2pnet.net.rpc.methods import Caller
 from p2pnet.node.community.gate import CALLS, READS, ROUTES, CommunityGate, Who
 from p2pnet.records.community import Community
 from p2pnet.records.credentials import issue
+from p2pnet.records.policy import OPEN_SWARM
 from p2pnet.v1 import vnode_pb2
 
 ROOT = Path(__file__).parents[2]
@@ -36,7 +37,7 @@ def credentials_of(peer_id):
 
 
 def admitted(me, name, community=CLUB, has_runtime=True):
-    gate = CommunityGate(me, lambda: community, credentials_of, lambda: has_runtime)
+    gate = CommunityGate(me, lambda: community or OPEN_SWARM, credentials_of, lambda: has_runtime)
     found = set()
     for who, proven in CALLERS.items():
         first, *also = (me if peer_id == "me" else peer_id for peer_id in proven)
@@ -115,4 +116,4 @@ def test_only_hosts_may_send_hops_for_a_network_that_is_not_hosted_yet():
     with pytest.raises(RefusedError) as refused:
         gate.check_hop(request, stranger, False)
     assert refused.value.code == NOT_HOSTED
-    CommunityGate(TRUSTED, lambda: None, credentials_of).check_hop(request, stranger, False)
+    CommunityGate(TRUSTED, lambda: OPEN_SWARM, credentials_of).check_hop(request, stranger, False)

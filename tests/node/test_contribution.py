@@ -287,7 +287,9 @@ def test_only_trusted_nodes_can_replace_a_trusted_node() -> None:
         )  # fmt: skip
         members = [Member(key.peer_id, State.ALIVE, record(key), 0.0) for key in (other, volunteer)]
         community = new_community([key.peer_id for key in trusted]) if trusted else None
-        return MachineMonitor(lambda: substitutes(me.peer_id, members, community))().others
+        return MachineMonitor(
+            lambda: substitutes(me.peer_id, members, community.trusted if community else ())
+        )().others
 
     assert not would_pause([me])
     assert would_pause([me, other])

@@ -23,8 +23,8 @@ from p2pnet.client import Client
 from p2pnet.errors import CancelledByUs, UsageError
 from p2pnet.node import roles as roles_module
 from p2pnet.node.context import NodeContext
-from p2pnet.node.host_policy import load_policy
 from p2pnet.node.node_config import NodeConfig
+from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import Role, Roles
 from p2pnet.v1 import control_pb2
 from p2pnet.wiring import TABLE, Slot
@@ -270,4 +270,4 @@ def test_a_service_restriction_is_refused_without_governance(
 ) -> None:
     monkeypatch.setitem(TABLE["host policy"], "service", "p2pnet.features.deleted.policy:make")
     with pytest.raises(UsageError, match="install a complete p2pnet"):
-        load_policy("0" * 32)
+        load_source("0" * 32)

@@ -7,9 +7,10 @@ from communities import GOVERNOR, amended, new_community
 
 from p2pnet.base.keys import MANIFEST, KeyPair
 from p2pnet.errors import MalformedError
-from p2pnet.records.community import Community, open_community
+from p2pnet.records.community import Community
 from p2pnet.records.credentials import issue
 from p2pnet.records.manifest import open_manifest
+from p2pnet.records.policy import OPEN_SWARM, open_policy
 from p2pnet.v1.records_pb2 import Manifest
 
 STRANGER = KeyPair.from_seed(b"s" * 32)
@@ -80,9 +81,9 @@ def test_a_manifest_cannot_give_lasting_work_to_others(fields):
 
 def test_a_client_reads_the_community_that_its_node_reports():
     data = CLUB.charter.signed.SerializeToString(deterministic=True)
-    assert open_community(CLUB.community_id, data).trusted == CLUB.trusted
-    assert open_community(CLUB.community_id, b"") == Community(CLUB.community_id)
-    assert open_community("", b"") is None
+    assert open_policy(CLUB.community_id, data).trusted == CLUB.trusted
+    assert open_policy(CLUB.community_id, b"") == Community(CLUB.community_id)
+    assert open_policy("", b"") is OPEN_SWARM
 
 
 def test_ended_network_stays_ended_when_the_same_nodes_are_trusted_again():

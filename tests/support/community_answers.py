@@ -24,8 +24,8 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.log.frozen import Pin, states_digest
 from p2pnet.records import credentials
 from p2pnet.records.charter import content_of
-from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, open_manifest
+from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.proposals import open_list_or_proposal, ranks_by_key
 from p2pnet.records.record import SERVICE, OwnRecords
 from p2pnet.records.service import REVOKED, make_payload, sign
@@ -49,8 +49,8 @@ def graph_of(name: str) -> CompiledGraph:
 class Outsider(MemorySession):
     """A client that has not joined the community."""
 
-    def joined(self) -> Community | None:
-        return None
+    def joined(self) -> Policy:
+        return OPEN_SWARM
 
 
 @dataclass

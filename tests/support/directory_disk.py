@@ -8,7 +8,6 @@ from pathlib import Path
 from p2pnet.base.keys import KeyPair
 from p2pnet.hops.peers import Peers
 from p2pnet.log.replication.replica_shell import LogReplicaService
-from p2pnet.records.service import Serves
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.community_datasets import CommunityDatasets
@@ -40,7 +39,7 @@ class DirectoryDisk(Disk):
         """See `Disk`."""
         return LogReplicaService(key, self._path / "keeper", emit)
 
-    def datasets(self, swarm: Peers, blobs: BlobService, serves: Serves) -> DatasetService:
+    def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:
         """See `Disk`."""
         paths = self._path / "datasets", self._path / "dataset_statuses"
-        return CommunityDatasets(swarm, blobs, *paths, serves=serves, state_url=self._state_url)
+        return CommunityDatasets(swarm, blobs, *paths, state_url=self._state_url)

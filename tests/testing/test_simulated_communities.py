@@ -14,7 +14,7 @@ async def test_nodes_and_clients_join_a_community(tmp_path: Path) -> None:
         assert await MemorySession(swarm).community() is None
         community = swarm.found("a")
         late = swarm.add("c", ip="9.9.9.7")
-        assert late.community() == await MemorySession(swarm).community() == community
+        assert late.policy() == await MemorySession(swarm).community() == community
         assert community.trusted == (swarm["a"].peer_id,)
         assert swarm["a"].seen_at(late.peer_id) == "/ip4/9.9.9.7/tcp/4001"
         assert not late.serves("0" * 32, keypair_of("owner").public_key)

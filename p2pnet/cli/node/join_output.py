@@ -24,7 +24,7 @@ from p2pnet.errors import P2PNetError
 from p2pnet.net.multiaddr import is_loopback, is_private, parse
 from p2pnet.node.hardware import NEEDS_TORCH, can_compute, offered_cores
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
-from p2pnet.records.community import Community
+from p2pnet.records.policy import Policy
 from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
@@ -194,7 +194,7 @@ class JoinOutput(NodeListener):
             "new_network": info.starts_new_network,
             "device": info.device,
             "service": info.service,
-            "community": info.community and _community_row(info.community),
+            "community": _community_row(info.policy),
             "api": info.urls.get("api"),
             "dashboard": dashboard,
             "metrics": dashboard and f"{dashboard}/metrics",
@@ -214,12 +214,12 @@ class JoinOutput(NodeListener):
             yield f"It computes on {f'up to {cores} cores' if cores > 1 else 'one core'}."
         if not can_compute():
             yield f"It hosts nothing, since {NEEDS_TORCH}."
-        elif info.community is None:
+        elif not info.policy.community_id:
             yield _scope(info.service)
-        if info.community is None:
+        if not info.policy.community_id:
             yield from self._own_invitation(info.addrs)
         else:
-            yield f"It is a member of the community {info.community.name}, and works only for that."
+            yield f"It is a member of the community {info.policy.name}, and works only for that."
         if info.starts_new_network and _are_local(info.addrs):
             yield (
                 "For others to join from anywhere, forward two ports to this machine and give "
@@ -248,9 +248,9 @@ def _are_local(addrs: Sequence[str]) -> bool:
     return all(map(is_private, hosts)) and not all(map(is_loopback, hosts))
 
 
-def _community_row(community: Community) -> dict[str, str | None]:
-    name = None if community.charter is None else community.name
-    return {"charter": community.community_id, "name": name}
+def _community_row(policy: Policy) -> dict[str, str | None] | None:
+    name = None if policy.charter is None else policy.name
+    return {"charter": policy.community_id, "name": name} if policy.community_id else None
 
 
 def _scope(service: Mapping[str, Any] | None) -> str:

@@ -8,7 +8,7 @@ from p2pnet.client.connection import Connection
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.records.community import Community
+from p2pnet.records.policy import Policy
 from p2pnet.v1.control_pb2 import InfoRequest
 from p2pnet.v1.pnode_pb2 import HeldReleaseReply, HeldReleaseRequest
 
@@ -30,13 +30,13 @@ async def ask_own_node(connection: Connection, tokenizer: str = "") -> HeldRelea
     return HeldReleaseReply()
 
 
-async def held_log(connection: Connection, community: Community) -> History | None:
+async def held_log(connection: Connection, policy: Policy) -> History | None:
     """The log of the community's current release, if the user's node holds that."""
-    entries = (await ask_own_node(connection)).entries if community.release else ()
-    if community.release is None or not entries:
+    entries = (await ask_own_node(connection)).entries if policy.release else ()
+    if policy.release is None or not entries:
         return None
     history = History(parse_entry(entries[0]).network_id)
     for signed in entries:
         history.add(signed)
-    is_current = history.manifest and community.runs_release(history.manifest, community.release)
+    is_current = history.manifest and policy.runs_release(history.manifest, policy.release)
     return history if is_current else None

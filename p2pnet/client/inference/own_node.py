@@ -110,7 +110,7 @@ class LocalRelease:
 
     async def _load(self) -> dict[str, Place]:
         may_host = bool((await self._own_capabilities()).vnodes)
-        if may_host and is_superseded(await self._session.community(), self._network.manifest):
+        if may_host and is_superseded(await self._session.policy(), self._network.manifest):
             may_host = False  # its DHT records outlive its VNodes
         # Once prompts go elsewhere, they do not wait for the node again.
         until = loop_time() + (0.0 if self.why_not else LOADING_S)

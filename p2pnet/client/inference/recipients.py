@@ -18,7 +18,8 @@ from p2pnet.base.keys import short
 from p2pnet.client import signed_lists
 from p2pnet.client.connection import Connection
 from p2pnet.errors import RemoteError, UnreachableError
-from p2pnet.records.community import Community, open_community
+from p2pnet.records.community import Community
+from p2pnet.records.policy import OPEN_SWARM, Policy, open_policy
 from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
@@ -32,12 +33,12 @@ class Recipients:
     """The peers that may compute a network's answers. Runs on an asyncio loop.
 
     Args:
-        of: a network's verified manifest; or a community, for all of its networks.
+        of: a network's verified manifest; or a policy, for all of its networks.
     """
 
-    def __init__(self, connection: Connection, of: common_pb2.Signed | Community | None) -> None:
+    def __init__(self, connection: Connection, of: common_pb2.Signed | Policy | None) -> None:
         self._connection = connection
-        if isinstance(of, Community):
+        if isinstance(of, Policy):
             self._manifest = records_pb2.Manifest(community=of.community_id)
         else:
             self._manifest = records_pb2.Manifest.FromString(of.payload if of else b"")
@@ -52,11 +53,11 @@ class Recipients:
         """Whether the network belongs to a community. Otherwise any peer may answer."""
         return bool(self._manifest.community)
 
-    async def community(self) -> Community | None:
-        """The network's community, if it has one and its charter can be found."""
+    async def policy(self) -> Policy:
+        """The network's policy; the open one if its charter cannot be found."""
         if self.are_restricted:
             await self._refresh(CHARTER_FRESH_S)
-        return self._community
+        return self._community or OPEN_SWARM
 
     async def allow(self, peers: Iterable[str]) -> bool:
         """Whether all of these peers may receive inputs."""
@@ -94,7 +95,8 @@ class Recipients:
     async def _find_community(self, info: control_pb2.InfoReply) -> Community | None:
         """The network's community; None if the user is no member, and no peer has its charter."""
         wanted = self._manifest.community
-        joined = open_community(info.community, info.charter) if info.community == wanted else None
+        own = open_policy(info.community, info.charter)
+        joined = own if isinstance(own, Community) and info.community == wanted else None
         if joined is not None and joined.charter is not None:
             return joined
         try:

@@ -33,7 +33,7 @@ class OnDemand:
         if loop_time() < self._renew_at:
             return {}
         network, places = self._network, {}
-        if is_superseded(await self._recipients.community(), network.manifest):
+        if is_superseded(await self._recipients.policy(), network.manifest):
             await self._recipients.check_any_is_up()
             request = orchestrator_pb2.ResolveRequest(network_id=network.network_id)
             try:

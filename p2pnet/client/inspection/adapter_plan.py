@@ -75,8 +75,8 @@ async def plan_adapter(
     """
     original = await _find(session, name, context)
     model = original.imported_with(weights, context)
-    given, community = adaptation, await session.community()
-    adaptation = preset_adaptation(community, model.graph, given)
+    given = adaptation
+    adaptation = preset_adaptation(await session.policy(), model.graph, given)
     graph = with_adapters(model.graph, adaptation)
     if given.training_version is None:
         graph = await with_usual_version(session, graph, is_preset=adaptation != given)

@@ -21,7 +21,6 @@ from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import ForgedError, UsageError
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.records.training_mix import is_accepted, is_by_governor, training_mix
 from p2pnet.storage.contributions import deleted_at_ms
 from p2pnet.v1 import data_pb2
 
@@ -61,10 +60,10 @@ def _row(
     holders: Sequence[str],
     status: data_pb2.DatasetStatus,
 ) -> dict[str, Any]:
-    weight = training_mix(community).get(dataset.dataset_id)
+    weight = community.mix.get(dataset.dataset_id)
     return dataset_json(dataset, holders) | {
         "community": community.name,
-        "by_governor": is_by_governor(community, dataset),
+        "by_governor": community.is_by_governor(dataset),
         "in_mix": weight is not None,
         "weight": weight,
         "expires_at_ms": None if weight else deleted_at_ms(status) or None,
@@ -94,7 +93,7 @@ async def read_samples(session: Session, ref: str) -> dict[str, Any]:
     community = await session.community()
     return {
         "dataset_id": dataset.dataset_id,
-        "pending": community is not None and not is_accepted(community, dataset),
+        "pending": community is not None and not community.accepts(dataset),
         "unit": unit,
         "total": total,
         "shown": [

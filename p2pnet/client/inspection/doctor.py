@@ -92,8 +92,7 @@ def _system(name: str, release: str) -> Finding:
 
 async def compare_clocks(session: Session) -> ClockReport:
     """Compares this machine's clock with those of the running node's fellow members."""
-    info, community = await session.info(), await session.community()
-    trusted = community.trusted if community else ()
+    info, trusted = await session.info(), (await session.policy()).trusted
     hosts = [peer for peer in await session.hosting() if peer != info.peer_id]
     found = await read_clocks(session.call, hosts, trusted)
     return compare(found, wall_ms(), info.peer_id, trusted, info.clock_correction_ms)

@@ -12,6 +12,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import ALL, OFF
 from p2pnet.log.governed import governed
 from p2pnet.records.community import Community
+from p2pnet.records.policy import Policy, policy_of
 from p2pnet.v1.orchestrator_pb2 import StatusReply, VolunteersStatus
 
 PEERS_LISTED_MAX = 20
@@ -20,17 +21,17 @@ PEERS_LISTED_MAX = 20
 def verification_json(reply: StatusReply, graph: CompiledGraph) -> dict[str, Any]:
     """The keys of `p2pnet status --json` on verification."""
     by = governed(reply.access) if reply.HasField("access") else None
-    community = None if by is None else Community.of(by.newest)
-    graph = as_verified(community, graph)
-    if community is not None and graph.rounds:
-        verifiers = int(community.terms.verifiers)
+    policy = policy_of(None if by is None else by.newest)
+    graph = as_verified(policy, graph)
+    if isinstance(policy, Community) and graph.rounds:
+        verifiers = int(policy.terms.verifiers)
     elif graph.rounds:
         verifiers = int(graph.check_mode != OFF)
     else:
         verifiers = int(graph.check_mode != OFF and any(row.standby for row in reply.locations))
-    how = _how(graph, community, verifiers) if verifiers else _why_not(graph, community)
+    how = _how(graph, policy, verifiers) if verifiers else _why_not(graph, policy)
     return {
-        "community": None if community is None else community.community_id,
+        "community": policy.community_id or None,
         "check": graph.check_mode,
         "repeated": round(graph.repeated, 4),
         "verified": bool(verifiers),
@@ -75,24 +76,24 @@ def _volunteers(status: VolunteersStatus) -> dict[str, Any]:
     }
 
 
-def _how(graph: CompiledGraph, community: Community | None, verifiers: int) -> str:
+def _how(graph: CompiledGraph, policy: Policy, verifiers: int) -> str:
     share = "all" if graph.check_mode == ALL else f"at least {graph.repeated:.0%}"
     if not graph.rounds:
         return f"verified: another replica recomputes {share} of its steps"
-    if community is None:
+    if not policy.trusted:
         return f"verified: another peer replays {share} of the updates in its rounds"
     return (
-        f"verified by the charter of {community.name}: {counted(verifiers, 'other node')} must "
+        f"verified by the charter of {policy.name}: {counted(verifiers, 'other node')} must "
         f"reproduce {share} of the untrusted members' updates"
     )
 
 
-def _why_not(graph: CompiledGraph, community: Community | None) -> str:
+def _why_not(graph: CompiledGraph, policy: Policy) -> str:
     if graph.check_mode != OFF:
         return "not verified at present: no second host has a replica"
-    if community is not None:
+    if policy.trusted:
         return (
-            f"not verified: only the trusted nodes of {community.name}, and hosts with a "
+            f"not verified: only the trusted nodes of {policy.name}, and hosts with a "
             "governor's credential, compute it"
         )
     if not graph.trainable:

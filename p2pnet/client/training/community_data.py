@@ -22,7 +22,6 @@ from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.records.training_mix import is_accepted, training_mix
 
 logger = logging.getLogger(__name__)
 
@@ -34,10 +33,10 @@ async def mix_references(session: Session) -> list[str]:
         UsageError: there is no community, or its mix is empty.
         UnreachableError: no online trusted node has one of the datasets.
     """
-    if (community := await session.community()) is None:
+    if not isinstance(community := await session.policy(), Community):
         raise UsageError("name the data to train on, since only a community has a training mix")
     held, _ = await datasets.held_by_trusted(session, community)
-    if not (mix := training_mix(community)):
+    if not (mix := community.mix):
         raise UsageError(
             f"the training mix of {community.name} is empty: `p2pnet propose --add-data DATASET` "
             "adds to it, and a governor can name other data with --data"
@@ -68,7 +67,7 @@ async def check_sources(
         if part.stored_name is None:
             continue
         dataset, _ = await datasets.existing(session, part.stored_name)
-        if not is_accepted(community, dataset):
+        if not community.accepts(dataset):
             raise UsageError(
                 f"{dataset.about.name or dataset.dataset_id} was contributed by "
                 f"{short(peer_id_of(dataset.about.owner))} and is not in the training mix of "

@@ -25,7 +25,6 @@ from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.data.stored_records import holds_records
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageError
-from p2pnet.graph.community_presets import check_found
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
@@ -201,11 +200,11 @@ async def all_jobs(session: Session) -> list[dict[str, Any]]:
 
     names = {str(row["network_id"]): row["name"] for row in await session.networks()}
     rows = [row for row in (await ask_each(list(names), job)).values() if row is not None]
-    if not names and (community := await session.community()) is not None:
-        check_found(community)
-        if not await ask_each(community.trusted, partial(describe, session)):
+    if not names:
+        (policy := await session.policy()).check_found()
+        if policy.trusted and not await ask_each(policy.trusted, partial(describe, session)):
             raise UnreachableError(
-                f"the trusted nodes of {community.name} are offline, so its jobs are unknown and "
+                f"the trusted nodes of {policy.name} are offline, so its jobs are unknown and "
                 "none advances: try again when they are back"
             )
     if silent:

@@ -17,6 +17,7 @@ from p2pnet.data.fitting import fit_input, for_training, reads_tokens
 from p2pnet.data.labels import NAMELESS, Names, listed, reorder_columns
 from p2pnet.errors import UsageError
 from p2pnet.hops.tensors import Array
+from p2pnet.records.community import Community
 
 
 class NetworkData:
@@ -83,7 +84,7 @@ class NetworkData:
         Without a `max_length`, held-out data is in windows too: earlier feeders read only those.
         """
         network, graph = self.network, await self.network.graph()
-        if (community := await network.session.community()) is not None:
+        if isinstance(community := await network.session.policy(), Community):
             data = await self.open(data, held_out=held_out)
             await check_sources(network.session, community, network.owner(), data, graph)
             if data.parts[0][0] is not data and not reads_tokens(graph):

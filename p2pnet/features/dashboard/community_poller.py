@@ -29,7 +29,6 @@ from p2pnet.features.governance import communities, credits
 from p2pnet.features.governance.overview import overview
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import user_of
-from p2pnet.records.training_mix import training_mix
 from p2pnet.v1.gossip_pb2 import Advert
 
 LOCAL_EVERY_S = 2.0
@@ -161,7 +160,7 @@ class CommunityPoller:
 
     async def _data(self, community: Community) -> dict[str, Any]:
         """The datasets in the training mix and in open proposals, by id."""
-        wanted = [*training_mix(community), *self._proposed_data()]
+        wanted = [*community.mix, *self._proposed_data()]
         if not wanted:
             return {}
         held, statuses = await datasets.held_by_trusted(self._session, community)

@@ -19,7 +19,8 @@ from p2pnet.client.inference.recipients import GONE
 from p2pnet.client.session import Session
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard.community_status import HEADINGS, Observed, status_of
-from p2pnet.records.community import Community, open_community
+from p2pnet.records.community import Community
+from p2pnet.records.policy import open_policy
 from p2pnet.records.release_numbers import numbered
 from p2pnet.v1.control_pb2 import FiguresReply, FiguresRequest
 from p2pnet.v1.gossip_pb2 import Advert
@@ -50,7 +51,7 @@ class CommunityState:
             seen.figures = figures
             return status_of(seen)
         info = await self._session.info()
-        if (community := open_community(info.community, info.charter)) is None:
+        if not isinstance(community := open_policy(info.community, info.charter), Community):
             return None
         if self._seen is None or self._seen.community.community_id != community.community_id:
             self._seen = Observed(community)

@@ -14,9 +14,7 @@ from typing import Any
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import changes_text
 from p2pnet.features.governance.credits import shares_of
-from p2pnet.graph.community_presets import charter_access
 from p2pnet.records.community import Community
-from p2pnet.records.training_mix import training_mix
 from p2pnet.v1.gossip_pb2 import Advert
 
 CONTRIBUTORS_MAX = 100
@@ -38,8 +36,8 @@ def summary_of(
         "governors": [{"id": key, "name": names.get(key, "")} for key in community.governors],
         "threshold": community.charter.threshold,
         "trusted": [{"id": peer, "name": names.get(peer, "")} for peer in community.trusted],
-        **pick(charter_access(community).shown(), "infer export"),
-        "mix": list(training_mix(community).items()),
+        **pick(community.access.shown(), "infer export"),
+        "mix": list(community.mix.items()),
         "members": sum(each.community == community.community_id for each in offers.values()),
         "may_host": me in offers and community.may_compute(me, offers[me].credentials, now_ms),
     }

@@ -162,8 +162,7 @@ class DilocoWorker(RoundWorker):
 
     def _take_notice(self, notice: common_pb2.Notice, caller: str) -> None:
         """Keeps a trusted node's notice, even if this node cannot read that network."""
-        community = self._swarm.community()
-        if community is not None and caller in community.trusted:
+        if caller in self._swarm.policy().trusted:
             self._notice, self._noticed_at = common_pb2.Notice(), loop_time()
             for name in ("standing", "why", "advice"):
                 setattr(self._notice, name, printable(getattr(notice, name)[:NOTICE_CHARS_MAX]))

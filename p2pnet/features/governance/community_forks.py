@@ -15,11 +15,9 @@ from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import P2PNetError, RemoteError, UnreachableError, UsageError
 from p2pnet.features.governance import communities, succession
 from p2pnet.features.governance.dataset_copies import copy_datasets
-from p2pnet.graph.community_presets import charter_access
 from p2pnet.graph.compiler import from_json
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
-from p2pnet.records.training_mix import training_mix
 from p2pnet.v1.records_pb2 import Origin
 
 
@@ -48,8 +46,8 @@ async def fork(
     labels = await names.find(session, trained, graph)
     inherited = succession.inheritance(await history_of(session, trained), graph, step, wall_ms())
     inherited.ClearField("verdicts")  # they are the judgement of other trusted nodes
-    mix, terms = training_mix(original), original.terms
-    access = charter_access(original).shown()
+    mix, terms = original.mix, original.terms
+    access = original.access.shown()
     invitation = await communities.create(
         session, founder, name, check=terms.check, verifiers=terms.verifiers,
         terms=Changes(access=access, datasets=tuple(mix), weights=mix),

@@ -1,4 +1,4 @@
-"""The host policy of a node that has joined a community by its link."""
+"""The source of the policy of a node that has joined a community by its link."""
 
 from __future__ import annotations
 
@@ -7,31 +7,27 @@ from functools import partial
 
 from p2pnet.errors import UsageError
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import ServicePolicy
-from p2pnet.node.host_policy import MakePolicy
+from p2pnet.features.governance.service_policy import ServiceFollower
+from p2pnet.node.policy_source import MakeSource
 from p2pnet.records.community import Community
 
 logger = logging.getLogger(__name__)
 
 
-class CommunityPolicy(ServicePolicy):
+class CommunityFollower(ServiceFollower):
     """Follows a community's charter. The node is a member even before it has found the charter."""
 
-    def hosts(self, network_id: str, owner: bytes) -> str:
-        if (community := self.community()).charter is None:
-            return f"the charter of the community {community.community_id} has not been found yet"
-        return super().hosts(network_id, owner)
-
-    def community(self) -> Community:
-        """See `HostPolicy`. A charter counts only if it names the id that authenticates it."""
-        found, community_id = super().community(), self._newest.service_id
-        is_ours = found is not None and found.community_id == community_id
-        return found if found is not None and is_ours else Community(community_id)
+    def policy(self) -> Community:
+        """A charter counts only if it names the id that authenticates it."""
+        found, community_id = super().policy(), self._newest.service_id
+        if isinstance(found, Community) and found.community_id == community_id:
+            return found
+        return Community(community_id)
 
     async def look_up(self) -> bool:
-        """See `HostPolicy`. Raises UsageError if the id is not a community's."""
+        """See `PolicySource`. Raises UsageError if the id is not a community's."""
         is_found = await super().look_up()
-        if (service := self._newest.service) is not None and self.community().charter is None:
+        if (service := self._newest.service) is not None and self.policy().charter is None:
             raise UsageError(
                 f"{service.name} ({self._newest.service_id}) is not a community, so it is not safe "
                 "among strangers: ask for the right link, or if you trust its swarm, join that "
@@ -48,6 +44,6 @@ class CommunityPolicy(ServicePolicy):
         )
 
 
-def join_community(community_id: str) -> MakePolicy:
-    """The host policy for `join LINK`."""
-    return partial(CommunityPolicy, Pin(community_id))
+def join_community(community_id: str) -> MakeSource:
+    """The source for `join LINK`."""
+    return partial(CommunityFollower, Pin(community_id))

@@ -25,7 +25,6 @@ from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX, OpenDataset
-from p2pnet.records.training_mix import is_accepted, training_mix
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +65,7 @@ async def with_mix(
     joined = await session.community()
     if joined is None or joined.community_id != community.community_id:
         raise UsageError(f"the datasets of {community.name} are found on its members: join it")
-    mix = training_mix(community)
+    mix = community.mix
     for name in remove:
         del mix[await _listed_id(session, community, mix, name.removeprefix(MEM_SCHEME))]
     if remove:
@@ -75,7 +74,7 @@ async def with_mix(
         )
     for ref, weight in [split_weight(ref) for ref in add]:
         dataset = await _stored(session, governor, ref)
-        if not is_accepted(community, dataset) and dataset.dataset_id not in ref:
+        if not community.accepts(dataset) and dataset.dataset_id not in ref:
             logger.warning(
                 "%s means the dataset %s: check that you have read this one, since a member can "
                 "give its name to other data", dataset.about.name, dataset.dataset_id,

@@ -21,9 +21,9 @@ from p2pnet.log.new_entries import new_access
 from p2pnet.log.stored_networks import STORED, is_superseded
 from p2pnet.records.access import Access
 from p2pnet.records.charter import differences
-from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import open_manifest
+from p2pnet.records.policy import policy_of
 from p2pnet.records.proposals import version_id
 from p2pnet.records.service import Service, open_service, parse_signed
 from p2pnet.v1 import log_pb2, orchestrator_pb2
@@ -97,7 +97,7 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
 
 def _concerns_stored(known: Service, last: Service, network: NetworkInfo) -> bool:
     """Whether a stored network needs a decision, for which it must be loaded."""
-    if network.manifest is None or not is_superseded(Community.of(last), network.manifest):
+    if network.manifest is None or not is_superseded(policy_of(last), network.manifest):
         return True
     unrelated = {"release", "networks", "release_key", "member_data_bytes"}
     if is_community_release(open_manifest(network.manifest)):

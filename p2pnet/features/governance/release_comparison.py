@@ -11,12 +11,13 @@ from p2pnet.base.waits import waiting
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.network_handle import Connected
-from p2pnet.client.networks import find_release
+from p2pnet.client.releases import find_release
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData, opened
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.log.scores import jobs_before
+from p2pnet.records.policy import OPEN_SWARM
 from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)
@@ -90,7 +91,8 @@ async def _validation_data(
 async def _evaluate(
     client: Connected, state: Governed, release: Release, data: TrainingData
 ) -> dict[str, Any]:
-    if (found := await find_release(client.session, release, state.community)) is None:
+    found = await find_release(client.session, release, state.community or OPEN_SWARM)
+    if found is None:
         raise NotFoundError(f"no online peer has the release {release.name}")
     with waiting(f"the score of {release.name} on held-out data"):
         return await AsyncNetwork(client, replace(found, release=release)).evaluate(data)

@@ -11,7 +11,7 @@ from typing import Any
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.client import ownership
-from p2pnet.client.networks import find_release
+from p2pnet.client.releases import find_release
 from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError, UsageError
@@ -22,6 +22,7 @@ from p2pnet.features.governance.succession import lineage_of, manifest_of
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.stored_networks import is_storable
+from p2pnet.records.policy import OPEN_SWARM
 from p2pnet.records.release_numbers import NumberedRelease, identity_of, number_in, select
 from p2pnet.v1.records_pb2 import Release
 
@@ -62,7 +63,7 @@ async def _prunable(
         raise UsageError(f"{title} is the current release, so it cannot be pruned")
     if identity_of(found.release) in map(identity_of, _proposed(state, Stage.OPEN)):
         raise UsageError(f"an open proposal rolls back to {title}: see `p2pnet proposals`")
-    network = await find_release(session, found.release, state.community)
+    network = await find_release(session, found.release, state.community or OPEN_SWARM)
     if network is None or await find_logs(session, network.network_id, closed=True):
         raise NotFoundError(f"{title} is pruned already, or no online peer has it")
     assert network.manifest is not None

@@ -1,4 +1,4 @@
-"""The host policy that restricts a node to the networks of one service.
+"""The source of a policy that restricts a node to the networks of one service.
 
 The node hosts only what the service's newest manifest lists, and nothing until it has found a
 manifest in the DHT. The newest manifest is kept on disk.
@@ -22,12 +22,13 @@ from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.event_bus import EventBus
-from p2pnet.node.host_policy import FIND_LIST_S, HostPolicy, MakePolicy, refresh_list
 from p2pnet.node.list_store_shell import NodeDht
+from p2pnet.node.policy_source import FIND_LIST_S, MakeSource, PolicySource, refresh_list
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.community import Community
 from p2pnet.records.credentials import RevokedBy, revocations_id
 from p2pnet.records.keyspace import service_key
+from p2pnet.records.policy import OpenSwarm, Policy
 from p2pnet.records.proposals import board_id, id_of, open_list_or_proposal
 from p2pnet.records.service import Service, ServiceTracker, Verdict, to_json
 from p2pnet.v1 import control_pb2, records_pb2
@@ -42,10 +43,10 @@ PAST_AT_ONCE = 16
 LIST_POLL_S, VOLUNTEER_WATCH_S = 0.5, 5.0
 
 
-class ServicePolicy(HostPolicy):
+class ServiceFollower(PolicySource):
     """Follows a service's manifest, and accepts only its networks.
 
-    Runs on trio, except for `hosts`, `community` and `describe`, which are thread-safe.
+    Runs on trio, except for `policy` and `describe`, which are thread-safe.
     """
 
     def __init__(self, pin: Pin, dht: NodeDht, events: EventBus, rng: random.Random) -> None:
@@ -65,18 +66,14 @@ class ServicePolicy(HostPolicy):
             self._lists.known.add(pin.signed)
         self.reload()
 
-    def hosts(self, network_id: str, owner: bytes) -> str:
-        return self._newest.serves(network_id, owner)
-
-    def community(self) -> Community | None:
+    def policy(self) -> Policy:
         service = self._newest.service
         if service is None or (community := Community.of(service)) is None:
-            return None
+            return OpenSwarm(self._newest.serves)
         return replace(community, revoked=RevokedBy(service.governors, self._lists.known.owners))
 
     def member_seen(self, peer_id: str, capabilities: Capabilities) -> None:
-        community = self.community()
-        if community is None or community.charter is None:
+        if (community := self.policy()).charter is None:
             return
         is_newer = capabilities.charter_version > community.charter.version
         if is_newer and capabilities.community == community.community_id:
@@ -108,7 +105,7 @@ class ServicePolicy(HostPolicy):
 
     async def _wait_for_hint(self) -> None:
         """A community's decisions, such as distrusting a node, must not wait for the next poll."""
-        while self.community() is not None:
+        while self.policy().community_id:
             with trio.move_on_after(VOLUNTEER_WATCH_S if self._dht.is_volunteer() else LIST_POLL_S):
                 await self._hinted.wait()
             self._hinted = trio.Event()
@@ -150,8 +147,7 @@ class ServicePolicy(HostPolicy):
     async def refresh(self) -> None:
         """Looks up the newest manifest, and what else a member should know of its charter."""
         await self.look_up()
-        community = self.community()
-        for governor in () if community is None else community.governors:
+        for governor in self.policy().governors:
             await refresh_list(self._dht, revocations_id(governor))
         newest = self._newest
         if newest.service is not None and newest.service.charter is not None:
@@ -216,11 +212,11 @@ class ServicePolicy(HostPolicy):
 
 
 async def publish_list(
-    dht: NodeDht, signed: records_pb2.SignedService, policy: HostPolicy | None = None
+    dht: NodeDht, signed: records_pb2.SignedService, source: PolicySource | None = None
 ) -> Service:
     """Publishes any service's signed manifest, or a charter proposal, in the DHT.
 
-    The publishing node's `policy` adopts it immediately, without waiting for its next poll.
+    The publishing node's `source` adopts it immediately, without waiting for its next poll.
 
     Raises:
         UsageError: it has too few signatures, or the same or a higher version exists.
@@ -241,14 +237,14 @@ async def publish_list(
                 f"{known.service.version} already exists; choose a higher one"
             )
     await dht.lists.publish(signed)
-    if isinstance(policy, ServicePolicy):
-        policy.reload()
+    if isinstance(source, ServiceFollower):
+        source.reload()
     return dht.lists.known.copy_of(open_list_or_proposal(signed))
 
 
-def restrict_to(service: str) -> MakePolicy:
-    """The host policy for `join --service FILE|ID`. Raises UsageError if the value is invalid."""
-    return partial(ServicePolicy, read_pin(service))
+def restrict_to(service: str) -> MakeSource:
+    """The source for `join --service FILE|ID`. Raises UsageError if the value is invalid."""
+    return partial(ServiceFollower, read_pin(service))
 
 
 class PublisherRole(Role):
@@ -264,7 +260,7 @@ class PublisherRole(Role):
         self, request: control_pb2.ServiceRequest, caller: Caller
     ) -> control_pb2.ServiceReply:
         if not request.HasField("publish"):
-            return control_pb2.ServiceReply(json=json.dumps(self._node.policy.describe()))
-        publish = partial(publish_list, self._node.dht, request.publish, self._node.policy)
+            return control_pb2.ServiceReply(json=json.dumps(self._node.policy_source.describe()))
+        publish = partial(publish_list, self._node.dht, request.publish, self._node.policy_source)
         published = await self._node.on_trio(self._node.discovery.query, publish)
         return control_pb2.ServiceReply(json=json.dumps(to_json(published)))

@@ -79,14 +79,15 @@ async def adapt(
     access = access_of(await session.status(network), graph)
     known = await session.look_up(adapter_name(graph, adaptation))
     theirs = None if known is None else from_json((await session.status(known)).graph)
-    community, is_preset = await session.community(), adaptation.rounds is None
-    if community is not None and theirs is None:
-        presets.check_submitter(community, owner.peer_id)
-    elif community is not None and theirs is not None and is_preset:
+    policy = await session.policy()
+    is_preset = bool(policy.community_id) and adaptation.rounds is None
+    if theirs is None:
+        policy.check_submitter(owner.peer_id)
+    elif is_preset:
         adaptation = replace(adaptation, rounds=0 if graph.rounds else theirs.rounds)
     if theirs is not None and adapters_of(theirs) and not adaptation.optimizer:
         adaptation = replace(adaptation, optimizer=theirs.optimizer.type)
-    adaptation = presets.preset_adaptation(community, graph, adaptation)
+    adaptation = presets.preset_adaptation(policy, graph, adaptation)
     clip_norm = (graph.clip_norm or USUAL_CLIP_NORM) if theirs is None else theirs.clip_norm
 
     def adapted(settings: Adaptation) -> CompiledGraph:
@@ -101,7 +102,7 @@ async def adapt(
         with suppress(SpecError):  # it belongs to another model
             wanted = adapted(replace(adaptation, max_length=theirs.max_length))
     if adaptation.training_version != 1:
-        is_planned = is_preset and community is not None and not graph.rounds
+        is_planned = is_preset and not graph.rounds
         wanted = await with_usual_version(session, wanted, theirs, is_preset=is_planned)
     initial = learned(wanted)
     if known is not None and theirs is not None:
@@ -126,8 +127,8 @@ async def adapt(
         kept_in=network.state_url,
         like=snapshot,
     )
-    if community is not None and is_preset and adaptation.rounds:
-        presets.report_rounds(community, wanted, f"--adapter r={adaptation.rank},rounds=0")
+    if is_preset and adaptation.rounds:
+        presets.report_rounds(policy, wanted, f"--adapter r={adaptation.rank},rounds=0")
     return made
 
 

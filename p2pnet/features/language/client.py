@@ -105,9 +105,9 @@ class CheckpointImporter(ModelImporter):
         elif not train and training_version is not None:
             raise UsageError("--training-version is for training: add --train or --from-scratch")
         session, draft_model = self._client.session, draft_model or guesser
-        community = await with_timeout(submission.governed_by(session, self._client.owner()))
-        if community is not None:
-            presets.check_access(community, access or {})
+        policy = await with_timeout(session.policy())
+        policy.check_submitter(self._client.owner().peer_id)
+        policy.check_access(access or {})
         settings: dict[str, Any] = {}
         if rounds:
             settings["rounds"] = dict(rounds) if isinstance(rounds, Mapping) else {"steps": rounds}
@@ -135,11 +135,11 @@ class CheckpointImporter(ModelImporter):
             optimizer = {"type": kind, "lr": FINE_TUNING_LR, **optimizer}
         if theirs is not None and max_length is None:  # earlier versions had another default
             max_length = None if theirs.is_packed else 0
-        is_preset = community is not None and bool(train) and rounds is None
+        is_preset = bool(policy.trusted) and bool(train) and rounds is None
         if is_preset and (theirs is None or theirs.rounds):
             settings["rounds"] = {"steps": ROUND_STEPS if theirs is None else theirs.rounds}
-        if community is not None and "rounds" in settings:
-            presets.check_round_check(community, check)
+        if "rounds" in settings:
+            policy.check_round_check(check)
         compiled = partial(
             import_export.network_of, checkpoint, name, context, weights, train, optimizer
         )
@@ -173,7 +173,7 @@ class CheckpointImporter(ModelImporter):
 
         graph = with_access(graph, access or {})
         if taken is not None and theirs is not None:
-            if community is not None:  # its charter decides access
+            if policy.trusted:  # its charter decides access
                 theirs = with_access(theirs, graph.access.shown())
             # The graph of a new model determines its weights, which training may have changed.
             if await import_export.is_import(session, theirs, graph, files) and (
@@ -188,8 +188,8 @@ class CheckpointImporter(ModelImporter):
         info = await submission.submit(
             session, graph, owner, states, orchestrator, stored=report, after_upload=upload
         )
-        if community is not None and is_preset:
-            presets.report_rounds(community, graph, "--rounds 0")
+        if is_preset:
+            presets.report_rounds(policy, graph, "--rounds 0")
         return AsyncNetwork(self._client, info, parsed)
 
     def _owns(self, network: NetworkInfo) -> bool:
@@ -340,7 +340,7 @@ class NetworkLanguageModel(LanguageModel):
     async def _store_files(self, files: Mapping[str, str]) -> str:
         """Checks and stores text files with another chat template. Returns their dataset's id."""
         session, owner = self._network.session, self._network.owner()
-        await with_timeout(submission.governed_by(session, owner))
+        (await with_timeout(session.policy())).check_submitter(owner.peer_id)
         parsed = await asyncio.to_thread(PretrainedTokenizer, files)
         parsed.check()
         warn_of_missing_end(parsed)

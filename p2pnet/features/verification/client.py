@@ -57,8 +57,7 @@ class LoggedStanding(HostStanding):
 
     async def _lift(self, trusted_node: str, peer_id: str) -> None:
         session, request = self._network.session, orchestrator_pb2.StandingsRequest(lift=peer_id)
-        community = await session.community()
-        if community is None or self._network.owner().peer_id not in community.governors:
+        if self._network.owner().peer_id not in (await session.policy()).governors:
             raise UsageError("only a governor of the community can lift a quarantine")
         reply = await session.call(trusted_node, request, timeout_s=LIFT_TIMEOUT_S)
         raise_refusal(reply)

@@ -53,9 +53,8 @@ class ReplicatedStandings:
             self._follow_community()
             self._changed.clear()
             await self.save()
-            community = self._swarm.community()
-            if community is not None and me in community.trusted:
-                await asyncio.gather(*(self._exchange(p) for p in community.trusted if p != me))
+            if me in (trusted := self._swarm.policy().trusted):
+                await asyncio.gather(*(self._exchange(p) for p in trusted if p != me))
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), EXCHANGE_EVERY_S)
 
@@ -67,15 +66,15 @@ class ReplicatedStandings:
             MalformedError: an entry is invalid.
         """
         self._follow_community()
-        community = self._swarm.community()
+        policy = self._swarm.policy()
         if request.lift:
-            if community is None or not {*callers} & {*community.governors}:
+            if not {*callers} & {*policy.governors}:
                 why = "only a governor of the community can lift a quarantine"
                 raise RefusedError(why, code=NOT_GRANTED)
             lifted = self.table.lift(request.lift)
             await self.save()
             return StandingsReply(lifted=lifted)
-        if community is None or not {*callers} & {*community.trusted}:
+        if not {*callers} & {*policy.trusted}:
             raise RefusedError("only trusted nodes exchange standings", code=NOT_GRANTED)
         self.table.merge(request.entries)
         digest = self.table.digest()
@@ -108,9 +107,8 @@ class ReplicatedStandings:
 
     def _follow_community(self) -> None:
         """Starts afresh if this node has joined another community."""
-        community = self._swarm.community()
-        if community is not None and community.community_id != self._community_id:
-            self._community_id = community.community_id
+        if (joined := self._swarm.policy().community_id) not in ("", self._community_id):
+            self._community_id = joined
             self.table.clear()
 
     async def _exchange(self, peer: str) -> None:

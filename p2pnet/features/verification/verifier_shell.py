@@ -22,9 +22,9 @@ from p2pnet.hops.peers import Peers
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.journal import Journal
 from p2pnet.orchestrator.training.verifier import Verifier
-from p2pnet.records.community import Community
 from p2pnet.records.credentials import revocations_id, revoked
 from p2pnet.records.keyspace import service_key
+from p2pnet.records.policy import Policy
 from p2pnet.v1.orchestrator_pb2 import StandingsReply, StandingsRequest
 
 logger = logging.getLogger(__name__)
@@ -80,9 +80,9 @@ class NodeVerifier(Verifier):
         """Creates a source of randomness that no other peer can predict."""
         return _DrawnRandom(self._draw)
 
-    def community(self) -> Community | None:
-        """This node's community, if any."""
-        return self._swarm.community()
+    def policy(self) -> Policy:
+        """This node's policy."""
+        return self._swarm.policy()
 
     @cached_property
     def standings(self) -> ReplicatedStandings:

@@ -17,10 +17,9 @@ from p2pnet.hops.refusals import NOT_IN_SERVICE
 from p2pnet.log.entries import first_claim, parse_entry
 from p2pnet.log.history import History, open_manifest_of
 from p2pnet.log.replication.replica import Forget, LogReplica, Persist, Reply, Requested
-from p2pnet.log.trusted_nodes import why_not_run
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.platforms import files
-from p2pnet.records.community import Community
+from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.v1 import ReplyT, common_pb2, log_pb2
 
 _SLOT_BYTES_MAX = 8 << 20
@@ -32,7 +31,7 @@ class LogReplicaService:
     Files: `<dir>/<network id>/<slot>`, each written atomically and synced.
 
     Attributes:
-        community: returns the community that the node has joined, or None.
+        policy: returns the node's current policy.
     """
 
     def __init__(
@@ -43,7 +42,7 @@ class LogReplicaService:
         Raises:
             LocalError: names a damaged file; nothing is deleted.
         """
-        self.community: Callable[[], Community | None] = lambda: None
+        self.policy: Callable[[], Policy] = lambda: OPEN_SWARM
         self._directory = directory
         self._emit = emit
         self._core = LogReplica.load(key, _read_all(directory))
@@ -81,14 +80,14 @@ class LogReplicaService:
 
         `given` returns the request's manifest, which counts while nothing is decided.
         """
-        if (community := self.community()) is None:
+        if (policy := self.policy()).serves_strangers:
             return
         history = self._core.history(network_id)
         if (manifest := None if history is None else history.manifest) is None:
             if not (manifest := given()).payload:
                 return  # this replica is behind: the core asks for the log, and promises nothing
             open_manifest_of(network_id, manifest)
-        if why := why_not_run(community, manifest):
+        if why := policy.why_ended(manifest):
             raise RefusedError(why, code=NOT_IN_SERVICE)
 
     async def _learn(self, request: log_pb2.LearnRequest, caller: Caller) -> log_pb2.LearnReply:

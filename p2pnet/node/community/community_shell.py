@@ -10,9 +10,10 @@ from p2pnet.bootstrap.link import parse_link
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
-from p2pnet.node.host_policy import load_policy
 from p2pnet.node.node_config import NO_STATE_URL, NodeListener
+from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import LocalOrchestrator, Roles, Services
+from p2pnet.records.community import Community
 from p2pnet.v1.control_pb2 import CreateCommunityReply, CreateCommunityRequest
 from p2pnet.v1.records_pb2 import ServiceManifest
 
@@ -24,7 +25,7 @@ _ELSEWHERE = "start a second node with its own --data-dir, and create the commun
 
 
 class CommunityShell:
-    """Runs the node's host policy, and replaces it when the node's user founds a community."""
+    """Runs the source of the node's policy, and replaces it when the user founds a community."""
 
     def __init__(self, node: NodeContext, roles: Roles, listener: NodeListener) -> None:
         self._node, self._roles, self._listener = node, roles, listener
@@ -46,15 +47,16 @@ class CommunityShell:
         """
         node, joining = self._node, self._node.discovery.joining
         with trio.move_on_after(CHARTER_WAIT_S):
-            while (community := node.community()) is not None and community.charter is None:
+            while node.policy().community_id and node.policy().charter is None:
                 await joining.tried.wait()
                 if not joining.progress.reached:
                     break
-                if not await node.policy.look_up():
+                if not await node.policy_source.look_up():
                     await trio.sleep(CHARTER_RETRY_S)
-        if node.community() is not None:
-            await node.dht.lists.save()  # a node that reports its charter keeps it through a crash
-        if node.config.client and (community := node.community()) and community.charter is None:
+        if not isinstance(community := node.policy(), Community):
+            return
+        await node.dht.lists.save()  # a node that reports its charter keeps it through a crash
+        if node.config.client and community.charter is None:
             raise UnreachableError(
                 f"no member of the community {community.community_id} answers at the link's "
                 "addresses: check the connection and the clock, or ask a member for a new link"
@@ -65,17 +67,15 @@ class CommunityShell:
         self._is_running = True
         while True:
             with trio.CancelScope() as self._policy_scope:
-                await self._node.policy.run()
+                await self._node.policy_source.run()
                 await trio.sleep_forever()
 
     def report(self) -> None:
         """Tells the listener when the charter has first been found."""
-        community = self._node.community()
-        if community is None or community.charter is None:
-            return
-        if self._is_running and community.community_id != self._reported:
-            self._reported = community.community_id
-            self._listener.charter_found(community.community_id)
+        policy = self._node.policy()
+        if self._is_running and policy.charter and policy.community_id != self._reported:
+            self._reported = policy.community_id
+            self._listener.charter_found(policy.community_id)
 
     async def _create_community(
         self, request: CreateCommunityRequest, caller: Caller
@@ -93,10 +93,10 @@ class CommunityShell:
             if why := self._why_not_found(orchestrated, forks):
                 raise UsageError(why)
             node.dht.lists.known.add(request.charter)
-            policy = load_policy("", link.community_id)(node.dht, node.events, node.rng)
+            source = load_source("", link.community_id)(node.dht, node.events, node.rng)
             await node.dht.lists.save()  # first, since a member cannot work without the charter
             self._listener.community_founded(link)
-            node.policy, node.link = policy, link
+            node.policy_source, node.link = source, link
             node.discovery.leave_lan()
             self._policy_scope.cancel()
         try:
@@ -112,20 +112,20 @@ class CommunityShell:
                 "a community's first trusted node is your own: start one with `p2pnet join`, and "
                 "leave out --bootstrap here"
             )
-        community = node.community()
-        if community is not None and community.community_id == forks:
+        community = node.policy()
+        if forks and community.community_id == forks:
             if node.keypair.peer_id not in community.trusted:
                 return ""
             return (
                 f"{community.name} relies on this trusted node: join it with a second node, which "
                 "has its own --data-dir, and fork there"
             )
-        if community is not None:
+        if community.community_id:
             return (
                 f"this node is already a member of {community.name}, whose link `p2pnet invite` "
                 f"prints; for another community, {_ELSEWHERE}"
             )
-        if (service := node.policy.describe()) is not None:
+        if (service := node.policy_source.describe()) is not None:
             return (
                 f"this node serves only the service {service.get('name', service['id'])}: restart "
                 f"it with `p2pnet join --forget service`, or {_ELSEWHERE}"

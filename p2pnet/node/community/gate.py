@@ -23,6 +23,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, refusal_for
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import open_manifest
+from p2pnet.records.policy import Policy
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_NOT_HOSTED, REFUSAL_CODE_NOT_IN_SERVICE
 
 
@@ -143,7 +144,7 @@ class CommunityGate:
     """
 
     me: str
-    community: Callable[[], Community | None]
+    policy: Callable[[], Policy]
     credentials_of: Callable[[str], Sequence[bytes]]
     has_runtime: Callable[[], bool] = lambda: True
 
@@ -159,7 +160,7 @@ class CommunityGate:
 
         `is_known` is whether its network is hosted here. If not, only other hosts may send it.
         """
-        if (community := self.community()) is None:
+        if not isinstance(community := self.policy(), Community):
             return
         kind = type(request).__name__.removesuffix("Request").lower()
         _refuse(self.why_refused(community, f"{HOPS}:{kind}", caller))
@@ -203,7 +204,7 @@ class CommunityGate:
     async def _run(
         self, name: str, method: Method, requests: RawRequests, caller: Caller, write: Write
     ) -> bytes | None:
-        if (community := self.community()) is None:
+        if not isinstance(community := self.policy(), Community):
             return await method.run(requests, caller, write)
         request_type, reply_type = _types_of(name)
         raw = None

@@ -14,20 +14,15 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.hops.peers import MemberView, Peers
 from p2pnet.orchestrator.placement.cost_model import USUAL_SAMPLES, Samples
-from p2pnet.orchestrator.placement.eligibility import eligible
 from p2pnet.orchestrator.placement.planner import hosts_for
 from p2pnet.orchestrator.placement.report import plan_json
 from p2pnet.orchestrator.placement.sharing import with_shared_weights
-from p2pnet.records.community import Community
+from p2pnet.records.policy import Policy
 from p2pnet.v1.control_pb2 import PlanReply, PlanRequest
 
 
 async def answer_plan(
-    swarm: Peers,
-    request: PlanRequest,
-    members: Sequence[MemberView],
-    me: str,
-    community: Community | None = None,
+    swarm: Peers, request: PlanRequest, members: Sequence[MemberView], me: str, policy: Policy
 ) -> PlanReply:
     """Plans a network on the members; raises MalformedError or SpecError for a bad request."""
     graph = from_json(request.graph)
@@ -35,14 +30,14 @@ async def answer_plan(
         raise MalformedError(f"a batch must have 1 to {BATCH_MAX} samples")
     if not 0 <= request.trained_share <= 1:
         raise MalformedError("the share of trained tokens must be from 0 to 1")
-    hosts, _ = hosts_for(graph, eligible(members, community, wall_ms()))
+    hosts, _ = hosts_for(graph, [each for each in members if policy.may_host(each, wall_ms())])
     hosts, rooms = await with_shared_weights(swarm, graph, hosts, request.states)
     plan = partial(
         plan_json,
         batch_size=request.batch_size,
         step_s=request.step_s,
         me=me,
-        community=community,
+        policy=policy,
         job_samples=request.job_samples,
         hosts=[
             replace(h, memory_free_bytes=rooms.get(h.peer_id, h.memory_free_bytes)) for h in hosts

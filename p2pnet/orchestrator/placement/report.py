@@ -34,7 +34,6 @@ from p2pnet.orchestrator.placement.cost_model import (
     speed_of,
     work_of,
 )
-from p2pnet.orchestrator.placement.eligibility import eligibility_note
 from p2pnet.orchestrator.placement.host_memory import shared_bytes
 from p2pnet.orchestrator.placement.out_of_memory import Shortage, SwarmTooSmallError
 from p2pnet.orchestrator.placement.packed_report import after_import, training_json, trains_alone
@@ -50,6 +49,7 @@ from p2pnet.orchestrator.placement.replicas import (
 )
 from p2pnet.orchestrator.training.strategy import PlannedJob, strategy_for
 from p2pnet.records.community import Community
+from p2pnet.records.policy import OPEN_SWARM, Policy
 
 REJECTED_MAX = 1_000
 SLOWS_FACTOR = 1.25  # warn about a peer that makes a step this much longer
@@ -68,7 +68,7 @@ def plan_json(
     hosts: Sequence[HostView] | None = None,
     base: CompiledGraph | None = None,
     samples: Samples = USUAL_SAMPLES,
-    community: Community | None = None,
+    policy: Policy = OPEN_SWARM,
     job_samples: int = 0,
 ) -> dict[str, Any]:
     """The plan as `p2pnet plan --json` prints it; `--help` lists its keys.
@@ -82,15 +82,17 @@ def plan_json(
         hosts: the members that can host it, if more is known of them than their records say.
         base: an adapter's base model, which is placed first.
         samples: of a packed network.
-        community: that the network would belong to. Its members beyond `hosts` train in rounds.
+        policy: in a community, the members beyond `hosts` train in rounds.
         job_samples: how many samples a job in rounds would train; 0: very many.
     """
     able, note = hosts_for(graph, members)
     hosts = able if hosts is None else hosts
-    note += eligibility_note(community)
+    note += policy.hosts_note
     hosting = {host.peer_id for host in hosts}
     others = [host for host in able if host.peer_id not in hosting]
-    volunteers = [] if community is None else others
+    why, volunteers, verifiers = "works only for its community", [], 1
+    if in_community := isinstance(policy, Community):
+        why, volunteers, verifiers = "is not trusted", others, policy.terms.verifiers
     samples = replace(samples, tokens=min(samples.tokens, graph.max_length))
     size = batch_size * (samples.tokens or 1)  # the cost model counts a packed network's tokens
     out = [
@@ -98,7 +100,6 @@ def plan_json(
         for member in members
         if member.alive and not member.hosting
     ]
-    why = "works only for its community" if community is None else "is not trusted"
     out += [{"vnode": None, "peer_id": host.peer_id, "reason": why} for host in others]
     try:
         hosts = hosts if base is None else after_import(base, graph, hosts)
@@ -137,18 +138,13 @@ def plan_json(
     training: dict[str, Any] = {}
     if graph.is_packed:
         if graph.rounds and not any(trains_alone(graph, host) for host in hosts):
-            problem = _too_large_for_rounds(graph, hosts, community)
+            problem = _too_large_for_rounds(graph, hosts, in_community)
             return {"name": graph.name, **problem, "rejected": out}
         training = training_json(graph, hosts, replicas, samples, batch_size)
-    verified = as_verified(community, graph)
-    replays = verified.repeated * (1 if community is None else community.terms.verifiers)
+    verified = as_verified(policy, graph)
+    replays = verified.repeated * verifiers
     job = PlannedJob(
-        job_samples,
-        samples,
-        training.get("step_s", 0.0),
-        replays,
-        community is not None,
-        volunteers,
+        job_samples, samples, training.get("step_s", 0.0), replays, in_community, volunteers
     )
     rounds = strategy_for(graph).forecast(
         graph, hosts, batch_size=batch_size, step_s=step_s, me=me, job=job
@@ -205,11 +201,11 @@ def _how_to_use_more(graph: CompiledGraph, size: int) -> str:
 
 
 def _too_large_for_rounds(
-    graph: CompiledGraph, hosts: Sequence[HostView], community: Community | None
+    graph: CompiledGraph, hosts: Sequence[HostView], in_community: bool
 ) -> dict[str, Any]:
     needed = host_bytes(graph)
     missing = min(needed - shared_bytes(graph, h.shared, h) - h.memory_free_bytes for h in hosts)
-    one, how = ("one", "") if community is None else ("a trusted node", " (rounds=0, --rounds 0)")
+    one, how = ("a trusted node", " (rounds=0, --rounds 0)") if in_community else ("one", "")
     error = (
         f"in rounds each peer trains the whole network, which needs {format_size(needed)}: give "
         f"{one} {format_size(missing)} more with --memory, or train it without rounds{how}, as a "

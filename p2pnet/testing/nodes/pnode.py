@@ -31,8 +31,8 @@ from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import network_id_of
+from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.record import OpenRecord
-from p2pnet.records.service import Serves, ServiceTracker
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import RESUMED_BYTES, BlobStore
 from p2pnet.storage.chunk_file import chunk_digests
@@ -79,7 +79,7 @@ class Process(Transfers):
         self.errors: list[str] = []
         self.server = Server(machine)
         self.dialer = Dialer(machine)
-        self.gate = CommunityGate(machine.peer_id, self.community, self._credentials_of)
+        self.gate = CommunityGate(machine.peer_id, self.policy, self._credentials_of)
         machine.on_boot.append(self.boot)
 
     def boot(self) -> None:
@@ -102,12 +102,8 @@ class Process(Transfers):
         return open_log(self, network_id_of(manifest), manifest)
 
     def serves(self, network_id: str, owner: bytes) -> str:
-        """Like `HostPolicy.hosts`."""
-        if self.joined is None:
-            return ""
-        newest = ServiceTracker(self.joined.community_id)
-        newest.service = self.joined.charter
-        return newest.serves(network_id, owner)
+        """Like `NodeContext.computes_for`."""
+        return self.policy().why_unlisted(network_id, owner)
 
     def _serve(self, part: Any) -> None:
         for service, methods in part.services().items():
@@ -130,8 +126,8 @@ class Process(Transfers):
     def now(self) -> float:
         return self.machine.now
 
-    def community(self) -> Community | None:
-        return self.joined
+    def policy(self) -> Policy:
+        return self.joined or OPEN_SWARM
 
     def seen_at(self, peer_id: str) -> str:
         """The multiaddr at which this machine observes a peer, whatever that advertises."""
@@ -305,7 +301,7 @@ class SimulatedPNode(Process):
             neighbours=self.neighbours,
         )
         self.log_replica = disk.log_replica(self.keypair)
-        self.log_replica.community = self.community
+        self.log_replica.policy = self.policy
         self.orchestrator = _Orchestrator(
             self,
             self._state_url,
@@ -316,7 +312,7 @@ class SimulatedPNode(Process):
             draw=machine.world.rng_of("checks", machine.number, machine.boots).random,
             records=disk.hosts,
         )
-        self.datasets = disk.datasets(self, self.blobs, self.serves)
+        self.datasets = disk.datasets(self, self.blobs)
         for part in (self.host, self.blobs, self.log_replica, self.orchestrator, self.datasets):
             self._serve(part)
         self.server.hop = self._hop
@@ -421,9 +417,9 @@ class Disk:
         """Opens the log replica."""
         return _LogReplica(key, self._files.setdefault("logs", {}), emit)
 
-    def datasets(self, swarm: Peers, blobs: BlobService, serves: Serves) -> DatasetService:
+    def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:
         """Opens the dataset store."""
-        return _Datasets(swarm, blobs, serves, self._files.setdefault("datasets", {}))
+        return _Datasets(swarm, blobs, self._files.setdefault("datasets", {}))
 
 
 class _Blobs(BlobStore):
@@ -488,10 +484,8 @@ class _Tenancy(TenancyFiles):
 
 
 class _Datasets(CommunityDatasets):
-    def __init__(
-        self, swarm: Peers, blobs: BlobService, serves: Serves, files: dict[str, bytes]
-    ) -> None:
-        super().__init__(swarm, blobs, Path("/nonexistent"), serves=serves)
+    def __init__(self, swarm: Peers, blobs: BlobService, files: dict[str, bytes]) -> None:
+        super().__init__(swarm, blobs, Path("/nonexistent"))
         self._files = files
         for name, data in sorted(files.items()):
             self._recall(name, lambda data=data: data)  # type: ignore[misc]

@@ -13,8 +13,8 @@ from p2pnet.hops.peers import MemberView
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.orchestrator.placement.plan_requests import answer_plan
-from p2pnet.records.community import Community
 from p2pnet.records.keyspace import name_key, network_key, vnode_key
+from p2pnet.records.policy import Policy
 from p2pnet.storage.download_history import DownloadHistory
 from p2pnet.testing.nodes.dht_model import Records
 from p2pnet.testing.nodes.pnode import contact_of
@@ -56,8 +56,8 @@ class NodeSession(ClientSession):
         super().__init__(dialer, records)
         self._me = me
 
-    def joined(self) -> Community | None:
-        """The node's community."""
+    def joined(self) -> Policy:
+        """The node's policy."""
         raise NotImplementedError
 
     def views(self) -> Sequence[MemberView]:
@@ -117,11 +117,10 @@ class NodeSession(ClientSession):
         raise AssertionError(f"a simulated node does not answer {type(request).__name__}")
 
     def _info(self) -> control_pb2.InfoReply:
-        reply, community = control_pb2.InfoReply(peer_id=self._me), self.joined()
-        if community is not None:
-            reply.community = community.community_id
-            if community.charter is not None:
-                reply.charter = community.charter.signed.SerializeToString(deterministic=True)
+        policy = self.joined()
+        reply = control_pb2.InfoReply(peer_id=self._me, community=policy.community_id)
+        if policy.charter is not None:
+            reply.charter = policy.charter.signed.SerializeToString(deterministic=True)
         return reply
 
     def _serving(self, peer_id: str) -> Sequence[str]:

@@ -42,7 +42,7 @@ class Limits:
 
     `state_url` is the value of --state; if empty, states are stored on peers. `neighbours` returns
     the other systems (hivemind) that the host's gateways currently reach. `why_untrusted`
-    says why a community's network, given by its manifest, may not run on some hosts.
+    says why a network, given by its manifest, may not run on some hosts.
     """
 
     me: str  # peer id
@@ -131,9 +131,7 @@ def validate_allocation(
         raise bad_request("the allocation and its claim name different VNodes for this peer")
     if sorted(request.standbys) != [vnode for vnode in followed if limits.me in followed[vnode]]:
         raise bad_request("the allocation and its claim name different replicas for this peer")
-    if offer.parsed_manifest.community and (
-        why := limits.why_untrusted(request.manifest, entry.claim.hosts)
-    ):
+    if why := limits.why_untrusted(request.manifest, entry.claim.hosts):
         raise RefusedError(why, code=NOT_IN_SERVICE)
     hosts_max = offer.parsed_manifest.limits.hosts_max
     if hosts_max and len(entry.claim.hosts) > hosts_max:

@@ -120,7 +120,7 @@ class Host:
         answers = HopHandlers(self._hosted, self._serving, compute, self._get_engine)
         self.hop, self._deliver = answers.hop, answers.deliver_forward
         self._hops = HopsServer(
-            answers.hop, answers.bytes_max, screen, lambda: swarm.community() is not None
+            answers.hop, answers.bytes_max, screen, lambda: not swarm.policy().serves_strangers
         )
         blobs.check_claimant, blobs.frozen_states = hosted.check_claimant, hosted.frozen_states
         compute.gpu_dropped = self._gpu_dropped
@@ -331,14 +331,17 @@ class Host:
     async def _serve(self, request: pnode_pb2.ServeRequest, caller: Caller) -> pnode_pb2.ServeReply:
         if request.lease_s and self._hosted.draining:
             raise leaving()
-        if self._limits.me in caller.peer_ids and self._swarm.community() is not None:
+        if self._is_members_user(caller):
             return await self._own_release.serve(request)
         return await self._serving.serve(request, caller.peer_id)
+
+    def _is_members_user(self, caller: Caller) -> bool:
+        return self._limits.me in caller.peer_ids and bool(self._swarm.policy().community_id)
 
     async def _held_release(
         self, request: pnode_pb2.HeldReleaseRequest, caller: Caller
     ) -> pnode_pb2.HeldReleaseReply:
-        if self._limits.me not in caller.peer_ids or self._swarm.community() is None:
+        if not self._is_members_user(caller):
             raise RefusedError("only a member's own user may ask what it holds", code=NOT_GRANTED)
         return await self._own_release.describe(request.tokenizer)
 

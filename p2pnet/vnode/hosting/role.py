@@ -50,7 +50,7 @@ class HostRole(Host, Role, LocalHost):
             state_url=config.state_url,
             directory=node.directory / "hosting",
             serves=node.computes_for,
-            service=lambda: str((node.policy.describe() or {"id": ""})["id"]),
+            service=lambda: str((node.policy_source.describe() or {"id": ""})["id"]),
             neighbours=roles.find(Gateways) if "gateways" in ROLES else None,
             screen=node.gate.check_hop,
             release_file=node.directory / "release",

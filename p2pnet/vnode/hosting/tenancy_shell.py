@@ -14,13 +14,12 @@ from p2pnet.base.datadir import finished_files, read_whole, write_private
 from p2pnet.base.driver import Driver, TaskSet
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError, UnreachableError
-from p2pnet.hops.peers import Peers
+from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.hops.refusals import BUSY, FAILED
 from p2pnet.log.cache import LogCache
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.frozen import States, frozen_states
 from p2pnet.log.network_log import Log
-from p2pnet.log.trusted_nodes import why_not_run
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.hosting import tenancy_events as m
 from p2pnet.vnode.hosting.admission import Limits
@@ -87,14 +86,11 @@ PART_ENTRIES = 16  # per chunk; verifying a signature takes a millisecond on a b
 
 
 def why_untrusted_hosts(swarm: Peers, manifest: common_pb2.Signed, hosts: Sequence[str]) -> str:
-    """Why a community's network may not run on these hosts; "" if it may."""
-    community = swarm.community()
-    if (why := why_not_run(community, manifest)) or community is None:
+    """Why a network may not run on these hosts; "" if it may."""
+    if why := swarm.policy().why_not_run(manifest):
         return why
-    credentials = {m.peer_id: m.credentials for m in swarm.members() if m.peer_id in hosts}
-    for host in hosts:
-        if not community.may_compute(host, credentials.get(host, ()), wall_ms()):
-            return f"{community.name} neither trusts peer {short(host)} nor gave it a credential"
+    for host in (host for host in hosts if not may_compute(swarm, host, wall_ms())):
+        return f"{swarm.policy().name} neither trusts peer {short(host)} nor gave it a credential"
     return ""
 
 

@@ -68,10 +68,10 @@ class HeldRelease:
         await asyncio.to_thread(self._save, held)
 
     async def _download(self, dataset_id: str) -> HeldReleaseReply:
-        community, key = self._swarm.community(), dataset_key(dataset_id)
+        trusted, key = self._swarm.policy().trusted, dataset_key(dataset_id)
         problem: P2PNetError = UnreachableError("no trusted node announces its tokenizer")
         for record in await self._swarm.find_records(key, timeout_s=SLOW_LOOKUP_S):
-            if community is None or record.author not in community.trusted:
+            if record.author not in trusted:
                 continue
             dataset = open_dataset(common_pb2.Signed.FromString(record.body))
             if (

@@ -100,8 +100,7 @@ class OwnRelease:
             async with asyncio.timeout(None if held is None else QUORUM_TIMEOUT_S):
                 return await log.history()
         except (UnreachableError, TimeoutError):
-            community = self._swarm.community()
-            if held is None and (community is None or me not in community.trusted):
+            if held is None and me not in self._swarm.policy().trusted:
                 raise
         return held or await read_from_any(self._swarm, network_id, (me,))
 
@@ -113,10 +112,8 @@ class OwnRelease:
                 logger.warning("%s still needs a trusted node to start: %s", net.graph.name, error)
 
     def _is_latest(self, manifest: common_pb2.Signed) -> bool:
-        community = self._swarm.community()
-        if community is None or community.release is None:
-            return False
-        return community.runs_release(manifest, community.release)
+        policy = self._swarm.policy()
+        return policy.release is not None and policy.runs_release(manifest, policy.release)
 
     async def _load(self, request: pnode_pb2.ServeRequest) -> pnode_pb2.ServeReply:
         """Serves the latest release in place of earlier ones; raises as `Serving.serve`."""
@@ -155,13 +152,13 @@ class OwnRelease:
             await asyncio.sleep(RELEASE_EVERY_S)
 
     async def _replace_if_old(self, kept: common_pb2.Signed) -> None:
-        community = self._swarm.community()
-        if community is not None and (community.release is None or self._is_latest(kept)):
+        policy = self._swarm.policy()
+        if policy.community_id and (policy.release is None or self._is_latest(kept)):
             return
-        if community is None or community.release is None or loop_time() >= self._wanted_until:
+        if policy.release is None or loop_time() >= self._wanted_until:
             await self._keep(None)
             return
-        key = name_key(community.release.name)
+        key = name_key(policy.release.name)
         for record in await self._swarm.find_records(key, timeout_s=SLOW_LOOKUP_S):
             found = record.content
             if isinstance(found, records_pb2.NetworkRecord) and self._is_latest(found.manifest):

@@ -102,7 +102,7 @@ class _Verifier(NodeVerifier):
         self.reputation, self.standings = Reputation(), SimpleNamespace()
         self.standings.table = Standings(self.wall_ms)
         self._draw = club.world.rng_of("draws", peer).random
-        self._swarm = SimpleNamespace(community=lambda: club.community)
+        self._swarm = SimpleNamespace(policy=lambda: club.community)
 
 
 class Club:

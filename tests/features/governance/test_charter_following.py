@@ -16,7 +16,7 @@ from test_list_persistence import FullShutdown
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import ServicePolicy, publish_list
+from p2pnet.features.governance.service_policy import ServiceFollower, publish_list
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
@@ -43,9 +43,9 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
-def policy_of(dht: NodeDht, pin: Pin) -> ServicePolicy:
+def policy_of(dht: NodeDht, pin: Pin) -> ServiceFollower:
     """Returns the policy of a node with this pin."""
-    return ServicePolicy(pin, dht, EventBus(), rng=random.Random(0))
+    return ServiceFollower(pin, dht, EventBus(), rng=random.Random(0))
 
 
 async def decide(night: FullShutdown, dht: NodeDht, changes: Changes, *names: str) -> None:
@@ -69,24 +69,26 @@ async def test_a_follower_continues_with_new_governors(tmp_path: Path) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follower.run)
             await trio.sleep(2 * shell.LIST_REFRESH_S)
-            assert follower.hosts(ONE, b"") == ""
+            assert follower.policy().why_unlisted(ONE, b"") == ""
             change = Changes(add=key_of("dora"), remove=key_of("ann"), networks=(TWO,))
             await decide(night, dhts[0], change, "bob", "cleo")
             await decide(night, dhts[0], Changes(drop=(ONE,)), "dora", "bob")
             await trio.sleep(2 * shell.LIST_REFRESH_S)
-            assert follower.hosts(TWO, b"") == ""
-            assert "does not list" in follower.hosts(ONE, b"")
+            assert follower.policy().why_unlisted(TWO, b"") == ""
+            assert "does not list" in follower.policy().why_unlisted(ONE, b"")
             described = follower.describe()
             assert described is not None
             assert described["id"] == ID, "as it was pinned"
             nursery.cancel_scope.cancel()
     async with night.on(2, 3) as (known, new):
-        assert policy_of(known, Pin(ID)).hosts(TWO, b"") == "", "at once, from its disk"
+        assert policy_of(known, Pin(ID)).policy().why_unlisted(TWO, b"") == "", (
+            "at once, from its disk"
+        )
         late = policy_of(new, Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(late.run)
             await trio.sleep(3 * list_store_shell.CHECK_S)
-            assert late.hosts(TWO, b"") == ""
+            assert late.policy().why_unlisted(TWO, b"") == ""
             last = new.lists.known.newest(ID).service
             assert last is not None
             assert len(new.lists.known.history(last)) == 3, "all of them, from the others"

@@ -21,7 +21,6 @@ from p2pnet.features.governance.commands.charter_text import proposal_text
 from p2pnet.log.governed import governed
 from p2pnet.records.charter import COMMUNITY_DATASETS_MAX
 from p2pnet.records.community import Community
-from p2pnet.records.training_mix import training_mix
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -59,7 +58,7 @@ async def test_proposals_change_the_mix_and_reach_the_networks(tmp_path: Path) -
         np.savez(tmp_path / "own.npz", x=data()[0][:20], y=data()[1][:20])
         await club.propose(add_data=["facts#weight=0.5", str(tmp_path / "own.npz")])
         own = (await club.eve.dataset("own"))["dataset_id"]
-        assert training_mix(club.swarm.community) == {facts: 0.5, own: 1.0}
+        assert club.swarm.community.mix == {facts: 0.5, own: 1.0}
         assert await network.begin_job(batch_size=5) == (25 + 20) // 5
         await network.stop_job()
 
@@ -127,7 +126,7 @@ async def test_a_full_mix_fits_in_a_charter(tmp_path: Path) -> None:
     weights = {f"{number:032x}": 0.1 for number in range(COMMUNITY_DATASETS_MAX)}
     governors = tuple(bytes([number]) * 32 for number in range(15))
     full = amended(empty, datasets=tuple(weights), weights=weights, add=governors)
-    assert training_mix(full) == weights
+    assert full.mix == weights
     with pytest.raises(MalformedError, match="up to 160 datasets"):
         amended(empty, datasets=(*weights, "f" * 32))
     with pytest.raises(MalformedError, match="weight"):

@@ -22,11 +22,11 @@ from p2pnet.errors import ForgedError, LocalError, UsageError
 from p2pnet.features.governance import service_file
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import ServicePolicy, publish_list
+from p2pnet.features.governance.service_policy import ServiceFollower, publish_list
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
-from p2pnet.node.host_policy import load_policy
 from p2pnet.node.list_store_shell import NodeDht
+from p2pnet.node.policy_source import load_source
 from p2pnet.records import service as core
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.record import SERVICE, make_record
@@ -86,11 +86,11 @@ class World:
         """The same fixed time for all nodes."""
         return WALL_MS
 
-    def policy(self, n: int, pin: Pin = PIN) -> ServicePolicy:
+    def policy(self, n: int, pin: Pin = PIN) -> ServiceFollower:
         """Returns node n's policy, from its data dir and the pin."""
-        return ServicePolicy(pin, self.dhts[n], EventBus(), rng=random.Random(n))
+        return ServiceFollower(pin, self.dhts[n], EventBus(), rng=random.Random(n))
 
-    async def run(self, n: int, pin: Pin = PIN) -> ServicePolicy:
+    async def run(self, n: int, pin: Pin = PIN) -> ServiceFollower:
         """Like `policy`, but also starts polling for newer manifests."""
         policy = self.policy(n, pin)
         self.nursery.start_soon(policy.run)
@@ -107,10 +107,10 @@ async def a_world(directory: Path) -> AsyncIterator[World]:
         nursery.cancel_scope.cancel()
 
 
-async def eventually_hosts(policy: ServicePolicy, network_id: str) -> bool:
+async def eventually_hosts(policy: ServiceFollower, network_id: str) -> bool:
     """Whether the policy accepts the network after its next refresh."""
     await trio.sleep(2 * shell.LIST_REFRESH_S)
-    return not policy.hosts(network_id, OWNER)
+    return not policy.policy().why_unlisted(network_id, OWNER)
 
 
 @pytest.fixture(autouse=True)
@@ -125,9 +125,9 @@ def inline_file_io(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_an_unrestricted_node_hosts_any_network(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
-        policy = load_policy("")(world.dhts[0], EventBus(), random.Random(0))
+        policy = load_source("")(world.dhts[0], EventBus(), random.Random(0))
         await policy.run()  # has nothing to do
-        assert policy.hosts(ONE, OWNER) == ""
+        assert policy.policy().why_unlisted(ONE, OWNER) == ""
         assert policy.describe() is None
 
 
@@ -135,28 +135,30 @@ async def test_nothing_is_hosted_until_a_manifest_is_found(tmp_path: Path) -> No
     async with a_world(tmp_path) as world:
         pinned = await world.run(0)
         await trio.sleep(5)
-        assert "not found" in pinned.hosts(ONE, OWNER)
+        assert "not found" in pinned.policy().why_unlisted(ONE, OWNER)
         assert pinned.describe() == {"id": ID, "version": 0}
         await publish_list(world.dhts[1], signed(1, [ONE]))  # through an open node
         assert await eventually_hosts(pinned, ONE)
-        assert "does not list" in pinned.hosts(TWO, OWNER)
+        assert "does not list" in pinned.policy().why_unlisted(TWO, OWNER)
 
 
 async def test_a_sufficiently_signed_file_applies_immediately(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         policy = world.policy(0, Pin(ID, signed(1, [ONE])))
-        assert policy.hosts(ONE, OWNER) == ""
+        assert policy.policy().why_unlisted(ONE, OWNER) == ""
 
 
 async def test_a_newer_version_replaces_the_list(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         first, second = await world.run(0), await world.run(1)
         await publish_list(world.dhts[0], signed(1, [ONE]), first)
-        assert first.hosts(ONE, OWNER) == ""  # the publisher does not wait for the DHT
+        assert (
+            first.policy().why_unlisted(ONE, OWNER) == ""
+        )  # the publisher does not wait for the DHT
         assert await eventually_hosts(second, ONE)
         await publish_list(world.dhts[0], signed(2, [TWO]), first)
         assert await eventually_hosts(second, TWO)
-        assert second.hosts(ONE, OWNER) != ""
+        assert second.policy().why_unlisted(ONE, OWNER) != ""
 
 
 async def test_an_old_manifest_is_refused_even_after_a_restart(tmp_path: Path) -> None:
@@ -165,8 +167,8 @@ async def test_an_old_manifest_is_refused_even_after_a_restart(tmp_path: Path) -
         await publish_list(world.dhts[0], signed(1, [ONE]), policy)
         await publish_list(world.dhts[0], signed(2, [TWO]), policy)
         again = world.policy(0, Pin(ID, signed(1, [ONE])))  # the user's file is still the old one
-        assert again.hosts(TWO, OWNER) == ""
-        assert again.hosts(ONE, OWNER) != ""
+        assert again.policy().why_unlisted(TWO, OWNER) == ""
+        assert again.policy().why_unlisted(ONE, OWNER) != ""
         old = make_record(
             STRANGER, service_key(ID), SERVICE, term=1, sequence=1 << 60, ttl_s=3600,
             issued_at_ms=WALL_MS, body=signed(1, [ONE]).SerializeToString(deterministic=True),
@@ -174,7 +176,7 @@ async def test_an_old_manifest_is_refused_even_after_a_restart(tmp_path: Path) -
         await world.dhts[1].put(old)
         world.nursery.start_soon(again.run)
         await trio.sleep(3 * shell.LIST_REFRESH_S)
-        assert again.hosts(ONE, OWNER) != ""
+        assert again.policy().why_unlisted(ONE, OWNER) != ""
 
 
 @pytest.mark.more
@@ -227,7 +229,7 @@ async def test_conflicting_manifests_are_reported_once(
             )  # fmt: skip
             await world.dhts[1].put(twin)
             await trio.sleep(5 * shell.LIST_REFRESH_S)
-            assert policy.hosts(ONE, OWNER) == ""
+            assert policy.policy().why_unlisted(ONE, OWNER) == ""
     (message,) = caplog.messages
     assert "two different lists as version 1" in message
 

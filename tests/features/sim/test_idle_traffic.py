@@ -14,7 +14,7 @@ from dht_samples import manifest
 
 from p2pnet.dht import maintenance
 from p2pnet.features.governance import service_policy
-from p2pnet.features.governance.community_policy import CommunityPolicy
+from p2pnet.features.governance.community_policy import CommunityFollower
 from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.sim.community.members import _Dht
 from p2pnet.features.sim.swarm_builder import converged_swarm, fill_routing_tables
@@ -107,10 +107,10 @@ def dht_bytes_per_s(members, releases, seconds=HOUR_S):
     dhts = [_Dht(node) for node in nodes]
     fill_routing_tables(nodes)
     for machine, node, dht in zip(machines, nodes, dhts, strict=True):
-        dht.community, dht.addrs_of = lambda: charters[-1], lambda peer: world.by_id[peer].addrs
+        dht.policy, dht.addrs_of = lambda: charters[-1], lambda peer: world.by_id[peer].addrs
         for each in charters:
             dht.lists.known.add(each.charter.signed)
-        policy = CommunityPolicy(Pin(charters[0].community_id), dht, EventBus(None), world.rng)
+        policy = CommunityFollower(Pin(charters[0].community_id), dht, EventBus(None), world.rng)
         policy._pause_s = service_policy.VOLUNTEER_REFRESH_S_MAX
         first_s = 0 if machine is trusted else world.rng.uniform(0, policy._pause_s)
         ProcessLoop(machine, errors).create_task(follow(policy, first_s))

@@ -10,7 +10,7 @@ from memory_wire import keypair_of
 
 from p2pnet.client.aio import AsyncClient
 from p2pnet.hops.peers import MemberView
-from p2pnet.records.community import Community
+from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.testing.nodes.session import NodeSession
 from p2pnet.v1 import common_pb2
 
@@ -23,8 +23,8 @@ class MemorySession(NodeSession):
         self._world = world
         super().__init__(world.dialer(name), Records(world, me), me)
 
-    def joined(self) -> Community | None:
-        return self._world.community
+    def joined(self) -> Policy:
+        return self._world.community or OPEN_SWARM
 
     def views(self) -> Sequence[MemberView]:
         return self._world.members()

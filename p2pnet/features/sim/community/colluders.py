@@ -169,7 +169,7 @@ class Colluder(MemberNode):
         reply.seconds = 1e-6
         for ref in reply.states.values():
             ref.digest = keys.sha256(b"false" + ref.digest)
-            ref.holders[:] = self.community().trusted
+            ref.holders[:] = self.policy().trusted
         if not reply.HasField("unit"):
             return
         true, now = reply.unit.payload, self.now()

@@ -14,7 +14,7 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.dht import dht_events as ev
 from p2pnet.features.diloco.inner_loop import _micro_batches
-from p2pnet.features.governance.community_policy import CommunityPolicy
+from p2pnet.features.governance.community_policy import CommunityFollower
 from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import LIST_REFRESH_S
 from p2pnet.gossip.gossip_events import Member, State
@@ -108,7 +108,7 @@ class Roster:
             if node.machine.alive and offered != member.member_record.capabilities:
                 self._set(node, member.state)
                 for other in self.nodes.values():
-                    other.policy.member_seen(peer_id, offered)
+                    other.policy_source.member_seen(peer_id, offered)
         self._world.after(_GOSSIP_S, self._gossip)
 
 
@@ -134,8 +134,8 @@ class MemberNode(SimulatedPNode):
         self.dht = DhtNode(machine)
         self.lists = dht = _Dht(self.dht)
         rng = machine.world.rng_of("charter", machine.number)
-        self.policy = CommunityPolicy(pin, dht, cast(Any, self), rng)
-        dht.community, dht.addrs_of = self.community, roster.addrs_of
+        self.policy_source = CommunityFollower(pin, dht, cast(Any, self), rng)
+        dht.policy, dht.addrs_of = self.policy, roster.addrs_of
         self._feeding: Feeding | None = None
         nodes = cast(dict[str, SimulatedPNode], roster.nodes)
         records = cast(Any, _Records(dht))
@@ -146,7 +146,7 @@ class MemberNode(SimulatedPNode):
 
     def capabilities(self) -> Capabilities:
         """What it advertises."""
-        usage, community = self.host.usage, self.community()
+        usage, community = self.host.usage, self.policy()
         return Capabilities(
             cpus=1.0,
             memory_bytes=MEMORY_BYTES,
@@ -165,11 +165,8 @@ class MemberNode(SimulatedPNode):
             charter_version=community.charter.version if community.charter else 0,
         )
 
-    def community(self) -> Community:
-        return self.policy.community()
-
-    def serves(self, network_id: str, owner: bytes) -> str:
-        return self.policy.hosts(network_id, owner)
+    def policy(self) -> Community:
+        return self.policy_source.policy()
 
     def members(self) -> Sequence[MemberView]:
         return self.roster.views()
@@ -188,12 +185,12 @@ class MemberNode(SimulatedPNode):
         return Caller(peer_id, timeout_s, ip_group=observed_group(self.seen_at(peer_id)))
 
     async def _follow_charter(self, draw: Callable[[], float]) -> None:
-        """Like `ServicePolicy.run`, which needs trio."""
+        """Like `ServiceFollower.run`, which needs trio."""
         due = self.now() + LIST_REFRESH_S * (1 + draw() / 2)
         while True:
             await asyncio.sleep(_GOSSIP_S)
-            if self.now() >= due or self.policy.follow_hints(self.now()):
-                await self.policy.refresh()
+            if self.now() >= due or self.policy_source.follow_hints(self.now()):
+                await self.policy_source.refresh()
                 due = self.now() + LIST_REFRESH_S * (1 + draw() / 2)
 
 

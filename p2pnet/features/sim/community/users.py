@@ -14,8 +14,8 @@ from p2pnet.features.governance.service_policy import publish_list
 from p2pnet.features.sim.community.members import MemberNode
 from p2pnet.hops.peers import MemberView, network_record_in
 from p2pnet.log.cache import open_log
-from p2pnet.records.community import Community
 from p2pnet.records.keyspace import network_key
+from p2pnet.records.policy import Policy
 from p2pnet.records.service import to_json
 from p2pnet.testing.environment.world import Machine
 from p2pnet.testing.nodes.rpc import Dialer
@@ -30,8 +30,8 @@ class MemberSession(NodeSession):
         super().__init__(dialer or node.dialer, node.records, node.peer_id)
         self._local = node
 
-    def joined(self) -> Community | None:
-        return self._local.community()
+    def joined(self) -> Policy:
+        return self._local.policy()
 
     def views(self) -> Sequence[MemberView]:
         return self._local.members()
@@ -52,8 +52,8 @@ class MemberSession(NodeSession):
             return await super().ask_node(request)
         node = self._local
         if not request.HasField("publish"):
-            return control_pb2.ServiceReply(json=json.dumps(node.policy.describe()))
-        published = await publish_list(node.lists, request.publish, node.policy)
+            return control_pb2.ServiceReply(json=json.dumps(node.policy_source.describe()))
+        published = await publish_list(node.lists, request.publish, node.policy_source)
         return control_pb2.ServiceReply(json=json.dumps(to_json(published)))
 
 

@@ -1,4 +1,4 @@
-"""Host policies, which decide which networks a node hosts and orchestrates."""
+"""Where a node's policy (`p2pnet.records.policy`) comes from, and what keeps it up to date."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from p2pnet.errors import P2PNetError
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
-from p2pnet.records.community import Community
 from p2pnet.records.keyspace import service_key
+from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.record import OpenRecord
 from p2pnet.wiring import Slot
 
@@ -21,16 +21,12 @@ logger = logging.getLogger(__name__)
 FIND_LIST_S = 10.0
 
 
-class HostPolicy:
-    """The default policy, which accepts every network. Subclasses are more restrictive."""
+class PolicySource:
+    """The source for a node without a service or a community. Subclasses follow a signed list."""
 
-    def hosts(self, network_id: str, owner: bytes) -> str:
-        """Returns "" if this node accepts the network, else the reason why not. Thread-safe."""
-        return ""
-
-    def community(self) -> Community | None:
-        """The community that the node has joined, or None. Thread-safe."""
-        return None
+    def policy(self) -> Policy:
+        """The policy as it is now. Thread-safe."""
+        return OPEN_SWARM
 
     def member_seen(self, peer_id: str, capabilities: Capabilities) -> None:
         """Called on trio with each new member record, which may hint at a newer charter."""
@@ -47,20 +43,20 @@ class HostPolicy:
         """Keeps the policy up to date until cancelled. Runs on trio."""
 
 
-MakePolicy = Callable[[NodeDht, EventBus, random.Random], HostPolicy]
-_POLICIES: Slot[Callable[[str], MakePolicy]] = Slot("host policy")
+MakeSource = Callable[[NodeDht, EventBus, random.Random], PolicySource]
+_SOURCES: Slot[Callable[[str], MakeSource]] = Slot("host policy")
 
 
-def load_policy(service: str, community_id: str = "") -> MakePolicy:
-    """Returns a factory for the policy of `join --service` or `join LINK`, or else the default.
+def load_source(service: str, community_id: str = "") -> MakeSource:
+    """Returns a factory for the source of `join --service` or `join LINK`, or else the default.
 
     Raises:
         UsageError: the service is invalid, or the governance feature is not installed. A node
             never falls back to hosting everything.
     """
     if community_id:
-        return _POLICIES["community"](community_id)
-    return _POLICIES["service"](service) if service else lambda *_: HostPolicy()
+        return _SOURCES["community"](community_id)
+    return _SOURCES["service"](service) if service else lambda *_: PolicySource()
 
 
 async def refresh_list(dht: NodeDht, list_id: str) -> Sequence[OpenRecord]:
