@@ -84,7 +84,6 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     # Further subcommands of `p2pnet community`.
     "community command": {
         "page": "p2pnet.features.dashboard.commands.page:page",
-        "leave": "p2pnet.cli.node.leave:leave_community",
     },
     # Subcommands of `p2pnet`.
     "command": {

@@ -67,6 +67,13 @@ class RetryBudget:
         await asyncio.sleep(retry_s)
 
 
+async def online_trusted(connection: Connection, policy: Policy) -> list[str]:
+    """Returns the trusted nodes that are alive."""
+    members = await connection.live_member_records() if policy.trusted else ()
+    alive = {record.peer_id for record in members}
+    return [peer_id for peer_id in policy.trusted if peer_id in alive]
+
+
 def raise_refusal(reply: object) -> None:
     """Raises RefusedError if a reply contains a refusal."""
     refusal = getattr(reply, "refusal", None)

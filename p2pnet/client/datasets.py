@@ -13,7 +13,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256, short
 from p2pnet.base.tasks import ask_each, cancellable
 from p2pnet.base.waits import waiting
-from p2pnet.client.connection import raise_refusal
+from p2pnet.client.connection import online_trusted, raise_refusal
 from p2pnet.client.inspection.dataset_json import descriptor_json
 from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
@@ -34,7 +34,6 @@ from p2pnet.errors import (
 )
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.hops.tensors import Array
-from p2pnet.records.community import Community
 from p2pnet.records.datasets import (
     PART_BYTES_MAX,
     PARTS_MAX,
@@ -45,6 +44,7 @@ from p2pnet.records.datasets import (
 )
 from p2pnet.records.keyspace import dataset_key, dataset_name_key
 from p2pnet.records.manifest import is_network_id
+from p2pnet.records.policy import Policy
 from p2pnet.storage.dataset_service import COPIES, KEEP_TIMEOUT_S, nearest
 from p2pnet.v1 import common_pb2, data_pb2, records_pb2
 
@@ -101,12 +101,12 @@ async def check_name_free(session: Session, owner: KeyPair, name: str) -> None:
     """Raises UsageError if a dataset has that name. In a community, strangers reserve no names."""
     if not name:
         return
-    if (community := await session.community()) is None:
+    if (policy := await session.policy()).serves_strangers:
         is_taken = await find(session, name) is not None
     else:
         is_taken = any(
-            dataset.about.owner == owner.public_key or community.accepts(dataset)
-            for dataset, _ in (await held_by_trusted(session, community, name))[0].values()
+            dataset.about.owner == owner.public_key or policy.accepts(dataset)
+            for dataset, _ in (await held_by_trusted(session, policy, name))[0].values()
         )
     if is_taken:
         raise UsageError(f"a dataset named {name!r} exists already: use another name")
@@ -136,8 +136,8 @@ async def upload(session: Session, dataset: OpenDataset, samples: Samples) -> No
         UsageError: it exceeds the community's limit for a member.
         UnreachableError: no peer can store it.
     """
-    if (community := await session.community()) is not None:
-        return await _upload_to_trusted(session, community, dataset, samples)
+    if not (policy := await session.policy()).serves_strangers:
+        return await _upload_to_trusted(session, policy, dataset, samples)
     candidates = nearest(dataset.dataset_id, await session.hosting())
     holders: list[str] = []
     why: RemoteError | None = None
@@ -158,11 +158,11 @@ async def upload(session: Session, dataset: OpenDataset, samples: Samples) -> No
 
 
 async def _upload_to_trusted(
-    session: Session, community: Community, dataset: OpenDataset, samples: Samples
+    session: Session, policy: Policy, dataset: OpenDataset, samples: Samples
 ) -> None:
     """Uploads to one trusted node. The others fetch it from there: now, or when they are back."""
-    online = nearest(dataset.dataset_id, await _online_trusted(session, community))
-    why: RemoteError = no_trusted_error(community)
+    online = nearest(dataset.dataset_id, await online_trusted(session, policy))
+    why: RemoteError = no_trusted_error(policy)
     for peer_id in online:
         try:
             await _send_shards(session, peer_id, dataset, samples, to_trusted=True)
@@ -180,25 +180,20 @@ async def _upload_to_trusted(
 
 
 async def keep_for_proposal(
-    session: Session, community: Community, dataset: OpenDataset, until_ms: int
+    session: Session, policy: Policy, dataset: OpenDataset, until_ms: int
 ) -> None:
     """As a governor, has the trusted nodes keep a dataset while a proposal to list it is open."""
     request = data_pb2.KeepRequest(dataset=dataset.signed, proposed_until_ms=until_ms)
-    online = await _online_trusted(session, community)
+    online = await online_trusted(session, policy)
     replies = await ask_each(online, lambda to: session.call(to, request, timeout_s=KEEP_TIMEOUT_S))
     if all(reply.HasField("refusal") for reply in replies.values()):
         raise UnreachableError(f"no online trusted node has the dataset {dataset.dataset_id}")
 
 
-async def _online_trusted(session: Session, community: Community) -> list[str]:
-    alive = {record.peer_id for record in await session.live_member_records()}
-    return [peer_id for peer_id in community.trusted if peer_id in alive]
-
-
-def no_trusted_error(community: Community) -> UnreachableError:
+def no_trusted_error(policy: Policy) -> UnreachableError:
     """The error for when no trusted node answers."""
     return UnreachableError(
-        f"the trusted nodes of {community.name} store its datasets, and none can be reached: try "
+        f"the trusted nodes of {policy.name} store its datasets, and none can be reached: try "
         "again when one is back"
     )
 
@@ -271,8 +266,8 @@ async def keepers(session: Session, dataset: OpenDataset) -> list[str]:
 
 async def look_up(session: Session, name: str) -> tuple[OpenDataset | None, list[str]]:
     """Returns the result of `find` and the dataset's announced holders. Raises as `find`."""
-    if not is_network_id(name) and (community := await session.community()) is not None:
-        return await _look_up_name(session, community, name)
+    if not is_network_id(name) and not (policy := await session.policy()).serves_strangers:
+        return await _look_up_name(session, policy, name)
     found = await all_named(session, name)
     if len(found) > 1:
         raise UsageError(f"several datasets are named {name!r}: use an id, one of {sorted(found)}")
@@ -280,13 +275,13 @@ async def look_up(session: Session, name: str) -> tuple[OpenDataset | None, list
 
 
 async def _look_up_name(
-    session: Session, community: Community, name: str
+    session: Session, policy: Policy, name: str
 ) -> tuple[OpenDataset | None, list[str]]:
     """Like `look_up`. A member's dataset never shadows one that the community has accepted."""
-    found, statuses = await held_by_trusted(session, community, name)
+    found, statuses = await held_by_trusted(session, policy, name)
     if statuses is None:
-        raise no_trusted_error(community)
-    accepted = [row for row in found.values() if community.accepts(row[0])]
+        raise no_trusted_error(policy)
+    accepted = [row for row in found.values() if policy.accepts(row[0])]
     rows = accepted or list(found.values())
     if len(rows) > 1:
         shown = sorted(
@@ -308,13 +303,13 @@ async def find_own(session: Session, owner: KeyPair, name: str) -> OpenDataset |
 
 
 async def held_by_trusted(
-    session: Session, community: Community, name: str = ""
+    session: Session, policy: Policy, name: str = ""
 ) -> tuple[Held, dict[str, data_pb2.DatasetStatus] | None]:
     """Returns a community's datasets, all or by name or id, and their statuses by id.
 
     The statuses are None if no trusted node answers.
     """
-    replies = await _list(session, await _online_trusted(session, community), name)
+    replies = await _list(session, await online_trusted(session, policy), name)
     statuses = {each.dataset_id: each for reply in replies.values() for each in reply.statuses}
     found = {key: row for key, row in _held_in(replies).items() if key in statuses}
     return found, statuses if replies else None
@@ -322,11 +317,11 @@ async def held_by_trusted(
 
 async def all_named(session: Session, name: str) -> Held:
     """Returns all datasets with that name or id, by id, each with its announced holders."""
-    community = await session.community()
-    if community is not None and (held := (await held_by_trusted(session, community, name))[0]):
+    policy = await session.policy()
+    if held := (await held_by_trusted(session, policy, name))[0]:
         return held
     records = await _records(session, name)
-    if not records and community is None:  # the DHT may have lost them, or not have them yet
+    if not records and policy.serves_strangers:  # the DHT may have lost them, or not have them yet
         records = [
             (dataset, holder)
             for dataset, holders in (await kept(session)).values()
@@ -470,15 +465,18 @@ async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
         UsageError: somebody else registered it, or a community, network or job needs it.
         UnreachableError: none of its holders can be reached.
     """
-    community = await session.community()
-    own = community and await find_own(session, owner, name)
-    dataset, holders = await existing(session, own.dataset_id if own else name)
-    if dataset.about.owner != owner.public_key and community is None:
-        raise UsageError(f"{name} was registered with another key than that of this data directory")
+    if (await session.policy()).serves_strangers:
+        dataset, holders = await existing(session, name)
+        if dataset.about.owner != owner.public_key:
+            raise UsageError(
+                f"{name} was registered with another key than that of this data directory"
+            )
+        holders += (await kept(session)).get(dataset.dataset_id, (dataset, []))[1]
+    else:
+        own = await find_own(session, owner, name)
+        dataset, holders = await existing(session, own.dataset_id if own else name)
     request = data_pb2.DropDatasetRequest(drop=sign_drop(owner, dataset.dataset_id))
     dropped = 0
-    if community is None:
-        holders += (await kept(session)).get(dataset.dataset_id, (dataset, []))[1]
     for peer_id in dict.fromkeys(holders):
         try:
             raise_refusal(await session.call(peer_id, request, timeout_s=DROP_TIMEOUT_S))

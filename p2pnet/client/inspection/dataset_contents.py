@@ -32,7 +32,7 @@ async def list_rows(session: Session) -> list[dict[str, Any]]:
 
     Networks' class names are left out, but a member cannot hide data from governors that way.
     """
-    if (community := await session.community()) is None:
+    if not isinstance(community := await session.policy(), Community):
         found = (await datasets.kept(session)).values()
         return [dataset_json(*row) for row in found if not is_of_network(row[0])]
     held, statuses = await datasets.held_by_trusted(session, community)
@@ -47,7 +47,7 @@ async def list_rows(session: Session) -> list[dict[str, Any]]:
 
 async def row_of(session: Session, dataset: OpenDataset, holders: Sequence[str]) -> dict[str, Any]:
     """Describes one dataset like `list_rows`."""
-    if (community := await session.community()) is not None:
+    if isinstance(community := await session.policy(), Community):
         _, statuses = await datasets.held_by_trusted(session, community, dataset.dataset_id)
         if statuses and dataset.dataset_id in statuses:
             return _row(community, dataset, holders, statuses[dataset.dataset_id])
@@ -90,10 +90,9 @@ async def read_samples(session: Session, ref: str) -> dict[str, Any]:
         raise UsageError(
             f"{ref} selects none of its {total:,} {unit}s: choose another [START:STOP]"
         )
-    community = await session.community()
     return {
         "dataset_id": dataset.dataset_id,
-        "pending": community is not None and not community.accepts(dataset),
+        "pending": not (await session.policy()).accepts(dataset),
         "unit": unit,
         "total": total,
         "shown": [

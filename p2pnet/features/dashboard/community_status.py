@@ -12,9 +12,9 @@ from typing import Any
 from p2pnet.base.text import counted
 from p2pnet.base.units import format_duration, format_size
 from p2pnet.cli.jobs import progress_text
-from p2pnet.client.community_overview import UNDER_WAY
 from p2pnet.client.inspection.describe import fields
 from p2pnet.features.dashboard.local_view import traffic_text
+from p2pnet.features.governance.trusted_overview import UNDER_WAY
 from p2pnet.records.community import Community
 from p2pnet.v1.control_pb2 import FiguresReply, InfoReply
 from p2pnet.v1.gossip_pb2 import Capabilities

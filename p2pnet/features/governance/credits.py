@@ -10,7 +10,6 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.text import cell
-from p2pnet.client.community_overview import ask_overview
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inspection.describe import fields
 from p2pnet.client.inspection.explain import read_log
@@ -20,6 +19,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import LISTS_ASKED_MAX, find, find_all, find_names, publish
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.features.governance import charters, communities
+from p2pnet.features.governance.trusted_overview import ask_overview
 from p2pnet.features.verification import verdicts
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.community_credits import by_peer, credits_in, current_logs

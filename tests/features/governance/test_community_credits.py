@@ -9,10 +9,10 @@ import pytest
 from job_swarm import FedSwarm, User, ended, submitted
 from round_jobs import BATCH, EPOCHS, ROUNDS, data
 
-from p2pnet.client.community_overview import ask_overview
 from p2pnet.client.training.jobs import all_jobs
 from p2pnet.errors import UnreachableError
 from p2pnet.features.governance.credits import community_credits, credits
+from p2pnet.features.governance.trusted_overview import ask_overview
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]

@@ -21,6 +21,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.diloco.shard_data import load_part, part_sizes, select_part
 from p2pnet.features.language.text.documents import DocumentEncoder
 from p2pnet.graph.spec import load_spec
+from p2pnet.records.policy import OPEN_SWARM
 
 OWNER = KeyPair.from_seed(bytes(32))
 SPEC = {
@@ -58,8 +59,8 @@ def session(tmp_path, monkeypatch):
     async def get_blob(holder, digest, timeout_s):
         return shards[digest]
 
-    async def community():
-        return None
+    async def policy():
+        return OPEN_SWARM
 
     shards = {}
     monkeypatch.setattr(datasets, "upload", upload)
@@ -69,7 +70,7 @@ def session(tmp_path, monkeypatch):
     Path("corpus").mkdir()
     for letter in "abcde":
         Path("corpus", letter).write_text(letter * 64)
-    return SimpleNamespace(token_cache=tmp_path / "tokens", get_blob=get_blob, community=community)
+    return SimpleNamespace(token_cache=tmp_path / "tokens", get_blob=get_blob, policy=policy)
 
 
 def samples(session, ref, graph=PACKED, **options):

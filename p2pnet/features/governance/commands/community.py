@@ -12,6 +12,7 @@ import click
 
 from p2pnet.base.text import counted, printable
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options, query
+from p2pnet.features.governance.commands.leave import leave_community
 from p2pnet.wiring import Slot
 
 _dnsaddr_option = click.option(
@@ -39,6 +40,7 @@ def community() -> None:
     """Found a community, or show, publish or leave yours."""
 
 
+community.add_command(leave_community)
 # Some are implemented outside of this feature.
 community.commands = ChainMap(community.commands, Slot("community command"))  # type: ignore[arg-type]
 
