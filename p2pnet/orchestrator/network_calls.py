@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from google.protobuf.message import DecodeError
 
 from p2pnet.base.keys import peer_id_of
-from p2pnet.errors import RefusedError, UnreachableError
+from p2pnet.errors import RefusedError, RemoteError, UnreachableError
+from p2pnet.graph.compiler import from_json
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_TERM
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, NOT_GRANTED, STALE_TERM
 from p2pnet.hops.timings import TRAIN_TIMEOUT_S
-from p2pnet.log.permissions import FEED
+from p2pnet.log.history import History, check_entry
+from p2pnet.log.jobs import open_job, void_job
+from p2pnet.log.new_entries import new_access_entry, new_closing
+from p2pnet.log.permissions import FEED, Permissions
 from p2pnet.log.timings import APPEND_WAIT_S, COMMIT_WAIT_S
 from p2pnet.net.rpc.methods import Caller, Method, refusal_for, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_shell import ControllerShell
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.stored_networks import USED_S, WRITTEN_S, StoredNetworks
+from p2pnet.orchestrator.stored_networks import USED_S, WRITTEN_S, Authorize, StoredNetworks
 from p2pnet.records.access import EXPORT, TRAIN
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
@@ -51,10 +55,12 @@ class NetworkCalls:
             ),
         }  # fmt: skip
 
-    async def _use(self, network_id: str, keep_s: float = WRITTEN_S) -> ControllerShell:
-        """Like `find`, but takes a stored network over."""
+    async def _use(
+        self, network_id: str, keep_s: float = WRITTEN_S, authorize: Authorize | None = None
+    ) -> ControllerShell:
+        """Like `find`, but takes a stored network over, unless `authorize` refuses."""
         try:
-            await self._stored.use(network_id, keep_s)
+            await self._stored.use(network_id, keep_s, authorize)
         except UnreachableError as error:
             raise RefusedError(f"the network cannot be loaded: {error}", code=BUSY) from None
         return self._find(network_id)
@@ -100,13 +106,26 @@ class NetworkCalls:
         return pb.CommitReply(step=state.committed_step, states=state.states)
 
     async def _cancel(self, request: pb.CancelRequest, caller: Caller) -> pb.CancelReply:
-        network = await self._use(_network_id_in(log_pb2.Cancellation, request.cancellation))
+        def authorize(log: History) -> None:
+            with _refused_as(NOT_GRANTED):
+                check_entry(new_closing(log, self._swarm.keypair, request.cancellation), log)
+
+        network_id = _network_id_in(log_pb2.Cancellation, request.cancellation)
+        network = await self._use(network_id, authorize=authorize)
         cancel = partial(m.CancelRequested, cancellation=request.cancellation)
         await network.ask(cancel, APPEND_WAIT_S)
         return pb.CancelReply()
 
     async def _access(self, request: pb.AccessRequest, caller: Caller) -> pb.AccessReply:
-        network = await self._use(_network_id_in(log_pb2.AccessTerms, request.terms))
+        def authorize(log: History) -> None:
+            if not log.contains(request.terms):
+                with _refused_as(BAD_REQUEST):
+                    check_entry(new_access_entry(log, self._swarm.keypair, request.terms), log)
+
+        network_id = _network_id_in(log_pb2.AccessTerms, request.terms)
+        if self._stored.has_logged(network_id, request.terms):  # anybody can copy them from there
+            return pb.AccessReply()
+        network = await self._use(network_id, authorize=authorize)
         if why := self._too_old(network.state, request.terms):
             raise RefusedError(why, code=BAD_REQUEST)
         statement = partial(m.StatementRequested, what="access", signed=request.terms)
@@ -126,11 +145,13 @@ class NetworkCalls:
         return f"{', '.join(old)} must first be updated: its version {lacks}"
 
     async def _job(self, request: pb.JobRequest, caller: Caller) -> pb.JobReply:
-        network = await self._use(_network_id_in(log_pb2.JobTerms, request.terms))
         key = request.terms.public_key
         # The log is public, and a start or a score would be valid again later.
         if len(key) != 32 or (signer := peer_id_of(key)) not in caller.peer_ids:
             raise RefusedError("only its signer may send a job statement", code=NO_ACCESS)
+        authorize = partial(self._authorize_job, request.terms, caller)
+        network_id = _network_id_in(log_pb2.JobTerms, request.terms)
+        network = await self._use(network_id, authorize=authorize)
         may_train = False
         with suppress(RefusedError):  # the controller then checks the signer itself
             network.state.permissions.authorize(caller, TRAIN)
@@ -144,6 +165,21 @@ class NetworkCalls:
         )
         await network.ask(statement, APPEND_WAIT_S)
         return pb.JobReply()
+
+    def _authorize_job(self, signed: common_pb2.Signed, caller: Caller, log: History) -> None:
+        """Raises RefusedError if the controller of a stored network would refuse the signer."""
+        assert log.genesis is not None
+        assert log.parsed_manifest is not None
+        network_id, owner = log.network_id, log.parsed_manifest.owner
+        with _refused_as(BAD_REQUEST):
+            signer, terms = open_job(signed, network_id)
+            if terms.HasField("begin") or terms.HasField("run"):
+                by_spec = Permissions.of(network_id, owner, from_json(log.genesis.graph))
+                by_spec.updated(log.access).authorize(caller, TRAIN)
+            elif signer not in self._swarm.policy().governors and not log.contains(signed):
+                step = 0 if log.commit is None else log.commit.step
+                if why := void_job(signed, log.job, step, network_id, [peer_id_of(owner)]):
+                    raise RefusedError(why)
 
     # Training
 
@@ -199,6 +235,15 @@ class NetworkCalls:
         if why := network.core.training.why_no_feeder():
             raise RefusedError(why, code=NO_ACCESS)
         return allowed
+
+
+@contextmanager
+def _refused_as(code: common_pb2.RefusalCode) -> Iterator[None]:
+    """Gives an invalid statement the code that a controller would."""
+    try:
+        yield
+    except RemoteError as error:
+        raise RefusedError(str(error), code=code) from None
 
 
 def _network_id_in(

@@ -20,6 +20,7 @@ from p2pnet.log.stored_networks import STORED, is_storable, logged_status
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_shell import ControllerShell
 from p2pnet.orchestrator.leader_takeover import LEASE_TIMEOUT_S
+from p2pnet.v1 import common_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
 SUPERSEDED_S = 15.0  # how long a network stays loaded for the replies in progress
@@ -28,6 +29,8 @@ WRITTEN_S = 2.0  # after one that only writes to its log
 LOADED_MAX = 2  # any member may have one loaded, and hosting takes memory from training
 LOAD_EVERY_S = 2.0  # while each load evicts another network
 DETAIL = "it is on the trusted nodes' disks, and is loaded when it is used"
+
+Authorize = Callable[[History], object]
 
 
 class StoredNetworks:
@@ -62,13 +65,19 @@ class StoredNetworks:
         history = None if network_id in self._loaded else self._local_log(network_id)
         return history if history and is_storable(self._swarm.policy(), history) else None
 
+    def has_logged(self, network_id: str, statement: common_pb2.Signed) -> bool:
+        """Whether a network is stored, and its log has a user's statement already."""
+        return (history := self._log_of(network_id)) is not None and history.contains(statement)
+
     def status(self, network_id: str) -> pb.StatusReply | None:
         """The status of a stored network; None for any other."""
         history = self._log_of(network_id)
         return None if history is None else logged_status(history, STORED, DETAIL)
 
-    async def use(self, network_id: str, keep_s: float) -> None:
+    async def use(self, network_id: str, keep_s: float, authorize: Authorize | None = None) -> None:
         """Begins to load a network if it is stored, and keeps it loaded for at least `keep_s`.
+
+        `authorize` is called with a stored network's log, and raises to prevent the load.
 
         Raises:
             P2PNetError: this node cannot take it over, or another one has loaded it.
@@ -78,6 +87,8 @@ class StoredNetworks:
                 if (history := self._log_of(network_id)) is not None:
                     history = await self._read(history)
                     await self._check_not_loaded_elsewhere(history)
+                    if authorize is not None:
+                        await asyncio.to_thread(authorize, history)
                     await self._make_room()
                     await self._take_over(history)
         if network_id in self._loaded:

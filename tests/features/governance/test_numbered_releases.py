@@ -10,13 +10,21 @@ from typing import Any
 import numpy as np
 import pytest
 from job_swarm import data
+from memory_wire import keypair_of
 from small_network import SMALL
 from test_charter_client import STEP
 from test_migration import Club, founded
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.client import AsyncNetwork
+from p2pnet.client.connection import raise_refusal
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
+from p2pnet.log.jobs import sign_job
+from p2pnet.log.new_entries import new_access, new_cancellation
 from p2pnet.orchestrator.stored_networks import LOADED_MAX, SUPERSEDED_S, USED_S
+from p2pnet.records.access import Access
+from p2pnet.v1 import log_pb2
+from p2pnet.v1 import orchestrator_pb2 as pb
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -130,6 +138,34 @@ async def test_superseded_networks_take_only_disk_until_they_are_used(tmp_path: 
         await club.founder.propose(access={"export": "owner"})
         with pytest.raises(RefusedError, match="only the governors of w3-7"):
             await (await club.bob.network("club@v3")).export(tmp_path / "v3.safetensors")
+
+
+@pytest.mark.more
+async def test_a_refused_statement_does_not_load_a_stored_network(tmp_path: Path) -> None:
+    async with founded(tmp_path, "a") as club:
+        for number in (1, 2):
+            await release(club, f"w{number}", 0.02 * number)
+        await club.founder.propose(access={"export": "owner"})
+        await asyncio.sleep(UNUSED_S)
+        network = await club.bob.network("w1")
+        name, before = network.info.network_id, await network.status()
+        bob, run = club.bob.owner(), log_pb2.JobBegin(lr=0.1)
+
+        async def send(request: Any) -> None:
+            raise_refusal(await club.bob.session.call(*club.ids("a"), request, timeout_s=60))
+
+        for request, why in (
+            (pb.CancelRequest(cancellation=new_cancellation(bob, name, "", wall_ms())), "owner"),
+            (pb.AccessRequest(terms=new_access(bob, name, Access(), wall_ms())), "owner"),
+            (pb.JobRequest(terms=sign_job(bob, name, wall_ms(), run=run)), "may train it"),
+            (pb.JobRequest(terms=sign_job(bob, name, 1, end={"state": "stopped"})), "job"),
+            (pb.JobRequest(terms=sign_job(keypair_of("x"), name, 1, run=run)), "only its signer"),
+        ):
+            with pytest.raises(RefusedError, match=why):
+                await send(request)
+        await send(pb.AccessRequest(terms=before.access))
+        after = await network.status()
+        assert (after.state, after.epoch) == ("stored", before.epoch)
 
 
 @pytest.mark.more
