@@ -33,7 +33,14 @@ from p2pnet.dht.lookup import QUORUM
 from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.dht.store import PINNED
 from p2pnet.dht.wire import KAD_PROTOCOL
-from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError, UnreachableError
+from p2pnet.errors import (
+    LocalError,
+    P2PNetError,
+    RemoteError,
+    ResourceError,
+    UnreachableError,
+    UsageError,
+)
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.network import Network, PeerInfo
 from p2pnet.records import proposals
@@ -43,7 +50,13 @@ from p2pnet.records.manifest import TRUSTED_MAX
 from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.proposals import ranks_by_key
 from p2pnet.records.record import AUTHORS_MAX, SERVICE, OpenRecord, OwnRecords
-from p2pnet.records.service import SIGNED_BYTES_MAX, Service, open_draft, parse_signed
+from p2pnet.records.service import (
+    SIGNED_BYTES_MAX,
+    Service,
+    missing_signatures,
+    open_draft,
+    parse_signed,
+)
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
@@ -274,13 +287,15 @@ class ListStoreShell:
             open_draft(signed)
         )
 
-    def sign(self, key: bytes, known: Service, ttl_s: int) -> common_pb2.Signed:
+    def sign(
+        self, key: bytes, known: Service, ttl_s: int, author: OwnRecords | None = None
+    ) -> common_pb2.Signed:
         """Signs a DHT record that carries a list with all its known signatures."""
         ranks, copy = ranks_by_key(known), self.known.copy_of(known)
         if key in (of_copy := ranks_by_key(copy)):  # a decided proposal has different keys
             ranks, known = of_copy, copy
         body = known.signed.SerializeToString(deterministic=True)
-        return self._records.sign(
+        return (author or self._records).sign(
             key, SERVICE, term=ranks[key], ttl_s=ttl_s, now_ms=self._wall_ms(), body=body
         )
 
@@ -291,15 +306,36 @@ class ListStoreShell:
 
         Raises:
             UnreachableError: no peer has stored it yet.
+            UsageError: it is a charter's decision, and this node has published a later one.
         """
         self.known.add(signed)
         known = self.known.copy_of(proposals.open_list_or_proposal(signed))
         await self.save()
-        for list_id in proposals.ranks_by_id(known):
-            self._republished[list_id] = known.payload
+        for list_id, rank in proposals.ranks_by_id(known).items():
             key = service_key(list_id)
-            make = partial(self.sign, key, known, PUBLISHED_TTL_S)
-            await self._dht.publish(key, make, DHT_TIMEOUT_S)
+            if not self._is_outranked(list_id, rank):
+                self._republished[list_id] = known.payload
+                try:
+                    await self._dht.publish(key, partial(self.sign, key, known, PUBLISHED_TTL_S))
+                    continue
+                except UnreachableError:
+                    if not self._is_outranked(list_id, rank):
+                        raise
+            if not missing_signatures(known):
+                raise UsageError(
+                    f"a later decision of {known.name} has overtaken this one: see `p2pnet charter "
+                    "show`, and propose again what it lacks"
+                )
+            author = OwnRecords(KeyPair.from_seed(self._rng.randbytes(32)))
+            await self._dht.put(self.sign(key, known, PUBLISHED_TTL_S, author))
+
+    def _is_outranked(self, list_id: str, rank: int) -> bool:
+        """Whether this node's one record under an id carries a later list of a charter."""
+        return any(
+            proposals.ranks_by_id(each).get(list_id, 0) > rank
+            for each in self.known.of(list_id)
+            if each.charter is not None and each.payload == self._republished.get(list_id)
+        )
 
     async def _check(self, service_id: str) -> None:
         key = service_key(service_id)

@@ -13,6 +13,7 @@ from governors import DAY_MS, START_MS, initial_charter, key_of
 from memory_wire import keypair_of
 from test_list_persistence import FullShutdown
 
+from p2pnet.errors import UsageError
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.service_file import Pin
@@ -59,6 +60,34 @@ async def decide(night: FullShutdown, dht: NodeDht, changes: Changes, *names: st
         else:
             signed = seen.propose(key, changes, night.wall_ms())
         await publish_list(dht, signed)
+
+
+@pytest.mark.parametrize("is_decided", [False, True])
+async def test_the_earlier_of_two_lists_arrives_second_at_one_node(
+    tmp_path: Path, is_decided: bool
+) -> None:
+    night = FullShutdown(tmp_path)
+    async with night.on(0, 1, 2) as dhts:
+        await trio.sleep(1)  # until the routing tables are filled
+        await publish_list(dhts[0], CHARTER)
+        seen, now_ms = Governed(dhts[0].lists.known, ID), night.wall_ms()
+        earlier, later = (
+            seen.propose(keypair_of("ann"), changes, now_ms + delay_ms)
+            for changes, delay_ms in ((Changes(drop=(ONE,)), 0), (Changes(networks=(TWO,)), 1))
+        )
+        if is_decided:
+            earlier, later = (
+                seen.sign(each, keypair_of("bob"), now_ms) for each in (earlier, later)
+            )
+        await publish_list(dhts[0], later)
+        if is_decided:
+            with pytest.raises(UsageError, match="has overtaken this one"):
+                await publish_list(dhts[0], earlier)
+        else:
+            await publish_list(dhts[0], earlier)
+        found = await dhts[2].get(service_key(ID if is_decided else board_id(ID)))
+        wanted = {later.payload} if is_decided else {earlier.payload, later.payload}
+        assert {record.content.payload for record in found} == wanted
 
 
 async def test_a_follower_continues_with_new_governors(tmp_path: Path) -> None:
