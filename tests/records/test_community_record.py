@@ -11,6 +11,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.credentials import issue
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.policy import OPEN_SWARM, open_policy
+from p2pnet.v1.gossip_pb2 import Advert
 from p2pnet.v1.records_pb2 import Manifest
 
 STRANGER = KeyPair.from_seed(b"s" * 32)
@@ -92,3 +93,39 @@ def test_ended_network_stays_ended_when_the_same_nodes_are_trusted_again():
     assert again.trusted == CLUB.trusted
     assert not again.is_current(open_manifest(manifest()))
     assert amended(CLUB, verifiers=2).is_current(open_manifest(manifest()))
+
+
+def test_a_community_answers_every_question_itself():
+    questions = [name for name in dir(OPEN_SWARM) if not name.startswith("_")]
+    assert not isinstance(CLUB, type(OPEN_SWARM))
+    assert [name for name in questions if not hasattr(CLUB, name)] == []
+
+
+def test_who_may_store_in_each_kind_of_swarm():
+    trusted, volunteer, outsider = (
+        Advert(peer_id=peer_id, capabilities={"hosting": True, "community": joined})
+        for peer_id, joined in (
+            (NODES[0], CLUB.community_id),
+            (NODES[5], CLUB.community_id),
+            (NODES[6], ""),
+        )
+    )
+    members = trusted, volunteer, outsider
+    assert list(filter(CLUB.may_store, members)) == [trusted]
+    assert list(filter(OPEN_SWARM.may_store, members)) == [outsider]
+
+
+def test_an_open_swarm_finds_a_communitys_network_but_does_not_run_it():
+    assert not OPEN_SWARM.why_ended(manifest())
+    assert "has not joined" in OPEN_SWARM.why_not_run(manifest())
+    assert not OPEN_SWARM.why_not_run(manifest(community=""))
+    assert not CLUB.why_not_run(manifest())
+
+
+def test_only_a_governor_reads_the_states_of_only_an_ended_network_without_its_log():
+    ended, governor = manifest(orchestrators=NODES[2:4]), [GOVERNOR.peer_id]
+    assert CLUB.may_continue(ended, governor)
+    assert not CLUB.may_continue(ended, [STRANGER.peer_id])
+    assert not CLUB.may_continue(manifest(), governor)
+    assert not CLUB.may_continue(manifest(STRANGER, orchestrators=NODES[2:4]), governor)
+    assert not OPEN_SWARM.may_continue(ended, governor)
