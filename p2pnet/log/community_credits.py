@@ -11,7 +11,8 @@ from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.v1.log_pb2 import Credit
 
-COUNTS = "steps", "flops_per_sample", "stored_bytes", "updates", "samples", "replays"
+COUNTS = "steps", "flops_per_sample", "stored_bytes"
+ROUND_COUNTS = "updates", "samples", "replays"  # only where a community has trained in rounds
 
 
 def current_logs(community_id: str, histories: Iterable[History]) -> list[History]:
@@ -48,6 +49,6 @@ def by_peer(found: Iterable[Credit]) -> dict[str, Credit]:
 def summed(found: Iterable[Credit], peer_id: str = "") -> Credit:
     """Adds up credits. A count stops at the largest value that the wire can hold."""
     rows, total = list(found), Credit(peer_id=peer_id)
-    for name in COUNTS:
+    for name in (*COUNTS, *ROUND_COUNTS):
         setattr(total, name, min(sum(getattr(row, name) for row in rows), 2**64 - 1))
     return total

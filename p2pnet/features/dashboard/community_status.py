@@ -14,8 +14,10 @@ from p2pnet.base.units import format_duration, format_size
 from p2pnet.cli.jobs import progress_text
 from p2pnet.client.inspection.describe import fields
 from p2pnet.features.dashboard.local_view import traffic_text
+from p2pnet.features.governance.credits import measure_of_shares
 from p2pnet.features.governance.trusted_overview import UNDER_WAY
 from p2pnet.records.community import Community
+from p2pnet.v1.common_pb2 import Notice
 from p2pnet.v1.control_pb2 import FiguresReply, InfoReply
 from p2pnet.v1.gossip_pb2 import Capabilities
 from p2pnet.v1.orchestrator_pb2 import JobSummary, OverviewReply
@@ -33,6 +35,7 @@ _ACTIVITIES = {
     "loading": "loads {}",
 }
 _ENDS = {"done": "is done", "stopped": "was stopped", "failed": "has failed"}
+_ON_TRIAL = Notice.UNTESTED, Notice.FIRST_UPDATE
 
 Row = Mapping[str, Any]
 
@@ -95,9 +98,8 @@ def _job_of(job: JobSummary) -> dict[str, Any]:
 
 
 def _share(overview: OverviewReply) -> dict[str, Any]:
-    """Shares are of the samples trained in rounds, or without rounds of the operations."""
     own, total = overview.own, overview.total
-    measure = "samples" if total.samples else "flops_per_sample"
+    measure = measure_of_shares(bool(total.samples))
     share = getattr(own, measure) / (getattr(total, measure) or 1)
     return {"share": round(share, 4), **fields(own, "samples updates replays")}
 
@@ -153,10 +155,7 @@ def _sentences(seen: Observed, status: Row) -> Iterator[tuple[str, str]]:
     if machine := status["machine"]:
         yield "machine", _machine_text(machine)
     notice = seen.figures.notice
-    is_on_trial = notice.standing == "newcomer" and not (
-        notice.advice or notice.seconds_left or notice.rounds_left
-    )
-    if machine and notice.why and not is_on_trial:
+    if machine and notice.why and notice.reason not in _ON_TRIAL:
         is_trusted = seen.info.peer_id in seen.community.trusted
         yield "warning" if is_trusted else "left_out", _notice_text(seen.figures)
     if share := status["share"]:

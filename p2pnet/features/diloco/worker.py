@@ -167,7 +167,7 @@ class DilocoWorker(RoundWorker):
             for name in ("standing", "why", "advice"):
                 setattr(self._notice, name, printable(getattr(notice, name)[:NOTICE_CHARS_MAX]))
             self._notice.seconds_left = min(max(0.0, notice.seconds_left), QUARANTINE_MS / 1000)
-            self._notice.rounds_left = notice.rounds_left
+            self._notice.rounds_left, self._notice.reason = notice.rounds_left, notice.reason
 
     def _add(self, network_id: str, request: pnode_pb2.RoundRequest) -> WorkerNetwork:
         trusted = trusted_nodes(open_manifest(request.manifest))

@@ -21,6 +21,7 @@ from p2pnet.features.governance import charter_actions
 from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
 from p2pnet.features.governance.community_proposals import check_fingerprints
 from p2pnet.features.governance.releases import check_kept, check_proposed
+from p2pnet.log.community_credits import COUNTS
 from p2pnet.records import charter as charters
 from p2pnet.records.charter import Changes
 from p2pnet.records.charter_risks import risks
@@ -368,7 +369,7 @@ def origin_of(
 ) -> records_pb2.Origin:
     """Builds a fork's provenance. `credits` are as from `p2pnet credits`, largest first."""
     most = sorted(credits[: charters.CREDITS_MAX], key=lambda row: str(row["peer_id"]))
-    names = ("peer_id", "steps", "flops_per_sample", "stored_bytes")
+    names = ("peer_id", *COUNTS)
     return records_pb2.Origin(
         charter_id=charter_id,
         network_id=network.network_id,

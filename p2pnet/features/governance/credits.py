@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.text import cell
+from p2pnet.client.connection import online_trusted
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inspection.describe import fields
 from p2pnet.client.inspection.explain import read_log
@@ -22,13 +23,10 @@ from p2pnet.features.governance import charters, communities
 from p2pnet.features.governance.trusted_overview import ask_overview
 from p2pnet.features.verification import verdicts
 from p2pnet.graph.compiler import from_json
-from p2pnet.log.community_credits import by_peer, credits_in, current_logs
+from p2pnet.log.community_credits import COUNTS, ROUND_COUNTS, by_peer, credits_in, current_logs
 from p2pnet.net import identity
 from p2pnet.records.display_names import choose
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
-
-SHOWN_COUNTS = "steps", "flops_per_sample", "stored_bytes"
-ROUND_COUNTS = "updates", "samples", "replays"  # only where a community has trained in rounds
 
 
 async def choose_name(session: Session, data_dir: Path, name: str) -> None:
@@ -70,8 +68,7 @@ async def community_credits(session: Session) -> list[dict[str, Any]]:
     """
     community, _ = await communities.joined(session)
     await Recipients(session, community).check_any_is_up()
-    live = {each.peer_id for each in await session.live_member_records()}
-    online = [peer for peer in community.trusted if peer in live]
+    online = await online_trusted(session, community)
     try:
         reply = await ask_overview(session, online, OverviewRequest(all_credits=True))
         found = list(reply.credits)
@@ -84,7 +81,7 @@ async def community_credits(session: Session) -> list[dict[str, Any]]:
         found = list(by_peer(row for log in own for row in credits_in(log)).values())
     found.sort(key=lambda row: (-row.samples, -row.flops_per_sample, row.peer_id))
     names = await credited_names(session, [row.peer_id for row in found])
-    counts = " ".join(("peer_id", *SHOWN_COUNTS, *ROUND_COUNTS))
+    counts = " ".join(("peer_id", *COUNTS, *ROUND_COUNTS))
     return [
         fields(row, counts) | {"name": names.get(row.peer_id)}
         for row in found
@@ -99,9 +96,14 @@ async def credited_names(session: Session, peers: Sequence[str]) -> dict[str, st
     return {peer: machines.get(peer) for peer in named} | await find_names(session, named)
 
 
+def measure_of_shares(has_rounds: bool) -> str:
+    """Shares are of the samples trained in rounds, or without rounds of the operations."""
+    return "samples" if has_rounds else "flops_per_sample"
+
+
 def shares_of(rows: Sequence[Mapping[str, Any]]) -> list[float]:
-    """Each row's share: of the samples trained in rounds, or without rounds of the operations."""
-    measure = "samples" if any(row.get("samples") for row in rows) else "flops_per_sample"
+    """Each row's share of the work."""
+    measure = measure_of_shares(any(row.get("samples") for row in rows))
     whole = sum(row.get(measure, 0) for row in rows) or 1
     return [row.get(measure, 0) / whole for row in rows]
 
@@ -116,7 +118,7 @@ def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _counts_in(rows: Sequence[Mapping[str, Any]]) -> tuple[str, ...]:
-    return (*SHOWN_COUNTS, *ROUND_COUNTS) if any("updates" in row for row in rows) else SHOWN_COUNTS
+    return (*COUNTS, *ROUND_COUNTS) if any("updates" in row for row in rows) else COUNTS
 
 
 async def _inherited(session: Session, data_dir: Path, network_id: str) -> list[dict[str, Any]]:
@@ -132,7 +134,5 @@ async def _inherited(session: Session, data_dir: Path, network_id: str) -> list[
     for version in await find_all(session, lists, last):
         if version.charter is not None and version.charter.HasField("origin"):
             found = version.charter.origin.credits
-            return [
-                {name: getattr(row, name) for name in ("peer_id", *SHOWN_COUNTS)} for row in found
-            ]
+            return [{name: getattr(row, name) for name in ("peer_id", *COUNTS)} for row in found]
     return []

@@ -51,7 +51,7 @@ class ReleaseDeltaRole(Role):
     async def _run(self) -> None:
         await asyncio.sleep(FIRST_SHRINK_S)
         while True:
-            if self._node.keypair.peer_id in self._node.dht.trusted():
+            if self._node.keypair.peer_id in self._node.policy().trusted:
                 await self._shrink()
             await asyncio.sleep(SHRINK_EVERY_S)
 

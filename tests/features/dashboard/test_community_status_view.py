@@ -76,7 +76,7 @@ def test_each_state_has_its_sentence(changes: dict[str, Any], topic: str, words:
 
 
 def test_a_newcomer_on_trial_is_not_called_left_out() -> None:
-    figures = doing("waiting", notice={"standing": "newcomer", "why": "it is on trial"})
+    figures = doing("waiting", notice={"reason": "FIRST_UPDATE", "why": "it is on trial"})
     text = status(figures=figures)["text"]
     assert (text["machine"], "left_out" in text) == ("this machine waits: it is on trial", False)
 

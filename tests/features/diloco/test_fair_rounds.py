@@ -40,6 +40,7 @@ from p2pnet.log.jobs import DONE
 from p2pnet.log.verdicts import QUARANTINE_MS, unlifted
 from p2pnet.records.access import ANYONE
 from p2pnet.v1 import pnode_pb2
+from p2pnet.v1.common_pb2 import Notice
 
 virtual = pytest.mark.runs_on("virtual asyncio")
 
@@ -142,7 +143,8 @@ async def test_a_faulty_trusted_node_is_left_out_until_it_computes_correctly(
         assert swarm.names([each["peer"] for each in swarm.emitted("referee_faulty")]) == ["a"]
         assert (quarantined(swarm), "a" in counted(swarm)[-1]) == ([], False)
         assert "computes wrongly" in (await network.status()).volunteers.note
-        assert notice_of(swarm["a"])[:2] == ("trusted", notices.FAULTY)
+        assert notice_of(swarm["a"]) == ("trusted", *notices.REASONS[Notice.FAULTY])
+        assert swarm["a"].host.round_notice().reason == Notice.FAULTY
         is_broken.clear()
         await train(network, 7)
         assert (len(swarm.emitted("referee_restored")), "a" in counted(swarm)[-1]) == (1, True)

@@ -29,36 +29,53 @@ DOUBTED = (
     "trusted nodes cannot reproduce most volunteers' results, so nobody is penalized for now: "
     "test their memory, and update p2pnet on them"
 )
-FAULTY = (
-    "it computes wrongly: another trusted node and a volunteer agree on a different result, so it "
-    "is left out until it reproduces committed updates"
-)
 _CHECK = "test this machine's memory, undo any overclocking, and update p2pnet"
-_UNSEEN = "no trusted node has seen its address yet"
-_UNTESTED = "its software or device differs from the trusted nodes', so it must first pass a trial"
-_UNLIKE = "its software or device gets other results than the trusted nodes'"
-_LATE = "it sits out some rounds, because its work was late or unusable"
-_INTERRUPTED = "it sits out a round or two, because its work was interrupted"
-_PROBATION = "trusted nodes repeat all its updates for a while, since one was not reproduced"
-_WAITS = "it must wait for a while, since one of its results was not reproduced"
-_SHARED = "another machine in its subnet takes part"
-_PROXIED = (
-    "another node with its private address takes part: a proxy in front of a trusted node would "
-    "hide all volunteers' addresses"
-)
-_RELAYED = (
-    "it reaches trusted nodes only by a relay or hole punching, like another machine that takes "
-    "part: a trusted node needs a public address"
-)
-_ADVICE = {
-    FAULTY: _CHECK,
-    _UNLIKE: "use their versions of p2pnet and torch, and their kind of device (`join --device`)",
-    _LATE: "if that recurs, leave it more CPU time or bandwidth",
-    _PROBATION: f"if that recurs, {_CHECK}",
-    _WAITS: f"if that recurs, {_CHECK}",
-    _SHARED: "run only the fastest machine of this subnet",
-    _PROXIED: "tell the governors",
-    _RELAYED: "tell the governors",
+
+#: For each reason, why a member is left out, and what its owner can do.
+REASONS = {
+    Notice.FAULTY: (
+        "it computes wrongly: another trusted node and a volunteer agree on a different result, so "
+        "it is left out until it reproduces committed updates",
+        _CHECK,
+    ),
+    Notice.FALSE_RESULT: ("it returned a false result", ""),
+    Notice.UNSEEN: ("no trusted node has seen its address yet", ""),
+    Notice.RELAYED: (
+        "it reaches trusted nodes only by a relay or hole punching, like another machine that "
+        "takes part: a trusted node needs a public address",
+        "tell the governors",
+    ),
+    Notice.SHARED_SUBNET: (
+        "another machine in its subnet takes part",
+        "run only the fastest machine of this subnet",
+    ),
+    Notice.PROXIED: (
+        "another node with its private address takes part: a proxy in front of a trusted node "
+        "would hide all volunteers' addresses",
+        "tell the governors",
+    ),
+    Notice.PROBATION: (
+        "trusted nodes repeat all its updates for a while, since one was not reproduced",
+        f"if that recurs, {_CHECK}",
+    ),
+    Notice.RETRIAL: (
+        "it must wait for a while, since one of its results was not reproduced",
+        f"if that recurs, {_CHECK}",
+    ),
+    Notice.UNTESTED: (
+        "its software or device differs from the trusted nodes', so it must first pass a trial",
+        "",
+    ),
+    Notice.UNLIKE: (
+        "its software or device gets other results than the trusted nodes'",
+        "use their versions of p2pnet and torch, and their kind of device (`join --device`)",
+    ),
+    Notice.LATE: (
+        "it sits out some rounds, because its work was late or unusable",
+        "if that recurs, leave it more CPU time or bandwidth",
+    ),
+    Notice.INTERRUPTED: ("it sits out a round or two, because its work was interrupted", ""),
+    Notice.FIRST_UPDATE: ("a trusted node must repeat its first update", ""),
 }
 
 
@@ -88,9 +105,9 @@ class Notices:
         """What a live peer is told with its next poll."""
         roster, worker = self._roster, self._roster.by_peer[peer]
         status, group = roster.status(peer), roster.groups.get(peer, "")
-        why = self._why(peer, status)
-        notice = Notice(standing=status, why="" if why == _UNSEEN else why)
-        notice.advice = _ADVICE.get(why, "")
+        notice = self._explained(peer, status)
+        if notice.reason == Notice.UNSEEN:  # its answer to this poll ends that
+            notice.why = ""
         if status != TRUSTED and (penalty := self._standings.penalty(peer, group)) is not None:
             notice.seconds_left = self._standings.seconds_left(penalty)
             if penalty.quarantined:
@@ -98,10 +115,11 @@ class Notices:
                     f"ask a governor to run `p2pnet quarantine lift {self._name} {penalty.peer_id}`"
                 )
                 notice.advice = f"{_CHECK}; then {lift}" if status == QUARANTINED else lift
-        elif why in (_LATE, _INTERRUPTED) and (bench := roster.bench(peer)) is not None:
+        elif notice.reason in (Notice.LATE, Notice.INTERRUPTED) and (bench := roster.bench(peer)):
             notice.rounds_left = max(1, bench.until_round - roster.round)
         elif worker.code == NO_MEMORY:
-            notice.why, notice.advice = worker.why, "contribute more memory with `join --memory`"
+            notice.reason, notice.why = Notice.OTHER, worker.why
+            notice.advice = "contribute more memory with `join --memory`"
         return notice
 
     def rows(self) -> list[VolunteerStatus]:
@@ -117,7 +135,7 @@ class Notices:
 
     def _row(self, peer: str, status: str) -> VolunteerStatus:
         roster = self._roster
-        row = VolunteerStatus(peer_id=peer, standing=status, why=self._why(peer, status))
+        row = VolunteerStatus(peer_id=peer, standing=status, why=self._explained(peer, status).why)
         penalty = self._standings.penalty(peer, roster.groups.get(peer, ""))
         if penalty is not None and status != TRUSTED:
             row.until_ms = penalty.until_ms
@@ -127,25 +145,33 @@ class Notices:
             row.why = roster.by_peer[peer].why or "; ".join(filter(None, whys))
         return row
 
-    def _why(self, peer: str, status: str) -> str:
-        """Why the orchestrator leaves a peer out; may be empty."""
-        roster, group = self._roster, self._roster.groups.get(peer, "")
-        if status == TRUSTED:
-            return FAULTY if peer in roster.referees.faulty else ""
-        if status == QUARANTINED:
-            return "it returned a false result"
+    def _explained(self, peer: str, status: str) -> Notice:
+        """Why the orchestrator leaves a peer out; `why` may be empty."""
+        notice, group = Notice(standing=status), self._roster.groups.get(peer, "")
         if status == SUSPENDED and (penalty := self._standings.penalty(peer, group)) is not None:
-            return f"its subnet has lost its standing through {short(penalty.peer_id)}"
+            notice.why = f"its subnet has lost its standing through {short(penalty.peer_id)}"
+        elif reason := self._reason(peer, status, group):
+            notice.reason, (notice.why, notice.advice) = reason, REASONS[reason]
+        elif status != TRUSTED:
+            notice.why = self._why_idle(peer)
+        return notice
+
+    def _reason(self, peer: str, status: str, group: str) -> Notice.Reason:
+        roster = self._roster
+        if status == TRUSTED:
+            return Notice.FAULTY if peer in roster.referees.faulty else Notice.OTHER
+        if status == QUARANTINED:
+            return Notice.FALSE_RESULT
         if status == NO_STANDING and not group:
-            return _UNSEEN
+            return Notice.UNSEEN
+        if status == NO_STANDING and group.startswith(VIA):
+            return Notice.RELAYED
         if status == NO_STANDING:
-            return _RELAYED if group.startswith(VIA) else _SHARED if "/" in group else _PROXIED
+            return Notice.SHARED_SUBNET if "/" in group else Notice.PROXIED
         if roster.is_on_probation(peer):
-            return _WAITS if roster.has_trials else _PROBATION
+            return Notice.RETRIAL if roster.has_trials else Notice.PROBATION
         if not roster.builds.is_admitted(peer):
-            return _UNLIKE if roster.builds.has_failed(peer) else _UNTESTED
+            return Notice.UNLIKE if roster.builds.has_failed(peer) else Notice.UNTESTED
         if (bench := roster.bench(peer)) is not None:
-            return _LATE if bench.is_for_fault else _INTERRUPTED
-        if status == NEWCOMER:
-            return "a trusted node must repeat its first update"
-        return self._why_idle(peer)
+            return Notice.LATE if bench.is_for_fault else Notice.INTERRUPTED
+        return Notice.FIRST_UPDATE if status == NEWCOMER else Notice.OTHER
