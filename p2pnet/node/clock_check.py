@@ -174,7 +174,7 @@ async def _check(node: NodeContext, peers: list[str]) -> ClockReport | None:
     """Reads some clocks, and corrects this node's time by them; None if no peer answers."""
     me, trusted = node.keypair.peer_id, node.policy().trusted
     if node.policy().community_id and not trusted:  # its clock may hide the charter from it
-        trusted = [peer.peer_id for peer in node.dht.first_peers if peer.peer_id in peers]
+        trusted = tuple(peer.peer_id for peer in node.dht.first_peers if peer.peer_id in peers)
     node.rng.shuffle(peers)
     try:
         found = await node.bridge.to_asyncio(

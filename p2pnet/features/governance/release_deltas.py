@@ -66,7 +66,7 @@ class ReleaseDeltaRole(Role):
                     logger.info("the release %s is stored in full: %s", release.name, error)
         unused, used = set[bytes](), set[bytes]()
         for log in logs:
-            digests = unused if is_storable(self._node.community(), log) else used
+            digests = unused if is_storable(self._node.policy(), log) else used
             digests.update(ref.digest for s in needed_states(log).values() for ref in s.values())
         for digest in sorted(unused - used):
             try:
@@ -76,8 +76,7 @@ class ReleaseDeltaRole(Role):
 
     async def _releases(self) -> list[Release]:
         """The community's releases, oldest first, so that a base gets its delta first."""
-        community = self._node.community()
-        charter = community and community.charter
+        charter = self._node.policy().charter
         versions = self._node.dht.lists.known.history(charter) if charter else []
         found = (version.charter.release for version in reversed(versions) if version.charter)
         return list({release.network_id: release for release in found if release.of}.values())
