@@ -29,7 +29,6 @@ from p2pnet.graph.draft import ALL, SOME, UPDATES_VERIFIED_MIN
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.records.community import Community
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
 UPDATE_BYTES_MAX = 16 << 10
@@ -97,7 +96,8 @@ class CommunityVerification:
     @property
     def terms(self) -> tuple[str, int]:
         """The charter's `check`, and its number of verifiers."""
-        if not isinstance(community := self._verifier.policy(), Community):
+        community = self._verifier.policy()
+        if community.charter is None:
             return ALL, 1
         return SOME if community.terms.check == SOME else ALL, max(1, community.terms.verifiers)
 

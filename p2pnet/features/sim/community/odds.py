@@ -93,14 +93,15 @@ class Rounds:
         self._reputation = Reputation()
         self._slow = dict.fromkeys(self._all[: round(slow * peers)], _SLOW)
         ready = dict.fromkeys(self._all if slow else self._trusted, "")
-        community = SimpleNamespace(terms=records_pb2.Community(check=check, verifiers=verifiers))
+        terms = records_pb2.Community(check=check, verifiers=verifiers)
+        policy = SimpleNamespace(charter="found", terms=terms)
         self._network = SimpleNamespace(
             graph=chain("model", 2, 1), now=0.0, committed_step=0, emit=_ignore, quarantine=_ignore
         )
         verifier = SimpleNamespace(
             reputation=self._reputation,
             standings=SimpleNamespace(table=_Unlimited(self.counts, self._all[TRUSTED_NODES:])),
-            community=lambda: community,
+            policy=lambda: policy,
         )
         roster = SimpleNamespace(
             trusted=self._trusted,
