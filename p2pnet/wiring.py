@@ -1,8 +1,8 @@
 """Connects the core to the code that is built on it, without importing that code.
 
-A package that needs something from a higher ring declares an interface and a `Slot` for it.
-`TABLE` names the implementations, which are imported at first use. So a node loads only what it
-uses, and the core still works when a package under `p2pnet.features` is deleted.
+A package that needs one thing from a feature calls `load`; one that chooses among several has a
+`Slot`. Both import at first use. So a node loads only what it uses, and the core still works when a
+package under `p2pnet.features` is deleted.
 """
 
 from __future__ import annotations
@@ -10,11 +10,38 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pkgutil import resolve_name
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from p2pnet.errors import UsageError
 
 T = TypeVar("T")
+
+#: What the core takes from features, as "module:attribute".
+HOOKS: Mapping[str, str] = {
+    # Nodes, and the commands `join`, `status`, `doctor` and `purge`.
+    "bootstrap lookup": "p2pnet.features.hivemind.bootstrap:look_up",
+    "gateway check": "p2pnet.features.hivemind.datadir:check_stopped",
+    "introduction": "p2pnet.features.governance.commands.community:introduce",
+    "community report": "p2pnet.features.dashboard.terminal.community_report:report",
+    "community status": "p2pnet.features.dashboard.community_state:show",
+    "live view": "p2pnet.features.dashboard.terminal.live:live_view",
+    "machine benchmark": "p2pnet.features.demo.machine_benchmark:benchmark",
+    # Hosts and orchestrators.
+    "layer types": "p2pnet.features.language.layers.layer_types:LAYER_TYPES",
+    "quantized layers": "p2pnet.features.language.layers.layer_types:load_quantized",
+    "decoder": "p2pnet.features.language.inference.decoder:LanguageDecoder",
+    "remote layers": "p2pnet.features.hivemind.remote_stages:RemoteStages",
+    "round worker": "p2pnet.features.diloco.worker:DilocoWorker",
+    "fault injector": "p2pnet.features.demo.faults:Faults",
+    "result comparison": "p2pnet.features.verification.comparison_shell:Comparison",
+    "verifier": "p2pnet.features.verification.verifier_shell:NodeVerifier",
+    # Clients.
+    "audit": "p2pnet.features.verification.audit:audit",
+    "rounds": "p2pnet.features.diloco.client_strategy:DilocoStrategy",
+    "language data": "p2pnet.features.language.training_data:TokenizedData",
+    "data preview": "p2pnet.features.language.data.preview:preview",
+    "model outline": "p2pnet.features.language.model_outline:outline",
+}
 
 #: For each slot, its implementations by name, as "module:attribute".
 TABLE: Mapping[str, Mapping[str, str]] = {
@@ -34,37 +61,16 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "api": "p2pnet.features.language.api.in_node:ApiRole",
         "dashboard": "p2pnet.features.dashboard.role:DashboardRole",
     },
-    # Smaller hooks of `join`, `status` and `purge`.
-    "bootstrap lookup": {"hivemind": "p2pnet.features.hivemind.bootstrap:look_up"},
-    "introduction": {"community": "p2pnet.features.governance.commands.community:introduce"},
-    "community report": {"join": "p2pnet.features.dashboard.terminal.community_report:report"},
-    "community status": {"status": "p2pnet.features.dashboard.community_state:show"},
-    "machine benchmark": {"doctor": "p2pnet.features.demo.machine_benchmark:benchmark"},
-    "fault injector": {"faults": "p2pnet.features.demo.faults:Faults"},
-    "live view": {"join": "p2pnet.features.dashboard.terminal.live:live_view"},
-    "purge check": {"hivemind": "p2pnet.features.hivemind.datadir:check_stopped"},
-    # Layer types that the core lacks, and quantized layers.
-    "layer type": {"language": "p2pnet.features.language.layers.layer_types:LAYERS"},
-    # How a host runs the sessions of a sequence model.
-    "decoder": {"language": "p2pnet.features.language.inference.decoder:LanguageDecoder"},
-    # Training, by strategy: the orchestrator's side, the client's, the host's, and audits.
+    # Training, by strategy: the orchestrator's side, and audits.
     "training strategy": {
         "synchronous": "p2pnet.orchestrator.training.synchronous:SynchronousTraining",
         "diloco": "p2pnet.features.diloco.coordinator:DilocoTraining",
         "community": "p2pnet.features.diloco.community.coordinator:CommunityTraining",
     },
-    "client training strategy": {"diloco": "p2pnet.features.diloco.client_strategy:DilocoStrategy"},
-    "round worker": {"diloco": "p2pnet.features.diloco.worker:DilocoWorker"},
     "replayer": {
         "synchronous": "p2pnet.features.verification.step_audit:StepReplayer",
         "diloco": "p2pnet.features.diloco.audit:RoundReplayer",
     },
-    # Verification of hosts' results: by the orchestrator, by other hosts, and in audits.
-    "verifier": {"recompute": "p2pnet.features.verification.verifier_shell:NodeVerifier"},
-    "result comparison": {"tolerant": "p2pnet.features.verification.comparison_shell:Comparison"},
-    "auditor": {"replay": "p2pnet.features.verification.audit:ReplayAuditor"},
-    # Layers that other systems run.
-    "remote layer": {"hivemind": "p2pnet.features.hivemind.remote_stages:RemoteStages"},
     # Which networks a node hosts.
     "host policy": {
         "service": "p2pnet.features.governance.service_policy:restrict_to",
@@ -75,12 +81,9 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "governance": "p2pnet.features.governance.client:CharterGovernance",
         "release signer": "p2pnet.features.governance.release_keys:SigstoreSigner",
         "model importer": "p2pnet.features.language.client:CheckpointImporter",
-        "model outline": "p2pnet.features.language.model_outline:outline",
         "language model": "p2pnet.features.language.client:NetworkLanguageModel",
         "host standing": "p2pnet.features.verification.client:LoggedStanding",
     },
-    # Training data that needs a tokenizer.
-    "training data": {"language": "p2pnet.features.language.training_data:TokenizedData"},
     # Further subcommands of `p2pnet community`.
     "community command": {
         "page": "p2pnet.features.dashboard.commands.page:page",
@@ -149,6 +152,16 @@ TABLE: Mapping[str, Mapping[str, str]] = {
 }
 
 
+def load(hook: str) -> Any:
+    """Imports an entry of `HOOKS`. Raises `UsageError` if its feature is not installed."""
+    return _resolve(HOOKS[hook])
+
+
+def has(hook: str) -> bool:
+    """Whether the feature that provides an entry of `HOOKS` is installed."""
+    return not _missing_feature(HOOKS[hook])
+
+
 class Slot(Mapping[str, T]):
     """One row of `TABLE`: the implementations of `T` that this installation has, by name."""
 
@@ -157,10 +170,7 @@ class Slot(Mapping[str, T]):
 
     def __getitem__(self, name: str) -> T:
         """Imports an implementation. Raises `UsageError` if its feature is not installed."""
-        target = self._targets[name]
-        if feature := _missing_feature(target):
-            raise UsageError(f"this needs the package {feature}: install a complete p2pnet")
-        return cast(T, resolve_name(target))
+        return cast(T, _resolve(self._targets[name]))
 
     def __contains__(self, name: object) -> bool:
         return name in list(self)
@@ -170,6 +180,12 @@ class Slot(Mapping[str, T]):
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
+
+
+def _resolve(target: str) -> Any:
+    if feature := _missing_feature(target):
+        raise UsageError(f"this needs the package {feature}: install a complete p2pnet")
+    return resolve_name(target)
 
 
 def _missing_feature(target: str) -> str | None:

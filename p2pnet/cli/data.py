@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from p2pnet import wiring
 from p2pnet.base.keys import short
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
@@ -206,7 +207,7 @@ def preview(
     """
     import asyncio
 
-    from p2pnet.client.extensions.language_data import LANGUAGE_DATA, is_checkpoint
+    from p2pnet.client.training.language_data import is_checkpoint
     from p2pnet.data import hub
     from p2pnet.data.corpora import is_text
     from p2pnet.data.datasets import is_local
@@ -225,7 +226,7 @@ def preview(
                 if not (is_checkpoint(model) and hub.is_name(rows_of(whole)[0])):
                     raise
         if client is None:
-            work = LANGUAGE_DATA["language"]().preview(None, model, ref, max_length, count, lines)
+            work = wiring.load("data preview")(None, model, ref, max_length, count, lines)
             found = asyncio.run(work)
         else:
             found = client.preview_data(

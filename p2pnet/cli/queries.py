@@ -6,12 +6,13 @@ import json
 import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
+from p2pnet import wiring
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.jobs import progress_text, scores_of
@@ -19,14 +20,9 @@ from p2pnet.cli.options import CommonOptions, client_options, data_dir_option, j
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
 from p2pnet.node.timings import DRAIN_WAIT_S
-from p2pnet.wiring import Slot
 
 T = TypeVar("T")
 
-#: Given a session, returns the state of its community as JSON and as text; None outside one.
-_COMMUNITY_STATUS: Slot[Callable[..., Coroutine[Any, Any, tuple[Any, list[str]] | None]]] = Slot(
-    "community status"
-)
 
 VNODES_LISTED_MAX = 20  # `status` summarizes a larger network by host
 MOVES_LISTED_MAX = 5
@@ -188,7 +184,7 @@ def status(name: str | None, common: CommonOptions) -> None:
     traffic: {"from", "to", "bytes_per_s"} between VNodes on different hosts
     """
     if name is None:
-        if (found := common.ask(_COMMUNITY_STATUS["status"])) is None:
+        if (found := common.ask(wiring.load("community status"))) is None:
             raise click.UsageError("Missing argument 'NAME': this node is in no community.")
         common.print(*found)
         return
@@ -201,7 +197,7 @@ def status(name: str | None, common: CommonOptions) -> None:
         session, names = client.session, {}
         if (policy := client.run(session.policy())).community_id:
             is_whole = name in (policy.name, policy.community_id) and not common.as_json
-            if is_whole and (found := client.run(_COMMUNITY_STATUS["status"](session))):
+            if is_whole and (found := client.run(wiring.load("community status")(session))):
                 common.print(*found)
                 return
             names, me = client.run(machine_names(session)), client.run(session.info()).peer_id

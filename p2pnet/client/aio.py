@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 
+from p2pnet import wiring
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
@@ -21,7 +22,6 @@ from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.delegation import delegate
 from p2pnet.client.extensions.governance import Governance
-from p2pnet.client.extensions.language_data import LANGUAGE_DATA, is_checkpoint
 from p2pnet.client.extensions.model_import import ModelImporter
 from p2pnet.client.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.client.inspection.dataset_contents import list_rows, read_samples, row_of
@@ -33,6 +33,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.training import jobs as training_jobs
 from p2pnet.client.training.community_data import mix_references
 from p2pnet.client.training.data_sources import Data, opened
+from p2pnet.client.training.language_data import is_checkpoint
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.net import identity
@@ -340,8 +341,8 @@ class AsyncClient:
             samples, lines: show the first samples, or those of the records in these lines.
         """
         found = model if is_checkpoint(model) else await (await self.network(model)).graph()
-        language = LANGUAGE_DATA["language"]()
-        return await language.preview(self.session, found, ref, max_length, samples, lines)
+        preview = wiring.load("data preview")
+        return dict(await preview(self.session, found, ref, max_length, samples, lines))
 
     async def datasets(self) -> list[dict[str, Any]]:
         """Lists the datasets that members store, as `p2pnet data list --json` prints them."""

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from p2pnet import wiring
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.waits import waiting
 from p2pnet.bootstrap.link import Link
@@ -70,7 +71,6 @@ def _introduced(
     import trio
 
     from p2pnet.dht.wire import KAD_PROTOCOL
-    from p2pnet.node.discovery import LOOKUPS
 
     addrs: list[str] = []
     failed: list[RemoteError] = []
@@ -78,7 +78,9 @@ def _introduced(
     for way in hivemind_swarms:
         try:
             with waiting("the hivemind swarm"):
-                found = trio.run(LOOKUPS["hivemind"], way, kad_protocol or KAD_PROTOCOL, rng)
+                found = trio.run(
+                    wiring.load("bootstrap lookup"), way, kad_protocol or KAD_PROTOCOL, rng
+                )
         except RemoteError as error:
             failed.append(error)
         else:

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
+from p2pnet import wiring
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.keys import KeyPair
-from p2pnet.bootstrap.introduction import OpenIntroduction
 from p2pnet.bootstrap.joining import NEAR_MAX, Joining, Rendezvous
 from p2pnet.bootstrap.probe import probe
-from p2pnet.bootstrap.sources import HivemindSource, read_all
+from p2pnet.bootstrap.sources import read_all
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
@@ -29,7 +29,6 @@ from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.persistence import SavedState
 from p2pnet.records.record import OpenRecord
-from p2pnet.wiring import Slot
 
 if TYPE_CHECKING:
     from p2pnet.net.mdns import MdnsDiscovery
@@ -44,10 +43,6 @@ SETTLE_S_MAX = 10.0  # how long a query waits for the first attempt to join
 DHT_TIMEOUT_S, QUERY_TIMEOUT_S = 10.0, 25.0  # per attempt, and in total
 DISCOVER_TRIES, DISCOVER_RETRY_S = 3, 1.0
 
-#: Finds bootstrap peers in another system, given the DHT's protocol id.
-LOOKUPS: Slot[Callable[[HivemindSource, str, random.Random], Awaitable[list[OpenIntroduction]]]] = (
-    Slot("bootstrap lookup")
-)
 
 logger = logging.getLogger(__name__)
 
@@ -100,7 +95,9 @@ class Discovery:
         """
         config = self._config
         hivemind_swarms = {
-            source.name: partial(LOOKUPS["hivemind"], source, config.kad_protocol, self._rng)
+            source.name: partial(
+                wiring.load("bootstrap lookup"), source, config.kad_protocol, self._rng
+            )
             for source in config.hivemind_swarms
         }
         nursery.start_soon(self.joining.run, config.bootstrap, hivemind_swarms)

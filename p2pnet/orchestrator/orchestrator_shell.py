@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
+from p2pnet import wiring
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import TaskSet
@@ -63,13 +64,10 @@ from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.referenced_states import clean
 from p2pnet.v1 import common_pb2, records_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
-from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
 
 secret_random = SystemRandom().random  # unpredictable for other peers
-
-VERIFIERS: Slot[Callable[..., Verifier]] = Slot("verifier")
 
 NETWORKS_MAX = 256
 JOBS_EVERY_S = 0.2
@@ -344,7 +342,7 @@ class Orchestrator:
     def _node_verifier(self) -> Verifier:
         """Raises UsageError if the feature is missing."""
         if self._verifier is None:
-            self._verifier = VERIFIERS["recompute"](
+            self._verifier = wiring.load("verifier")(
                 self._swarm,
                 self._draw,
                 self._reputation_path,

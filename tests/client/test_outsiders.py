@@ -15,6 +15,7 @@ from memory_wire import contact_of, keypair_of
 from restricted_requests import requests
 from small_network import batch, small_graph, train
 
+from p2pnet import wiring
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import sha256
 from p2pnet.client import submission
@@ -31,7 +32,6 @@ from p2pnet.records.datasets import sign_dataset, sign_drop
 from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.v1 import common_pb2, data_pb2, log_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
-from p2pnet.vnode.hosting.extensions import ROUND_WORKERS
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -50,7 +50,7 @@ NEVER_SUCCEED = {
     "Orchestrator/Standings",
     "VNode/Compare",
     *(f"{HOPS}:{kind}" for kind in ("follow", "stated", "gradient", "parts", "part", "collect")),
-    *(() if "diloco" in ROUND_WORKERS else ("PNode/Round",)),
+    *(() if wiring.has("round worker") else ("PNode/Round",)),
 }
 
 

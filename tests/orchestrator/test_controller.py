@@ -29,7 +29,7 @@ from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim
 from p2pnet.log.stores import open_store
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2, vnode_pb2
-from p2pnet.wiring import TABLE
+from p2pnet.wiring import HOOKS, TABLE
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -598,16 +598,16 @@ async def test_invalid_submission_is_refused(tmp_path: Path, wrong: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("slot", "name", "spec"),
+    ("table", "name", "spec"),
     [
-        ("verifier", "recompute", {"check": "auto"}),
-        ("training strategy", "diloco", {"cut_every": 4, "rounds": {"steps": 4}}),
+        (HOOKS, "verifier", {"check": "auto"}),
+        (TABLE["training strategy"], "diloco", {"cut_every": 4, "rounds": {"steps": 4}}),
     ],
 )
 async def test_network_that_needs_a_missing_feature_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slot: str, name: str, spec: dict[str, Any]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: Any, name: str, spec: dict[str, Any]
 ) -> None:
-    monkeypatch.setitem(TABLE[slot], name, "p2pnet.features.absent.module:Class")
+    monkeypatch.setitem(table, name, "p2pnet.features.absent.module:Class")
     async with MemorySwarm(tmp_path) as swarm:
         with pytest.raises(P2PNetError, match="install a complete p2pnet"):
             await submit(MemorySession(swarm), swarm["a"].peer_id, **spec)

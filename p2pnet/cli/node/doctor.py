@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from p2pnet import wiring
 from p2pnet.cli.options import CommonOptions, client_options, query
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
-from p2pnet.wiring import Slot
 
 if TYPE_CHECKING:
     from p2pnet.client.inspection.doctor import Finding
@@ -51,7 +50,7 @@ def _benchmark() -> list[Finding]:
 
     if not can_compute():
         raise UsageError(NEEDS_TORCH)
-    return Slot[Callable[[], "list[Finding]"]]("machine benchmark")["doctor"]()
+    return list(wiring.load("machine benchmark")())
 
 
 def _examine(common: CommonOptions) -> list[Finding]:

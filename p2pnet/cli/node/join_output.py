@@ -10,8 +10,9 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TextIO
+from typing import Any
 
+from p2pnet import wiring
 from p2pnet.base.keys import short
 from p2pnet.base.text import printable
 from p2pnet.base.units import CPU
@@ -25,7 +26,6 @@ from p2pnet.net.multiaddr import is_loopback, is_private, parse
 from p2pnet.node.hardware import NEEDS_TORCH, can_compute, offered_cores
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.records.policy import Policy
-from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
 
@@ -49,24 +49,6 @@ class LiveView:
         """Stops querying the node."""
 
 
-class CommunityListener(Protocol):
-    """Takes the state of the node's community, on another thread, until `closed` is set."""
-
-    closed: threading.Event
-
-    def show_rows(self, rows: Sequence[tuple[str, str]]) -> bool:
-        """See `LiveView.show_community`."""
-
-    def print_line(self, text: str) -> None:
-        """Prints a change."""
-
-
-_REPORTS: Slot[Callable[[Path, CommunityListener], None]] = Slot("community report")
-_LIVE_VIEWS: Slot[Callable[[TextIO], LiveView]] = Slot("live view")
-#: Describes the community of the node that runs in a data dir, as JSON and as text. Blocks.
-_INTRODUCTIONS: Slot[Callable[[Path], tuple[dict[str, Any], list[str]]]] = Slot("introduction")
-
-
 class JoinOutput(NodeListener):
     """Prints what the node does, as sentences or JSON.
 
@@ -75,6 +57,7 @@ class JoinOutput(NodeListener):
 
     Attributes:
         live: the status rows.
+        closed: set once the node has left; threads that report on it then end.
     """
 
     def __init__(
@@ -91,8 +74,8 @@ class JoinOutput(NodeListener):
         self.closed = threading.Event()
         self._reporting = threading.Thread(target=self._report, name="p2pnet-report", daemon=True)
         self._held: list[Callable[[], None]] | None = []  # None once the node is ready
-        is_live = sys.stdout.isatty() and not (as_json or Debug.on) and "join" in _LIVE_VIEWS
-        self.live = _LIVE_VIEWS["join"](sys.stdout) if is_live else LiveView()
+        is_live = sys.stdout.isatty() and not (as_json or Debug.on) and wiring.has("live view")
+        self.live: LiveView = wiring.load("live view")(sys.stdout) if is_live else LiveView()
 
     def ready(self, info: NodeInfo) -> None:
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
@@ -117,13 +100,13 @@ class JoinOutput(NodeListener):
 
     def charter_found(self, community_id: str) -> None:
         """See `NodeListener`. Asks the node on a thread, as any command would."""
-        if self._service_link is None and not self._as_json and "join" in _REPORTS:
+        if self._service_link is None and not self._as_json and wiring.has("community report"):
             self._reporting.start()
         self._service_link = Link(community_id)
 
         def introduce() -> None:
             try:
-                row, lines = _INTRODUCTIONS["community"](self._config.data_dir)
+                row, lines = wiring.load("introduction")(self._config.data_dir)
             except P2PNetError as error:
                 logger.info("could not describe the community: %s", error)
                 return
@@ -134,12 +117,9 @@ class JoinOutput(NodeListener):
 
     def _report(self) -> None:
         try:
-            _REPORTS["join"](self._config.data_dir, self)
+            wiring.load("community report")(self._config.data_dir, self)
         except P2PNetError as error:
             logger.info("could not follow the community: %s", error)
-
-    def show_rows(self, rows: Sequence[tuple[str, str]]) -> bool:
-        return self.live.show_community(rows)
 
     def print_line(self, text: str) -> None:
         if not self.closed.is_set():

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import click
 
+from p2pnet import wiring
 from p2pnet.cli.node.config_file import CONFIG_FILE, read_config
 from p2pnet.cli.node.join import join
 from p2pnet.cli.node.leave import confirm, membership_or_warn, warn, yes_option
 from p2pnet.cli.options import data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
-from p2pnet.wiring import Slot
-
-# Each raises ResourceError if a gateway still uses the data dir.
-_PURGE_CHECKS: Slot[Callable[[Path], None]] = Slot("purge check")
 
 
 @click.command()
@@ -50,9 +46,8 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     if files:
         data.open()  # raises if a node is running
         try:
-            if (data.path / "gateway").is_dir():
-                for check_stopped in _PURGE_CHECKS.values():
-                    check_stopped(data.path)
+            if (data.path / "gateway").is_dir() and wiring.has("gateway check"):
+                wiring.load("gateway check")(data.path)  # raises if a gateway still runs
             if member := membership_or_warn(data.path):
                 warn(member.losses(with_keys=True))
             if not yes:

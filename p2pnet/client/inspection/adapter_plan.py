@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet import wiring
 from p2pnet.client import auto_settings
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.session import Session
@@ -25,10 +26,7 @@ from p2pnet.graph.compiler import changed, from_json
 from p2pnet.graph.draft import PLANNED, WEIGHTS, Settings
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.frozen import frozen_states
-from p2pnet.wiring import Slot
 
-# Compiles the network that importing a checkpoint would create, given its path and context length.
-_OUTLINES = Slot[Callable[[Path, int], CompiledGraph]]("client extension")
 _SHORTEST = 128  # tokens; no shorter max_length is suggested
 _SHORT_CONTEXT = 4096
 
@@ -127,7 +125,7 @@ async def _find(session: Session, name: str, context: int) -> _Model:
             f"there is no network or file {name!r}: give a network of `p2pnet networks`, a "
             "checkpoint's directory, a .gguf file, or a model on the hub as owner/name"
         )
-    return _Model(await asyncio.to_thread(_OUTLINES["model outline"], Path(name), context))
+    return _Model(await asyncio.to_thread(wiring.load("model outline"), Path(name), context))
 
 
 async def _count(session: Session, graph: CompiledGraph, data: TrainingData) -> dict[str, int]:

@@ -1,8 +1,7 @@
-"""The result of an audit, and the interface through which the client requests one."""
+"""What an audit replays, and its result."""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -58,11 +57,3 @@ class AuditedRun:
     batch_size: int | None = None
     seed: int | None = None
     began_after: int = 0
-
-
-class Auditor(ABC):
-    """Replays training on this machine. The verification feature implements it."""
-
-    @abstractmethod
-    async def audit(self, run: AuditedRun, commits: tuple[int, int] | None) -> Audit:
-        """Replays the training between two commits, by default the last two."""

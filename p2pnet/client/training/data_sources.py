@@ -11,12 +11,13 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
+from p2pnet import wiring
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
-from p2pnet.client.extensions.language_data import LANGUAGE_DATA, Records, records_in
 from p2pnet.client.session import Session
 from p2pnet.client.training.batches import as_array, table_of
+from p2pnet.client.training.language_data import Records, language_data, records_in
 from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL, ColumnsError
@@ -249,8 +250,7 @@ class TrainingData:
         if isinstance(source, tuple) and holds_text(str(source[0].dtype), source[0].shape[1:]):
             source = TextInMemory(self.ref, source[0], source[1][-1:])
         if isinstance(source, Corpus):
-            language = LANGUAGE_DATA["language"]()
-            tokens = await language.tokenize_corpus(session, graph, source, length)
+            tokens = await language_data().tokenize_corpus(session, graph, source, length)
             source = tokens.x, tokens.y
         elif not isinstance(source, tuple):
             source = await source.samples(session, graph, length)
@@ -267,8 +267,7 @@ class TrainingData:
             dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
             self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
             if holds_records(dataset.about):
-                language = LANGUAGE_DATA["language"]()
-                self._raw = await language.fetch_records(session, dataset, holders)
+                self._raw = await language_data().fetch_records(session, dataset, holders)
 
     async def _stored(
         self, session: Session, graph: CompiledGraph
@@ -277,7 +276,7 @@ class TrainingData:
         dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
         if holds_tokens(dataset.about):
             info = token_info(dataset.about)
-            await LANGUAGE_DATA["language"]().check_stored(session, graph, self.ref, info)
+            await language_data().check_stored(session, graph, self.ref, info)
             check_max_length(self.ref, info.totals.longest, self.max_length)
         return dataset, holders
 
@@ -297,7 +296,7 @@ class TrainingData:
             return x, y
         if not graph.tokenizer:
             return sequences(graph, x, y)
-        tokens = await LANGUAGE_DATA["language"]().tokenize(session, graph, np.append(x, y[-1:]))
+        tokens = await language_data().tokenize(session, graph, np.append(x, y[-1:]))
         x, y = corpora.samples(tokens, sequence_length(graph))
         return self._select(x, y, rows)
 
@@ -425,7 +424,7 @@ class TrainingData:
             x, y = await self.samples(session, graph)
             tokenizer = ""
             if samples_of(x, y) is not None:
-                tokenizer = await LANGUAGE_DATA["language"]().vocabulary_id(session, graph)
+                tokenizer = await language_data().vocabulary_id(session, graph)
             return await datasets.register(
                 session, owner, name, x, y, self.ref, tokenizer=tokenizer
             )
@@ -551,9 +550,9 @@ def _raw(named: Reference, *, needs_labels: bool) -> Records | ImageFolder | Cor
         return corpus_of(named)
     if named.choice != ALL and plain_suffix(Path(named.place)) in JSON_SUFFIXES:
         raise UsageError(f"{named.place} is not a table: leave out --label and --columns")
-    if named.choice != ALL or "language" not in LANGUAGE_DATA:
+    if named.choice != ALL or not wiring.has("language data"):
         return None
-    return LANGUAGE_DATA["language"]().open_records(named)
+    return language_data().open_records(named)
 
 
 def _network_needed_error(ref: str) -> UsageError:

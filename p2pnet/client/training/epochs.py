@@ -11,10 +11,10 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
-from p2pnet.client.extensions.language_data import is_hugging_face, is_records, records_in
 from p2pnet.client.training.batches import joined
 from p2pnet.client.training.data_sources import Data, TrainingData, is_references
 from p2pnet.client.training.jobs import steps_in_epoch
+from p2pnet.client.training.language_data import is_hugging_face, is_records, records_in
 from p2pnet.client.training.network_data import NetworkData
 from p2pnet.data.arrays import read_samples
 from p2pnet.data.batching import batching_of

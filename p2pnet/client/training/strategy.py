@@ -8,6 +8,7 @@ from contextlib import aclosing
 
 import numpy as np
 
+from p2pnet import wiring
 from p2pnet.client import datasets
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.batches import async_batches, validate_batch
@@ -21,7 +22,6 @@ from p2pnet.errors import BatchError, NotFoundError, UnreachableError, UsageErro
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
-from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
 
@@ -48,9 +48,8 @@ class TrainingStrategy:
 
 def strategy_of(graph: CompiledGraph) -> TrainingStrategy:
     """Returns a network's strategy. Raises UsageError if its feature is not installed."""
-    if graph.rounds:
-        return Slot[type[TrainingStrategy]]("client training strategy")["diloco"]()
-    return TrainingStrategy()
+    kind: type[TrainingStrategy] = wiring.load("rounds") if graph.rounds else TrainingStrategy
+    return kind()
 
 
 class _JobBatchDriver(StepDriver):

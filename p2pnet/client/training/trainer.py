@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, Unpack
 
+from p2pnet import wiring
 from p2pnet.client.callbacks import Callback, FunctionCallback, all_callbacks, run_callbacks
 from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, with_timeout
 from p2pnet.client.datasets import tokens_per_sample
@@ -17,7 +18,7 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import LocalNodeError
 from p2pnet.client.training import jobs
-from p2pnet.client.training.audits import Audit, AuditedRun, Auditor
+from p2pnet.client.training.audits import Audit, AuditedRun
 from p2pnet.client.training.batches import as_array
 from p2pnet.client.training.community_data import mix_references
 from p2pnet.client.training.data_sources import Data
@@ -43,7 +44,6 @@ from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
-from p2pnet.wiring import Slot
 
 T = TypeVar("T")
 
@@ -281,9 +281,9 @@ class NetworkTrainer:
                 batches.
             UnreachableError: no peer still has the states.
         """
-        auditor = Slot[type[Auditor]]("auditor")["replay"]()
         run = AuditedRun(self.data, batches, epochs, batch_size, seed, began_after)
-        return await auditor.audit(run, commits)
+        found: Audit = await wiring.load("audit")(run, commits)
+        return found
 
     async def train_step(self, x: Any, y: Any) -> float:
         """Trains one step and returns its loss. `finish` or the next commit makes it durable."""

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.client.extensions.language_data import Fields, LanguageData, Records
 from p2pnet.client.session import Session
+from p2pnet.client.training.language_data import Fields, LanguageData, Records
 from p2pnet.data.arrays import Samples
 from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.fitting import sequence_length
@@ -104,16 +104,3 @@ class TokenizedData(LanguageData):
     async def vocabulary_id(self, session: Session, graph: CompiledGraph) -> str:
         tokenizer = await tokenizer_of(session, graph)
         return await asyncio.to_thread(lambda: tokenizer.vocabulary_id)
-
-    async def preview(
-        self,
-        session: Session | None,
-        model: CompiledGraph | str,
-        ref: str,
-        max_length: int | None,
-        samples: int,
-        lines: Sequence[int],
-    ) -> dict[str, Any]:
-        from p2pnet.features.language.data.preview import preview
-
-        return await preview(session, model, ref, max_length, samples, lines)

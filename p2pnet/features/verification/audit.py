@@ -18,7 +18,7 @@ from itertools import pairwise
 import numpy as np
 
 from p2pnet.client.inspection.explain import states_after
-from p2pnet.client.training.audits import Audit, AuditedRun, Auditor
+from p2pnet.client.training.audits import Audit, AuditedRun
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -87,31 +87,26 @@ class Replayer(ABC):
             ) from None
 
 
-class ReplayAuditor(Auditor):
-    """Walks from commit to commit with the `Replayer` of the network's training strategy."""
+async def audit(run: AuditedRun, commits: tuple[int, int] | None) -> Audit:
+    """Replays the training between two commits, by default the last two, with a `Replayer`.
 
-    async def audit(self, run: AuditedRun, commits: tuple[int, int] | None) -> Audit:
-        """See `Auditor`.
-
-        Raises:
-            UsageError: the network cannot be replayed, has no such commits, or there are too few
-                batches.
-            ForgedError: the log contradicts itself.
-            NotFoundError, UnreachableError: no peer still has the states of the first commit.
-        """
-        graph = await run.data.network.graph()
-        async with AsyncExitStack() as resources:
-            compute = resources.enter_context(closing(ComputePool()))  # one thread, like hosts
-            replayer = Slot[type[Replayer]]("replayer")[strategy_of(graph).name](
-                run, graph, compute
-            )
-            chosen = commits_between(run.data.network.name, await replayer.read_commits(), commits)
-            await compute.ensure_fingerprint()
-            await replayer.start(chosen, resources)
-            for before, commit in pairwise(chosen):
-                if wrong := await replayer.replay(before, commit):
-                    return wrong
-            return replayer.summary(chosen[0], chosen[-1])
+    Raises:
+        UsageError: the network cannot be replayed, has no such commits, or there are too few
+            batches.
+        ForgedError: the log contradicts itself.
+        NotFoundError, UnreachableError: no peer still has the states of the first commit.
+    """
+    graph = await run.data.network.graph()
+    async with AsyncExitStack() as resources:
+        compute = resources.enter_context(closing(ComputePool()))  # one thread, like hosts
+        replayer = Slot[type[Replayer]]("replayer")[strategy_of(graph).name](run, graph, compute)
+        chosen = commits_between(run.data.network.name, await replayer.read_commits(), commits)
+        await compute.ensure_fingerprint()
+        await replayer.start(chosen, resources)
+        for before, commit in pairwise(chosen):
+            if wrong := await replayer.replay(before, commit):
+                return wrong
+        return replayer.summary(chosen[0], chosen[-1])
 
 
 def difference(ours: bytes, theirs: bytes) -> float:

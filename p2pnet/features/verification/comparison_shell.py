@@ -4,30 +4,53 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.features.verification import comparison
 from p2pnet.graph.attestations import result_name, sum_name
+from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import raise_refusal
 from p2pnet.hops.tensors import Array, decode, short_digest
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.hosting.extensions import ResultComparison
+from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 FETCHES_MAX = 16  # concurrent fetches
 FETCH_TIMEOUT_S = 20.0
 
 
 @dataclass
-class Comparison(ResultComparison):
-    """Fetches the other host's tensors where digests differ, and compares within a tolerance."""
+class Comparison:
+    """Recomputes another replica's share of a step that is not applied yet, and compares results.
+
+    The other host's tensors are fetched where digests differ, and compared within a tolerance.
+
+    Attributes:
+        runner: has replicas of the same VNodes, in their state after the previous step.
+        parts: returns the ranges into which the all-reduce splits a VNode's gradients.
+        kept: returns a tensor of the step that is already here, such as an all-reduce sum.
+    """
+
+    request: vnode_pb2.CompareRequest
+    runner: StageRunner
+    parts: Callable[[str], Sequence[tuple[int, int]]]
+    kept: Callable[[str], Array | None]
+    compute: ComputePool
+    swarm: Peers
 
     def __post_init__(self) -> None:
         self._stated = dict(self.request.stated)
         self._fetches = asyncio.Semaphore(FETCHES_MAX)
 
     async def wrong(self) -> list[str]:
+        """Returns the names of wrong tensors, and of VNodes whose tensors are invalid or forged.
+
+        Raises:
+            RemoteError: the other host cannot be reached.
+            LocalError: this host cannot recompute the step.
+        """
         request, found = self.request, list[str]()
         for part in request.parts:
             sizes = request.answers, request.micro_batches

@@ -1,24 +1,16 @@
-"""Interfaces through which a host uses features: DiLoCo, verification and remote layers."""
+"""Interfaces through which a host uses features: DiLoCo and remote layers."""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from p2pnet.wiring import Slot
-
 if TYPE_CHECKING:  # some of these need numpy, which a node loads only with its first VNode
-    from p2pnet.graph.compiled import CompiledGraph
     from p2pnet.graph.stages import Stage
-    from p2pnet.hops.peers import Peers
     from p2pnet.hops.tensors import Array
-    from p2pnet.v1 import common_pb2, pnode_pb2, vnode_pb2
-    from p2pnet.vnode.executor import ComputePool
+    from p2pnet.v1 import common_pb2, pnode_pb2
     from p2pnet.vnode.inference.batch_runner import Result
     from p2pnet.vnode.inference.batching import BatchItem
-    from p2pnet.vnode.training.stage_runner import StageRunner
 
 
 class RoundWorker(Protocol):
@@ -38,33 +30,6 @@ class RoundWorker(Protocol):
 
     async def close(self) -> None:
         """Stops training."""
-
-
-@dataclass
-class ResultComparison(ABC):
-    """Recomputes another replica's share of a step that is not applied yet, and compares results.
-
-    Attributes:
-        runner: has replicas of the same VNodes, in their state after the previous step.
-        parts: returns the ranges into which the all-reduce splits a VNode's gradients.
-        kept: returns a tensor of the step that is already here, such as an all-reduce sum.
-    """
-
-    request: vnode_pb2.CompareRequest
-    runner: StageRunner
-    parts: Callable[[str], Sequence[tuple[int, int]]]
-    kept: Callable[[str], Array | None]
-    compute: ComputePool
-    swarm: Peers
-
-    @abstractmethod
-    async def wrong(self) -> list[str]:
-        """Returns the names of wrong tensors, and of VNodes whose tensors are invalid or forged.
-
-        Raises:
-            RemoteError: the other host cannot be reached.
-            LocalError: this host cannot recompute the step.
-        """
 
 
 class Gateways(Protocol):
@@ -94,10 +59,3 @@ class RemoteLayers(Protocol):
 
     async def infer(self, stage: Stage, parts: Sequence[BatchItem]) -> list[Result]:
         """Runs a batch of inference requests."""
-
-
-ROUND_WORKERS: Slot[Callable[..., RoundWorker]] = Slot("round worker")
-COMPARISONS: Slot[type[ResultComparison]] = Slot("result comparison")
-REMOTE_LAYERS: Slot[
-    Callable[[CompiledGraph, Sequence[Stage], ComputePool, Gateways], RemoteLayers]
-] = Slot("remote layer")

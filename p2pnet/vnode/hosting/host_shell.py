@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pnet import wiring
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import ACCEPTANCE
@@ -38,7 +39,7 @@ from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.admission import Limits
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.claims import leaving
-from p2pnet.vnode.hosting.extensions import ROUND_WORKERS, Gateways, RoundWorker
+from p2pnet.vnode.hosting.extensions import Gateways, RoundWorker
 from p2pnet.vnode.hosting.hop_handlers import HopHandlers
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, StateOf
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting, Usage
@@ -349,7 +350,7 @@ class Host:
         if self._hosted.draining:
             raise leaving()
         if self._worker is None:
-            self._worker = ROUND_WORKERS["diloco"](
+            self._worker = wiring.load("round worker")(
                 self._swarm, self._blobs, self._limits, self.compute, self._memory, self.faults
             )
         return await self._worker.round(request, caller.peer_id)

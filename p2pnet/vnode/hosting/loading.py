@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain, groupby
 
+from p2pnet import wiring
 from p2pnet.base.keys import STEP
 from p2pnet.base.units import CPU, format_size
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError
@@ -26,7 +27,7 @@ from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
-from p2pnet.vnode.hosting.extensions import REMOTE_LAYERS, Gateways, RemoteLayers
+from p2pnet.vnode.hosting.extensions import Gateways, RemoteLayers
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, StateOf
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
@@ -93,7 +94,7 @@ class LoadedVNodes:
         """Computes the stages whose layers run in other systems."""
         context = self._context
         assert context.neighbours is not None  # without gateways, such VNodes are not admitted
-        remote = REMOTE_LAYERS["hivemind"]
+        remote: Callable[..., RemoteLayers] = wiring.load("remote layers")
         return remote(self.net.graph, self._hosted.stages, context.compute, context.neighbours)
 
     async def ready(self) -> StageRunner:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
+from p2pnet import wiring
 from p2pnet.base.units import AUTO, CPU
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.hops.peers import Peers
@@ -23,11 +24,8 @@ from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.draining import Draining
 from p2pnet.vnode.hosting.extensions import Gateways
 from p2pnet.vnode.hosting.host_shell import Host
-from p2pnet.wiring import Slot
 
 BREAK_TIMEOUT_S, MEASURE_TIMEOUT_S = 600.0, 60.0
-
-_FAULTS: Slot[Callable[[Callable[..., None], str], Breakpoints]] = Slot("fault injector")
 
 
 class HostRole(Host, Role, LocalHost):
@@ -37,7 +35,7 @@ class HostRole(Host, Role, LocalHost):
         config = node.config
         faults = Breakpoints(False, node.events.emit)
         if config.faults or config.false_updates:
-            faults = _FAULTS["faults"](node.events.emit, config.false_updates or "")
+            faults = wiring.load("fault injector")(node.events.emit, config.false_updates or "")
         niceness = 0 if config.dedicated else NICENESS_MAX
         cpus = min(node.record.capabilities.cpus or math.inf, max(usable_cpus(), config.threads))
         super().__init__(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from p2pnet import wiring
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -19,7 +20,6 @@ from p2pnet.hops.tensors import Array, through
 from p2pnet.vnode.inference.decoder import Decoder
 from p2pnet.vnode.stage_plan import Operation, StagePlanner
 from p2pnet.vnode.state import to_array, to_tensor
-from p2pnet.wiring import Slot
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 _Sources = Mapping[str, Sequence[str]]
 _STAGES_KEPT = 64
-
-DECODERS = Slot[Callable[["InferenceRunner"], Decoder]]("decoder")
 
 
 class InferenceRunner:
@@ -53,7 +51,7 @@ class InferenceRunner:
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
         # Created here, as the gRPC thread and a compute worker would otherwise race to do so.
-        frozen_sequences = graph.context and not graph.trainable and "language" in DECODERS
+        frozen_sequences = graph.context and not graph.trainable and wiring.has("decoder")
         self._fast_decoder = self.decoder if frozen_sequences else None
         self.kernels = True
         self.cores = 1
@@ -61,7 +59,8 @@ class InferenceRunner:
     @cached_property
     def decoder(self) -> Decoder:
         """Runs sessions; raises UsageError if the feature is not installed."""
-        return DECODERS["language"](self)
+        decoder: Decoder = wiring.load("decoder")(self)
+        return decoder
 
     def component(self, vnode: str) -> Component:
         """The component of a VNode that is loaded."""

@@ -11,8 +11,8 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
+from p2pnet import wiring
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.layer_types import LAYER_TYPES
 from p2pnet.vnode.quantization import quantized_parts
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
 
@@ -62,9 +62,7 @@ def load_frozen(
     rest = {name: array for name, array in tensors.items() if name not in taken}
     check_state(rest, {name: expected[name] for name in expected if name not in quantized})
     if quantized:
-        module = LAYER_TYPES["language"].load_quantized(
-            module, quantized, rest, device, kernels, exact
-        )
+        module = wiring.load("quantized layers")(module, quantized, rest, device, kernels, exact)
     for name, array in rest.items():
         path, _, last = name.removeprefix(PARAM).removeprefix(BUFFER).rpartition(".")
         tensor = torch.from_numpy(np.array(array)).to(device)

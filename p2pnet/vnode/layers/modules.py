@@ -14,6 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet import wiring
 from p2pnet.graph.catalogue.components import ADAPTER, LOCAL_HEAD
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
@@ -31,7 +32,6 @@ from p2pnet.vnode.layers.functions import (
     StochasticDepth,
     Weighted,
 )
-from p2pnet.vnode.layers.layer_types import LAYER_TYPES
 from p2pnet.vnode.layers.lora import Adapter, Linear
 from p2pnet.vnode.layers.recurrent import GRU, LSTM
 
@@ -228,4 +228,4 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
 
 def module_factory(type: str) -> Callable[..., nn.Module]:
     """The constructor for a type in the catalogue; raises UsageError if its feature is missing."""
-    return MODULES[type] if type in MODULES else LAYER_TYPES["language"].modules[type]
+    return (MODULES if type in MODULES else dict(wiring.load("layer types")))[type]

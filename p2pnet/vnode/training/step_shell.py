@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
+from p2pnet import wiring
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
@@ -26,7 +27,6 @@ from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LO
 from p2pnet.hops.tensors import Array, Buffer
 from p2pnet.hops.timings import ROOM_S, SAVE_TIMEOUT_S
 from p2pnet.v1 import pnode_pb2, vnode_pb2
-from p2pnet.vnode.hosting.extensions import COMPARISONS
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes, Reporter
 from p2pnet.vnode.state import InputGradients
@@ -313,7 +313,7 @@ class TrainingVNodes(LoadedVNodes):
         return found
 
     async def compare(self, request: vnode_pb2.CompareRequest) -> list[str]:
-        """See `ResultComparison.wrong`. Raises P2PNetError if this host cannot compare."""
+        """Returns what is wrong in another replica's step; raises P2PNetError if it cannot tell."""
         statements, all_reduce, context = self._statements, self._all_reduce, self._context
         if all_reduce is None or statements is None or not await self.settled(request.step - 1):
             raise LocalError(f"this host is not at step {request.step}")
@@ -322,10 +322,10 @@ class TrainingVNodes(LoadedVNodes):
             return statements.kept(request.repeats, request.step, name)
 
         runner = await self.ready()
-        comparison = COMPARISONS["tolerant"](
+        comparison = wiring.load("result comparison")(
             request, runner, all_reduce.core.parts, kept, context.compute, context.swarm
         )
-        return await comparison.wrong()
+        return list(await comparison.wrong())
 
     def _stages_in(self, shard: int) -> Sequence[int]:
         if self._all_reduce is None:

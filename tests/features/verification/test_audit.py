@@ -56,7 +56,7 @@ async def audited(
     handle = NetworkHandle(SimpleNamespace(session=session), network)
     handle._graph = small_graph(**changes)
     run = AuditedRun(NetworkData(handle), fed(steps, corrupt_at))
-    return await audit.ReplayAuditor().audit(run, commits)
+    return await audit.audit(run, commits)
 
 
 @pytest.mark.parametrize(

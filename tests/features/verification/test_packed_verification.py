@@ -82,7 +82,7 @@ async def audited(session: Any, network: Any, steps: list[int], **settings: Any)
     handle = NetworkHandle(SimpleNamespace(session=session), network)
     handle._graph = packed_graph(**settings)
     run = AuditedRun(NetworkData(handle), lambda epoch: map(batch, steps))
-    return await audit.ReplayAuditor().audit(run, (0, len(steps)))
+    return await audit.audit(run, (0, len(steps)))
 
 
 @virtual

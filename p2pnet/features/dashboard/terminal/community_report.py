@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 
 from p2pnet.base.driver import loop_time
-from p2pnet.cli.node.join_output import CommunityListener
+from p2pnet.cli.node.join_output import JoinOutput
 from p2pnet.client.query_client import open_query_client
 from p2pnet.client.session import Session
 from p2pnet.errors import P2PNetError
@@ -23,15 +23,15 @@ ONLY_ROWS = "job", "machine", "share", "traffic"  # a terminal's status rows rep
 NO_ROWS = "cost", "traffic"  # every node has a row for the latter
 
 
-def report(data_dir: Path, listener: CommunityListener) -> None:
-    """Follows the node that runs in a data dir, until the listener is closed. Blocks."""
+def report(data_dir: Path, output: JoinOutput) -> None:
+    """Follows the node that runs in a data dir, until the output is closed. Blocks."""
     with open_query_client(data_dir, (), None) as client:
-        following = client.thread.submit(_follow, client.session, listener)
-        listener.closed.wait()
+        following = client.thread.submit(_follow, client.session, output)
+        output.closed.wait()
         following.cancel()
 
 
-async def _follow(session: Session, listener: CommunityListener) -> None:
+async def _follow(session: Session, output: JoinOutput) -> None:
     state, log = CommunityState(session), ChangeLog()
     while True:
         try:
@@ -45,8 +45,8 @@ async def _follow(session: Session, listener: CommunityListener) -> None:
         if status is not None:
             texts, changes = status["text"], log.changes(status, loop_time())
             rows = [(HEADINGS[topic], texts[topic]) for topic in texts if topic not in NO_ROWS]
-            has_rows, at = listener.show_rows(rows), f"{datetime.now():%Y-%m-%d %H:%M:%S}"
+            has_rows, at = output.live.show_community(rows), f"{datetime.now():%Y-%m-%d %H:%M:%S}"
             for topic, text in changes.items():
                 if not (has_rows and topic in ONLY_ROWS):
-                    listener.print_line(f"{at}  {HEADINGS[topic]}: {text}")
+                    output.print_line(f"{at}  {HEADINGS[topic]}: {text}")
         await asyncio.sleep(BUSY_EVERY_S if status and status["jobs"] else IDLE_EVERY_S)

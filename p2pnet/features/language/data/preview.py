@@ -59,6 +59,7 @@ async def preview(
     count: int,
     lines: Sequence[int],
 ) -> dict[str, Any]:
+    """Does `AsyncClient.preview_data`. A checkpoint and local data need no `session`."""
     if split_weight(ref)[1] is not None:
         raise UsageError(f"{ref}: a weight only repeats samples: leave it out to see them")
     if isinstance(model, str):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-
 import numpy as np
 import torch
 from torch import nn
@@ -17,7 +15,6 @@ from p2pnet.features.language.layers.quantized import QuantizedEmbedding, Quanti
 from p2pnet.features.language.layers.quantized_kernels import KernelEmbedding, KernelLinear
 from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.layer_types import LayerTypes
 from p2pnet.vnode.layers.modules import Embedding
 from p2pnet.vnode.quantization import dequantize
 from p2pnet.vnode.state import PARAM
@@ -25,45 +22,46 @@ from p2pnet.vnode.state import PARAM
 _TYPES = (
     RotaryAttention, KVProjection, SharedKVAttention, GatedDeltaNet, GatedMLP, Router, Experts,
 )  # fmt: skip
+LAYER_TYPES = {kind.__name__: kind for kind in _TYPES}
 
 
-class _LanguageLayers(LayerTypes):
-    modules: Mapping[str, Callable[..., nn.Module]] = {kind.__name__: kind for kind in _TYPES}
+def load_quantized(
+    module: nn.Module,
+    quantized: dict[str, dict[str, Array]],
+    rest: dict[str, Array],
+    device: torch.device,
+    kernels: bool,
+    exact: bool,
+) -> nn.Module:
+    """Replaces the layers that have quantized weights; returns the module to use.
 
-    def load_quantized(
-        self,
-        module: nn.Module,
-        quantized: dict[str, dict[str, Array]],
-        rest: dict[str, Array],
-        device: torch.device,
-        kernels: bool,
-        exact: bool,
-    ) -> nn.Module:
-        if kernels := kernels and quantized_kernels.has_kernels():
-            _fuse(module, quantized, rest, exact)
-        for name, parts in quantized.items():
-            path, _, last = name.removeprefix(PARAM).rpartition(".")
-            if last != "weight":
-                rest[name] = dequantize(parts)
-                continue
-            layer: nn.Module
-            bias = rest.pop(f"{name.removesuffix(last)}bias", None)
-            if isinstance(module.get_submodule(path), Embedding):
-                layer = (
-                    KernelEmbedding(parts) if kernels else QuantizedEmbedding(parts, device, exact)
-                )
-            elif kernels:  # only a top-level Linear can be the LM head
-                layer = KernelLinear(parts, bias, scores=not path, exact=exact)
-            else:
-                layer = QuantizedLinear(parts, bias, device, exact)
-            if path:
-                module.set_submodule(path, layer)
-            else:
-                module = layer
-        return module
-
-
-LAYERS = _LanguageLayers()
+    Args:
+        quantized: each quantized parameter's tensors, by suffix.
+        rest: the state's other tensors. The caller loads those that are left in it.
+        kernels: whether compiled CPU kernels may be used instead of torch.
+        exact: the layers must be able to pass gradients. One that cannot has a false
+            attribute `is_exact`.
+    """
+    if kernels := kernels and quantized_kernels.has_kernels():
+        _fuse(module, quantized, rest, exact)
+    for name, parts in quantized.items():
+        path, _, last = name.removeprefix(PARAM).rpartition(".")
+        if last != "weight":
+            rest[name] = dequantize(parts)
+            continue
+        layer: nn.Module
+        bias = rest.pop(f"{name.removesuffix(last)}bias", None)
+        if isinstance(module.get_submodule(path), Embedding):
+            layer = KernelEmbedding(parts) if kernels else QuantizedEmbedding(parts, device, exact)
+        elif kernels:  # only a top-level Linear can be the LM head
+            layer = KernelLinear(parts, bias, scores=not path, exact=exact)
+        else:
+            layer = QuantizedLinear(parts, bias, device, exact)
+        if path:
+            module.set_submodule(path, layer)
+        else:
+            module = layer
+    return module
 
 
 def _fuse(

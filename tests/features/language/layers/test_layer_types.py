@@ -18,7 +18,7 @@ from component_cases import (
 )
 from torch import Tensor, nn
 
-from p2pnet.features.language.layers.layer_types import LAYERS
+from p2pnet.features.language.layers.layer_types import LAYER_TYPES
 from p2pnet.vnode.layers.components import init_seed
 
 
@@ -120,7 +120,7 @@ MAKES: dict[str, Callable[[], Callable[..., Tensor]]] = {
 
 
 def test_catalogue_and_modules_agree() -> None:
-    assert set(LAYERS.modules) == LANGUAGE_TYPES
+    assert set(LAYER_TYPES) == LANGUAGE_TYPES
     for type in LANGUAGE_TYPES:
         check_param_shapes(type)
 

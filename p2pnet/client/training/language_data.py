@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pnet import wiring
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.data.corpus_files import Corpus
@@ -19,7 +20,6 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.wiring import Slot
 
 Fields = list[tuple[str, str]]
 """A sample for people to read: pairs of a label, such as a message's role, and a text."""
@@ -86,20 +86,11 @@ class LanguageData(ABC):
             )
         check_tokens(graph, info.totals.longest, info.top)
 
-    @abstractmethod
-    async def preview(
-        self,
-        session: Session | None,
-        model: CompiledGraph | str,
-        ref: str,
-        max_length: int | None,
-        samples: int,
-        lines: Sequence[int],
-    ) -> dict[str, Any]:
-        """See `AsyncClient.preview_data`. A checkpoint and local data need no `session`."""
 
-
-LANGUAGE_DATA = Slot[type[LanguageData]]("training data")
+def language_data() -> LanguageData:
+    """Raises UsageError if the language feature is not installed."""
+    data: LanguageData = wiring.load("language data")()
+    return data
 
 
 def is_checkpoint(model: str) -> bool:
@@ -128,6 +119,6 @@ def is_hugging_face(data: object) -> bool:
 
 async def records_in(data: Any) -> Records | None:
     """Opens the conversations or texts in a list or Hugging Face dataset; None for other data."""
-    if "language" not in LANGUAGE_DATA or not (is_records(data) or is_hugging_face(data)):
+    if not wiring.has("language data") or not (is_records(data) or is_hugging_face(data)):
         return None
-    return await asyncio.to_thread(LANGUAGE_DATA["language"]().program_records, data)
+    return await asyncio.to_thread(language_data().program_records, data)
