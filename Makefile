@@ -125,7 +125,7 @@ setup: $(READY)
 $(READY): pyproject.toml constraints.txt setup.py bootstrap_peers.txt $(wildcard proto/p2pnet/v1/*.proto)
 	test -x $(BIN)/python || { python=$$(PYTHON="$(PYTHON)" sh tools/find-python.sh) && "$$python" -m venv $(VENV); }
 	sh tools/install.sh $(VENV) dev
-	$(BIN)/python -c "import torch._dynamo, p2pnet.client.api, p2pnet.node.pnode"
+	$(BIN)/python -c "import torch._dynamo, p2pnet.api.blocking, p2pnet.node.pnode"
 	@touch $(READY)
 
 # hivemind and its Go libp2p daemon, for interoperability tests and benchmarks.

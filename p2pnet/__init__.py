@@ -17,12 +17,16 @@ __version__ = "0.2.0"
 __all__ = ["AsyncClient", "AsyncNetwork", "Client", "Network", "__version__"]
 
 if TYPE_CHECKING:
-    from p2pnet.client import AsyncClient, AsyncNetwork, Client, Network
+    from p2pnet.api.async_client import AsyncClient
+    from p2pnet.api.async_network import AsyncNetwork
+    from p2pnet.api.blocking import Client, Network
+
+_MODULES = {"AsyncClient": "async_client", "AsyncNetwork": "async_network"}
 
 
 def __getattr__(name: str) -> Any:
     if name == "testing":
         return import_module("p2pnet.testing")
     if name in __all__ and name != "__version__":
-        return getattr(import_module("p2pnet.client"), name)
+        return getattr(import_module(f"p2pnet.api.{_MODULES.get(name, 'blocking')}"), name)
     raise AttributeError(f"module 'p2pnet' has no attribute {name!r}")

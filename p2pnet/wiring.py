@@ -7,10 +7,10 @@ package under `p2pnet.features` is deleted.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from importlib.util import find_spec
 from pkgutil import resolve_name
-from typing import Any, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 from p2pnet.errors import UsageError
 
@@ -40,6 +40,7 @@ HOOKS: Mapping[str, str] = {
     "rounds": "p2pnet.features.diloco.client_strategy:DilocoStrategy",
     "language data": "p2pnet.features.language.training_data:TokenizedData",
     "data preview": "p2pnet.features.language.data.preview:preview",
+    "release signer": "p2pnet.features.governance.release_keys:signer",
     "model outline": "p2pnet.features.language.model_outline:outline",
 }
 
@@ -75,14 +76,6 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     "host policy": {
         "service": "p2pnet.features.governance.service_policy:restrict_to",
         "community": "p2pnet.features.governance.community_policy:join_community",
-    },
-    # What the client's methods delegate to.
-    "client extension": {
-        "governance": "p2pnet.features.governance.client:CharterGovernance",
-        "release signer": "p2pnet.features.governance.release_keys:SigstoreSigner",
-        "model importer": "p2pnet.features.language.client:CheckpointImporter",
-        "language model": "p2pnet.features.language.client:NetworkLanguageModel",
-        "host standing": "p2pnet.features.verification.client:LoggedStanding",
     },
     # Further subcommands of `p2pnet community`.
     "community command": {
@@ -159,7 +152,7 @@ def load(hook: str) -> Any:
 
 def has(hook: str) -> bool:
     """Whether the feature that provides an entry of `HOOKS` is installed."""
-    return not _missing_feature(HOOKS[hook])
+    return _is_present(HOOKS[hook])
 
 
 class Slot(Mapping[str, T]):
@@ -176,21 +169,37 @@ class Slot(Mapping[str, T]):
         return name in list(self)
 
     def __iter__(self) -> Iterator[str]:
-        return (name for name, target in self._targets.items() if not _missing_feature(target))
+        return (name for name, target in self._targets.items() if _is_present(target))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
 
+def is_installed(feature: str) -> bool:
+    """Whether this package under `p2pnet.features` exists."""
+    return find_spec(f"p2pnet.features.{feature}") is not None
+
+
+class MissingClass:
+    """Replaces a class of a deleted feature. It adds no base class, and its methods refuse."""
+
+    def __init__(self, feature: str) -> None:
+        self._feature = feature
+
+    def __mro_entries__(self, bases: object) -> tuple[()]:
+        return ()
+
+    def __getattr__(self, method: str) -> Callable[..., NoReturn]:
+        return lambda *args, **kwargs: _refuse(self._feature)
+
+
+def _refuse(feature: str) -> NoReturn:
+    raise UsageError(f"this needs the package p2pnet.features.{feature}: install a complete p2pnet")
+
+
+def _is_present(target: str) -> bool:
+    return not target.startswith("p2pnet.features.") or is_installed(target.split(".")[2])
+
+
 def _resolve(target: str) -> Any:
-    if feature := _missing_feature(target):
-        raise UsageError(f"this needs the package {feature}: install a complete p2pnet")
-    return resolve_name(target)
-
-
-def _missing_feature(target: str) -> str | None:
-    """The feature package that contains `target`, if it is not installed."""
-    if not target.startswith("p2pnet.features."):
-        return None
-    package = ".".join(target.partition(":")[0].split(".")[:3])
-    return None if find_spec(package) else package
+    return resolve_name(target) if _is_present(target) else _refuse(target.split(".")[2])

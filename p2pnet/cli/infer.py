@@ -29,7 +29,7 @@ from p2pnet.cli.output import ProgressBar
 from p2pnet.errors import UnreachableError, UsageError
 
 if TYPE_CHECKING:
-    from p2pnet.client.api import Network
+    from p2pnet.api.blocking import Network
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.graph.compiled import CompiledGraph
     from p2pnet.hops.tensors import Array

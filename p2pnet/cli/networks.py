@@ -234,9 +234,8 @@ def export(
     (before --merge and --weights) in name order: name, dtype and shape, each followed by a zero
     byte, then the little-endian data. `release_digest` is the signed digest or null.
     """
-    from p2pnet.client.extensions.release_signing import signature_path
     from p2pnet.client.release_checks import signed_digest
-    from p2pnet.client.weights import ONNX, check_weights_path
+    from p2pnet.client.weights import ONNX, check_weights_path, signature_path
 
     if not (output.is_dir() or merge):
         check_weights_path(output)

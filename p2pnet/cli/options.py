@@ -6,7 +6,7 @@ import copy
 import csv
 import math
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
 from pathlib import Path
@@ -16,10 +16,10 @@ import click
 
 from p2pnet.base.datadir import default_data_dir
 from p2pnet.cli.output import print_result
-from p2pnet.errors import UsageError
+from p2pnet.errors import NotFoundError, P2PNetError, SpecError, UsageError
 
 if TYPE_CHECKING:
-    from p2pnet.client import Client
+    from p2pnet.api.blocking import Client
     from p2pnet.client.query_client import QueryClient
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -330,8 +330,6 @@ class CommonOptions:
     @contextmanager
     def connect(self) -> Iterator[Client]:
         """Opens a client, for use in a `with` statement."""
-        from p2pnet.client.inspection.node_health import advising_restart
-
         with connect(self) as client, advising_restart(client):
             yield client
 
@@ -344,9 +342,25 @@ class CommonOptions:
         print_result(value, self.as_json, text, none)
 
 
+@contextmanager
+def advising_restart(client: Client | QueryClient) -> Iterator[None]:
+    """Appends advice to an error's message if the local node needs a restart."""
+    try:
+        yield
+    except (NotFoundError, SpecError):
+        raise
+    except P2PNetError as error:
+        from p2pnet.client.inspection.node_health import RESTART, why_restart
+
+        with suppress(P2PNetError):
+            if why := why_restart(client.run(client.session.info(), timeout_s=2.0)):
+                error.args = (f"{error}; {why}: {RESTART}",)
+        raise
+
+
 def connect(common: CommonOptions) -> Client:
     """Opens a client, for use in a `with` statement."""
-    from p2pnet.client import Client
+    from p2pnet.api.blocking import Client
 
     return Client(common.bootstrap, data_dir=common.data_dir, kad_protocol=common.kad_protocol)
 
@@ -356,7 +370,6 @@ def query(
     data_dir: Path, bootstrap: tuple[str, ...] = (), kad_protocol: str | None = None
 ) -> Iterator[QueryClient]:
     """Opens a client for commands that handle no tensors, and so work in a light install."""
-    from p2pnet.client.inspection.node_health import advising_restart
     from p2pnet.client.query_client import open_query_client
 
     with open_query_client(data_dir, bootstrap, kad_protocol) as client, advising_restart(client):

@@ -32,7 +32,7 @@ from p2pnet.client.training.pace import Pace
 from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
-    from p2pnet.client import Client, Network
+    from p2pnet.api.blocking import Client, Network
     from p2pnet.client.training.jobs import TrainingOptions
 
 LINE_EVERY_S = 30.0

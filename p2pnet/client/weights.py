@@ -16,6 +16,7 @@ from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import names, submission
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
+from p2pnet.client.network import NetworkBase
 from p2pnet.client.release_checks import (
     check_digest,
     check_one_step,
@@ -25,7 +26,6 @@ from p2pnet.client.release_checks import (
     signed_digest,
 )
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training.trainer import NetworkTrainer
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.graph.compiler import from_json
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 ONNX, GGUF = ".onnx", ".gguf"
 FILE_SUFFIXES = (".safetensors", ".npz", ".pt", ".pth", ONNX)
+SIGNATURE_FILE = "model.sig"  # the signature's name inside an exported directory
 
 
 class Exported(dict[str, Array]):
@@ -63,11 +64,8 @@ class Exported(dict[str, Array]):
         return cls(weights, len(weights), model_digest(weights))
 
 
-class NetworkWeights:
+class NetworkWeights(NetworkBase):
     """Reads one network's weights, after committing the steps that this client has trained."""
-
-    def __init__(self, trainer: NetworkTrainer) -> None:
-        self._network, self._data, self._steps = trainer.network, trainer.data, trainer.steps
 
     async def weights(self, step: int | None = None) -> dict[str, Array]:
         """Returns the parameters and buffers as numpy arrays, keyed by VNODE.PARAM.
@@ -79,8 +77,8 @@ class NetworkWeights:
             NotFoundError: peers no longer keep that commit.
             ForgedError: the network is a release, and its weights differ from the signed ones.
         """
-        info = self._network.info
-        weights = await self._fetch(await self.states(step))
+        info = self.info
+        weights = await self._fetch(await self._states(step))
         if signed_digest(info):
             check_digest(info, await asyncio.to_thread(model_digest, weights))
         return weights
@@ -91,28 +89,43 @@ class NetworkWeights:
 
         from p2pnet.client.from_torch.models import torch_names
 
-        found = torch_names(await self._network.graph(), await self.weights(step))
+        found = torch_names(await self.graph(), await self.weights(step))
         return {name: torch.from_numpy(array) for name, array in found.items()}
 
     async def digest(self) -> str:
         """Returns the model digest: the SHA-256 of the weights, in hex."""
         network = self._network
-        work = digest_of(network.session, network.info, await self.states(None))
+        work = digest_of(network.session, network.info, await self._states(None))
         check_digest(network.info, digest := await with_timeout(work, STEP_TIMEOUT_S))
         return digest
 
-    async def of_vnodes(self, vnodes: list[str], step: int | None) -> dict[str, Array]:
+    async def copy(self, name: str, to: str | None = None) -> Self:
+        """Creates an independent network from the latest commit, including the optimizer state.
+
+        Args:
+            to: where the copy's log and states are stored: a URL as for `join --state`, or "" for
+                peers. By default they go where those of any network that you submit go.
+
+        Raises:
+            UsageError: the name is taken, or the store cannot be used from this machine.
+        """
+        await self.finish()
+        session, owner = self._client.session, self._client.owner()
+        copied, _ = await copy_network(session, owner, self.info, name, to=to)
+        return type(self)(self._client, copied)
+
+    async def _weights_of(self, vnodes: list[str], step: int | None) -> dict[str, Array]:
         """Returns some VNodes' weights. A release is verified in full, as its digest covers all."""
-        network, states = self._network, await self.states(step)
+        network, states = self._network, await self._states(step)
         await with_timeout(check_states(network.session, network.info, states), STEP_TIMEOUT_S)
         return await self._fetch({vnode: states[vnode] for vnode in vnodes})
 
-    async def export_file(self, path: Path, step: int | None) -> Exported:
+    async def _export_file(self, path: Path, step: int | None) -> Exported:
         """Writes a single file in the format that its suffix names. Returns the weights."""
         if path.suffix.lower() == ONNX:
             from p2pnet.client.onnx_file import check_onnx, write_onnx
 
-            check_onnx(graph := await self._network.graph())
+            check_onnx(graph := await self.graph())
             weights = await self.weights(step)
             await asyncio.to_thread(write_onnx, path, graph, weights, await self._data.names())
         else:
@@ -121,7 +134,7 @@ class NetworkWeights:
             await asyncio.to_thread(write_weights, path, weights)
         return await asyncio.to_thread(Exported.of, weights)
 
-    async def states(self, step: int | None) -> States:
+    async def _states(self, step: int | None) -> States:
         """Returns the references to a commit's states."""
         await self._steps.finish()
         network = self._network
@@ -179,6 +192,11 @@ def write_weights(path: Path, weights: Mapping[str, Array]) -> None:
         case _:
             file.write(encode_export(weights))
     write_whole(path, file.getvalue())
+
+
+def signature_path(path: Path) -> Path:
+    """Returns the path of the signature for an exported file or directory."""
+    return path / SIGNATURE_FILE if path.is_dir() else path.with_name(f"{path.name}.sig")
 
 
 def check_weights_path(path: Path) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from pathlib import Path
 
-from p2pnet.client import Client
+from p2pnet.api.blocking import Client
 from p2pnet.errors import UsageError
 from p2pnet.testing.local_swarm import LocalSwarm
 

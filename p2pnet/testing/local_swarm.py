@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Self
 
-from p2pnet.client.api import Client
+from p2pnet.api.blocking import Client
 from p2pnet.errors import LocalError
 from p2pnet.platforms.processes import OWN_GROUP, ask_to_stop
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from p2pnet.api.blocking import _PortalCallback
 from p2pnet.cli import training
 from p2pnet.cli.training import Progress
-from p2pnet.client.api import _PortalCallback
 from p2pnet.client.callbacks import Callback, report_step
 
 

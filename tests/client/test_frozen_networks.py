@@ -14,9 +14,9 @@ from memory_swarm import MemorySwarm, commits_of
 from memory_wire import keypair_of
 from small_network import batch, plain, plain_output, plain_weights, small_graph
 
+from p2pnet import AsyncNetwork
 from p2pnet.base.keys import sha256
 from p2pnet.client import submission
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import ForgedError, UnreachableError
 from p2pnet.log import restrictions
 from p2pnet.log.cache import open_log

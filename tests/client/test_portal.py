@@ -9,7 +9,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from p2pnet.client.api import Network, Portal, streaming
+from p2pnet import Network
+from p2pnet.api.blocking import Portal, streaming
 from p2pnet.net.bridge import AsyncioThread
 from p2pnet.v1.records_pb2 import Manifest
 
@@ -45,7 +46,7 @@ def test_blocking_train_leaves_stored_data_to_rounds_and_communities(
     rounds: int, community: str, given: str | None
 ) -> None:
     twin = AsyncMock()
-    twin._trainer.network.graph.return_value = SimpleNamespace(rounds=rounds, max_length=128)
+    twin.graph.return_value = SimpleNamespace(rounds=rounds, is_packed=True)
     twin.info.manifest.payload = Manifest(community=community).SerializeToString()
     with AsyncioThread() as thread:
         client = Mock(thread=thread, wait=asyncio.run)

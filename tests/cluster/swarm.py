@@ -61,7 +61,12 @@ def preloaded_fork_server() -> ForkServer:
     wired = [target for slot in ("node role", "command") for target in _installed(slot)]
     return ForkServer(
         *(target.partition(":")[0] for target in wired),
-        *("p2pnet.cli", "p2pnet.node.pnode", "p2pnet.client.api", "p2pnet.vnode.layers.components"),
+        *(
+            "p2pnet.cli",
+            "p2pnet.node.pnode",
+            "p2pnet.api.blocking",
+            "p2pnet.vnode.layers.components",
+        ),
         "torch._dynamo",  # imported by the first optimizer, which takes over a second
     )
 

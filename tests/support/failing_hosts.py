@@ -7,7 +7,7 @@ from typing import Any
 from job_swarm import FedSwarm, ended, submitted
 from round_jobs import BATCH, ROUNDS, data
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.errors import P2PNetError
 from p2pnet.log.jobs import DONE
 from p2pnet.vnode.training.stage_runner import StageRunner

@@ -8,7 +8,7 @@ import numpy as np
 from job_swarm import FedSwarm, ended, submitted
 from memory_swarm import commits_of
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.log.jobs import DONE
 
 ROUND, BATCH, EPOCHS = 5, 16, 4

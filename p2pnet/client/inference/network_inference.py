@@ -13,41 +13,39 @@ from p2pnet.client.inference.own_node import LocalRelease
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.serving import SERVING_PEERS_MAX, Serving, serve
+from p2pnet.client.network import NetworkBase
 from p2pnet.client.release_checks import check_hosted
 from p2pnet.client.training.epochs import all_samples
 from p2pnet.client.training.evaluation import ErrorMetrics, evaluate, score_json
-from p2pnet.client.training.trainer import NetworkTrainer
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.draft import TRAIN
 from p2pnet.hops.tensors import Array
 
 
-class NetworkInference:
+class NetworkInference(NetworkBase):
     """Runs inference on one network, after committing the steps that this client has trained."""
 
-    def __init__(self, trainer: NetworkTrainer) -> None:
-        self._network, self._data, self._steps = trainer.network, trainer.data, trainer.steps
-        self._router: InferenceRouter | None = None
+    _cached_router: InferenceRouter | None = None
 
-    async def router(self) -> InferenceRouter:
+    async def _router(self) -> InferenceRouter:
         """Returns the sender of forward passes. The first call verifies a release's weights."""
-        if self._router is None:
-            session, info = self._network.session, self._network.info
+        if self._cached_router is None:
+            session, info = self._network.session, self.info
             await self._check_any_answers()
             await with_timeout(check_hosted(session, info), STEP_TIMEOUT_S)
-            graph = await self._network.graph()
-            self._router = self._router or InferenceRouter(session, info, graph)
-        return self._router
+            graph = await self.graph()
+            self._cached_router = self._cached_router or InferenceRouter(session, info, graph)
+        return self._cached_router
 
     async def _check_any_answers(self) -> None:
         """Raises UnreachableError if no trusted node is up, unless this machine runs it."""
-        session, info = self._network.session, self._network.info
+        session, info = self._network.session, self.info
         try:
             await with_timeout(Recipients(session, info.manifest).check_any_is_up())
         except UnreachableError as error:
             if not info.held_graph:
                 raise
-            local = LocalRelease(session, info, await self._network.graph())
+            local = LocalRelease(session, info, await self.graph())
             if not await local.places():
                 why = f"this machine has {info.name}, but cannot run it now ({local.why_not})"
                 raise UnreachableError(f"{why}; {error}") from None
@@ -60,7 +58,7 @@ class NetworkInference:
         Raises:
             UnreachableError: no peer that may answer is up.
         """
-        return await (await self.router()).who_answers()
+        return await (await self._router()).who_answers()
 
     async def __call__(self, x: Any) -> Any:
         """Returns the network's output for a batch: a Tensor for a Tensor, otherwise an array.
@@ -72,7 +70,7 @@ class NetworkInference:
             RemoteError: some samples failed. The message names them.
         """
         await self._steps.finish()
-        work = batched.infer_all(await self.router(), await self._data.named_inputs(x))
+        work = batched.infer_all(await self._router(), await self._data.named_inputs(x))
         outcome = await with_timeout(work, STEP_TIMEOUT_S)
         if outcome.missing:
             first = outcome.missing[0]
@@ -87,7 +85,7 @@ class NetworkInference:
         For samples that fail, it yields a `Missing` with the reason and continues.
         """
         await self._steps.finish()
-        items = batched.infer(await self.router(), await self._data.named_inputs(x))
+        items = batched.infer(await self._router(), await self._data.named_inputs(x))
         async with aclosing(items):
             async for item in items:
                 yield item
@@ -105,16 +103,16 @@ class NetworkInference:
             UsageError: the data does not fit the network.
             UnreachableError: the network's hosts do not answer.
         """
-        router = await self.router()
-        step = await self._steps.finish() or int((await self._network.status()).committed_step)
-        graph = await self._network.graph()
+        router = await self._router()
+        step = await self._steps.finish() or int((await self.status()).committed_step)
+        graph = await self.graph()
         x, y = await all_samples(self._data, data, whole=True)
         errors = ErrorMetrics(graph)
         score = await evaluate(router, x, y, step, errors, progress)
-        if (release := self._network.info.release) is not None:
+        if (release := self.info.release) is not None:
             score.step = release.step  # the release's own network is always at step 0
         more = {"samples": len(y), "answers": int(score.answers), **errors.figures(score)}
-        return score_json(score, graph) | more | {"classes": list(await self._data.classes())}
+        return score_json(score, graph) | more | {"classes": list(await self.classes())}
 
     async def serve(self, copies: int = 0) -> AsyncGenerator[Serving, None]:
         """Has additional peers serve inference from the latest commit, while you iterate.

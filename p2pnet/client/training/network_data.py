@@ -66,13 +66,6 @@ class NetworkData:
             array = reorder_columns(array, columns, (await self.names()).columns, self.network.name)
         return inputs_by_name(await self.network.graph(), array)
 
-    async def classes(self) -> tuple[str, ...]:
-        """Returns the network's class names, in the order of its outputs.
-
-        They are the labels of the first data that it was trained on, or () if those were numbers.
-        """
-        return (await self.names()).classes
-
     async def names(self) -> Names:
         """Returns the network's class and column names."""
         network = self.network

@@ -14,7 +14,7 @@ from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, with_timeout
 from p2pnet.client.datasets import tokens_per_sample
 from p2pnet.client.inference.routing import TransientError
 from p2pnet.client.inference.subgraphs import SubgraphCalls
-from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.network import NetworkBase
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import LocalNodeError
 from p2pnet.client.training import jobs
@@ -34,10 +34,9 @@ from p2pnet.client.training.epochs import (
 )
 from p2pnet.client.training.followed_jobs import follow
 from p2pnet.client.training.jobs import JobOptions, TrainingOptions
-from p2pnet.client.training.network_data import NetworkData
 from p2pnet.client.training.overlap import overlap_message, overlap_warning
 from p2pnet.client.training.runs import AttachedRun, ResumeFile, begin_or_resume_job, how_to_resume
-from p2pnet.client.training.step_queue import QueuedBatch, StepQueue
+from p2pnet.client.training.step_queue import QueuedBatch
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.errors import CancelledByUs, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.draft import TRAIN
@@ -53,14 +52,10 @@ GRADIENTS_S = 5.0  # to fetch gradients after a step; after that, their host has
 STOP_S = 8.0  # to stop a job after Ctrl-C, which the blocking API awaits for `CANCEL_S`
 
 
-class NetworkTrainer:
+class NetworkTrainer(NetworkBase):
     """Trains one network."""
 
-    def __init__(self, network: NetworkHandle) -> None:
-        self.network = network
-        self.data = NetworkData(network)
-        self.steps = StepQueue(network)
-        self._parts: SubgraphCalls | None = None
+    _parts: SubgraphCalls | None = None
 
     async def train(
         self,
@@ -110,30 +105,30 @@ class NetworkTrainer:
             RolledBackError: the states of the last commit are lost. Feed again from its `step`.
             RemoteError: no orchestrator was found in time.
         """
-        self.steps.on_notice = on_notice
+        self._steps.on_notice = on_notice
         terms = jobs.terms_of(epochs=epochs, lr=lr, **options)  # reports invalid options first
         callbacks = [FunctionCallback(on_step, on_epoch), *callbacks]
-        graph = await self.network.graph()
+        graph = await self.graph()
         if batches is None:
-            batches = await mix_references(self.network.session)
+            batches = await mix_references(self._network.session)
         needs_job = strategy_of(graph).hosts_read_data
-        if needs_job or access_of(await self.network.status(), graph).restricts_data:
+        if needs_job or access_of(await self.status(), graph).restricts_data:
             callbacks = all_callbacks(callbacks, log, progress)
             return await self._train_by_job(batches, callbacks, terms, options, resume=resume)
         size, seed = options.get("batch_size"), options.get("seed")
-        by_epoch = await epochs_of(self.data, batches, epochs, size, seed)
+        by_epoch = await epochs_of(self._data, batches, epochs, size, seed)
         if (validation := options.get("validation")) is not None:
-            validation = await all_samples(self.data, validation)
+            validation = await all_samples(self._data, validation)
             if by_epoch.samples is not None:
                 await self._warn_of_overlap(by_epoch.samples, validation)
-        run = AttachedRun(self.steps, terms, by_epoch, validation)
+        run = AttachedRun(self._steps, terms, by_epoch, validation)
         callbacks = all_callbacks(callbacks, log, progress)
         try:
             return await run.train(callbacks, resume=resume)
         except BaseException as error:
             if on_notice and isinstance(error, asyncio.CancelledError):
                 on_notice(how_to_resume(graph, None, resume=resume))
-            await self.steps.abandon()
+            await self._steps.abandon()
             raise
         finally:
             await run_callbacks(callback.on_end() for callback in callbacks)
@@ -148,12 +143,12 @@ class NetworkTrainer:
         resume: bool,
     ) -> list[dict[str, Any]]:
         """Trains through a job that ends with this call: in rounds, or on a charter's datasets."""
-        network, file = self.network, ResumeFile(self.network)
-        notify, validation = self.steps.on_notice or logger.warning, options.get("validation")
-        validation = await from_hugging_face(self.data, validation)
+        network, file = self._network, ResumeFile(self._network)
+        notify, validation = self._steps.on_notice or logger.warning, options.get("validation")
+        validation = await from_hugging_face(self._data, validation)
         if validation is not None and not is_data(validation):
-            validation = await all_samples(self.data, validation)
-        data = await job_data(self.data, batches)
+            validation = await all_samples(self._data, validation)
+        data = await job_data(self._data, batches)
         samples = await self._upload(terms, data, validation, options.get("batch_size"))
         if not resume:
             file.delete()
@@ -177,8 +172,8 @@ class NetworkTrainer:
             )
         except asyncio.CancelledError:
             is_interrupted = True
-            if self.steps.on_notice:
-                self.steps.on_notice(advice)
+            if self._steps.on_notice:
+                self._steps.on_notice(advice)
             raise
         finally:
             try:
@@ -199,19 +194,19 @@ class NetworkTrainer:
         self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, batch_size: int | None
     ) -> int:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
-        await self.steps.finish()
+        await self._steps.finish()
         if batch_size is None:
-            terms.batch_size = mode_of(await self.network.graph()).default_batch_size
-        data = await self.data.open(data)
-        terms.dataset, samples = await self.data.upload(data)
+            terms.batch_size = mode_of(await self.graph()).default_batch_size
+        data = await self._data.open(data)
+        terms.dataset, samples = await self._data.upload(data)
         if validation is not None:
-            validation = await self.data.open(validation, held_out=True)
-            terms.validation, count = await self.data.upload(validation, held_out=True)
+            validation = await self._data.open(validation, held_out=True)
+            terms.validation, count = await self._data.upload(validation, held_out=True)
             if terms.validation == terms.dataset:
                 logger.warning(overlap_message(count, count))
             elif data.is_loaded and validation.is_loaded:  # nothing is downloaded for this
-                held_out = await self.data.samples(validation, held_out=True)
-                await self._warn_of_overlap(await self.data.samples(data), held_out)
+                held_out = await self._data.samples(validation, held_out=True)
+                await self._warn_of_overlap(await self._data.samples(data), held_out)
         return samples
 
     async def _warn_of_overlap(self, train: tuple[Any, Array], held_out: tuple[Any, Array]) -> None:
@@ -241,7 +236,7 @@ class NetworkTrainer:
             UsageError: the data does not fit, somebody else is training the network, or you lack
                 permission.
         """
-        network, terms = self.network, jobs.terms_of(**options)
+        network, terms = self._network, jobs.terms_of(**options)
         validation = options.get("validation", options.get("validate"))
         if data is None:
             data = await mix_references(network.session)
@@ -252,11 +247,11 @@ class NetworkTrainer:
 
     async def job(self) -> dict[str, Any] | None:
         """Returns the last training job as `p2pnet jobs --json` prints it, or None."""
-        return jobs.job_json(await self.network.status())
+        return jobs.job_json(await self.status())
 
     async def stop_job(self) -> None:
         """Stops the training job. Only the user who started it and the network's owner may."""
-        network = self.network
+        network = self._network
         await with_timeout(jobs.stop(network.session, network.info, network.owner()))
 
     async def audit(
@@ -281,22 +276,22 @@ class NetworkTrainer:
                 batches.
             UnreachableError: no peer still has the states.
         """
-        run = AuditedRun(self.data, batches, epochs, batch_size, seed, began_after)
+        run = AuditedRun(self._data, batches, epochs, batch_size, seed, began_after)
         found: Audit = await wiring.load("audit")(run, commits)
         return found
 
     async def train_step(self, x: Any, y: Any) -> float:
         """Trains one step and returns its loss. `finish` or the next commit makes it durable."""
-        ResumeFile(self.network).delete()
+        ResumeFile(self._network).delete()
         try:
-            queued = await self.steps.give(x, y)
-            graph = await self.network.graph()
+            queued = await self._steps.give(x, y)
+            graph = await self.graph()
             timeout_s = STEP_TIMEOUT_S + mode_of(graph).slow_step_s(
                 queued.samples * graph.max_length
             )
             return float((await with_timeout(queued.result, timeout_s)).loss)
         except BaseException as error:
-            await self.steps.step_failed(error)
+            await self._steps.step_failed(error)
             raise
 
     async def backward(self, x: Any, gradient: Any) -> dict[str, Array]:
@@ -312,7 +307,7 @@ class NetworkTrainer:
         """
         parts = await self._trainable_parts()
         return await self._step_with_gradients(
-            lambda: self.steps.give(x, gradient),
+            lambda: self._steps.give(x, gradient),
             lambda queued: parts.input_gradients(queued.step, queued.samples),
         )
 
@@ -337,20 +332,20 @@ class NetworkTrainer:
             )
             return dict(zip(arrays, await asyncio.gather(*calls), strict=True))
 
-        return await self._step_with_gradients(lambda: self.steps.enqueue_parts(arrays), fetch)
+        return await self._step_with_gradients(lambda: self._steps.enqueue_parts(arrays), fetch)
 
     async def parts(self) -> SubgraphCalls:
         """Returns an object that calls single nodes and groups, if the owner allows that."""
         if self._parts is None:
-            network = self.network
+            network = self._network
             self._parts = SubgraphCalls(network.session, network.info, await network.graph())
         return self._parts
 
     async def _trainable_parts(self) -> SubgraphCalls:
-        graph = await self.network.graph()
+        graph = await self.graph()
         if graph.experts != TRAIN:
             raise UsageError(
-                f"the owner of {self.network.name} does not allow callers to train it: its spec "
+                f"the owner of {self.name} does not allow callers to train it: its spec "
                 f"has experts: {graph.experts}"
             )
         return await self.parts()
@@ -367,14 +362,14 @@ class NetworkTrainer:
             # A step is computed well before it is decided, so fetching now saves a round trip.
             early = asyncio.ensure_future(fetch(queued))
             await with_timeout(queued.result, STEP_TIMEOUT_S)
-            await self.steps.flush(queued.step)
+            await self._steps.flush(queued.step)
         except BaseException as error:
             if early is not None:
                 early.cancel()
                 await asyncio.gather(early, return_exceptions=True)
-            await self.steps.step_failed(error)
+            await self._steps.step_failed(error)
             raise
-        step = f"step {queued.step} of {self.network.name}"
+        step = f"step {queued.step} of {self.name}"
         patience = RetryBudget(f"the gradients of {step}", GRADIENTS_S)
         try:
             while True:

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
+from p2pnet.api.blocking import Client
 from p2pnet.base.keys import short
-from p2pnet.client import Client
 from p2pnet.data.datasets import open_data
 from p2pnet.errors import LocalError
 from p2pnet.features.demo.local_demo import DemoSwarm, Reporter, digits_spec, run_demo

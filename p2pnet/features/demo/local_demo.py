@@ -15,10 +15,10 @@ from typing import Any
 
 import yaml
 
+from p2pnet.api.blocking import Client, Network
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.keys import short
 from p2pnet.cli.output import ProgressBar, print_json
-from p2pnet.client import Client, Network
 from p2pnet.client.session import Session
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.errors import LocalError, P2PNetError

@@ -20,7 +20,6 @@ from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
 from p2pnet.features.governance.community_proposals import check_fingerprints
-from p2pnet.features.governance.releases import check_kept, check_proposed
 from p2pnet.log.community_credits import COUNTS
 from p2pnet.records import charter as charters
 from p2pnet.records.charter import Changes
@@ -308,6 +307,8 @@ async def sign(
 
 async def _check_release(session: Session, state: Governed, release: records_pb2.Release) -> None:
     """A rollback's origin was verified when it was first decided, and may be gone by now."""
+    from p2pnet.features.governance.releases import check_kept, check_proposed
+
     earlier: list[NumberedRelease] = []
     with suppress(NotFoundError):
         earlier = await find_releases(session, state.charter_id)

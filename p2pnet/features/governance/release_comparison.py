@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.waits import waiting
 from p2pnet.client.inspection.explain import history_of
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.releases import find_release
 from p2pnet.client.session import Session

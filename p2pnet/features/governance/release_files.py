@@ -13,11 +13,10 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from p2pnet.client.extensions.release_signing import SIGNATURE_FILE
-from p2pnet.client.network import AsyncNetwork
+from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.client.release_checks import signed_digest
 from p2pnet.client.session import Session
-from p2pnet.client.weights import GGUF
+from p2pnet.client.weights import GGUF, SIGNATURE_FILE
 from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints.gguf_header import read_header
 from p2pnet.features.language.export.directory import INDEX

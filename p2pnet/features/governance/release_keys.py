@@ -10,8 +10,9 @@ from __future__ import annotations
 import hashlib
 import json
 from base64 import b64encode
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Self
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
@@ -19,8 +20,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from p2pnet.base.datadir import read_whole, write_whole
-from p2pnet.client.extensions.release_signing import ReleaseSigner, signature_path
 from p2pnet.client.session import Session
+from p2pnet.client.weights import signature_path
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.charters import current_version, find_charter
@@ -79,19 +80,10 @@ def read_private(path: Path, state: Governed) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-class SigstoreSigner(ReleaseSigner):
-    """Signs with the private half of a charter's release key."""
-
-    def __init__(self, key: ec.EllipticCurvePrivateKey) -> None:
-        self._key = key
-
-    @classmethod
-    async def load(cls, session: Session, charter_id: str, key_file: Path) -> Self:
-        _, state = await find_charter(session, charter_id)
-        return cls(read_private(key_file, state))
-
-    def sign(self, path: Path) -> None:
-        sign(path, self._key)
+async def signer(session: Session, charter_id: str, key_file: Path) -> Callable[[Path], Path]:
+    """Returns `sign` with a charter's private release key; raises as `read_private`."""
+    _, state = await find_charter(session, charter_id)
+    return partial(sign, key=read_private(key_file, state))
 
 
 def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:

@@ -11,8 +11,8 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
+from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import DataDir
-from p2pnet.client.aio import AsyncClient
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError, root_of
 from p2pnet.features.hivemind.experts.offering_shell import Offering

@@ -1,4 +1,7 @@
-"""Implements the client's methods for language models: import, generation, export and adapters."""
+"""The methods of `AsyncNetwork` for language models: generation, export and adapters.
+
+Every client loads this module, so its methods import the rest of the feature when they are called.
+"""
 
 from __future__ import annotations
 
@@ -8,209 +11,33 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self
 
-from p2pnet.client import submission
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.extensions.language import LanguageModel
-from p2pnet.client.extensions.model_import import ModelImporter
 from p2pnet.client.inference.network_inference import NetworkInference
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.release_checks import check_digest, signed_digest
-from p2pnet.client.training.trainer import NetworkTrainer
-from p2pnet.client.training_version import with_usual_version
 from p2pnet.client.weights import GGUF, Exported, NetworkWeights
 from p2pnet.errors import UsageError
-from p2pnet.features.language import import_export
-from p2pnet.features.language.adapters import AdapterFile, adapt, write_adapter
-from p2pnet.features.language.checkpoints.checkpoint import (
-    Checkpoint,
-    checkpoint_path,
-    open_checkpoint,
-)
-from p2pnet.features.language.checkpoints.model_files import TEMPLATE, with_templates_of
-from p2pnet.features.language.end_tokens import warn_of_missing_end, warn_of_untrained_end
-from p2pnet.features.language.export import base_model
-from p2pnet.features.language.export.frozen_network import merge_network
-from p2pnet.features.language.export.released_adapter import ReleasedAdapter
-from p2pnet.features.language.export.staging import check_unused
-from p2pnet.features.language.export.weight_stream import WeightStream
-from p2pnet.features.language.from_scratch import new_model
-from p2pnet.features.language.generation import generator
-from p2pnet.features.language.generation.draft_model import (
-    DraftModel,
-    find_draft_model,
-    serve_locally,
-)
-from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.models.families import FINE_TUNING_LR
-from p2pnet.features.language.models.pretraining import pretraining_optimizer
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer, with_draft_model
-from p2pnet.graph import community_presets as presets
 from p2pnet.graph.adapters import Adaptation, adapters_of
-from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import ROUND_STEPS
-from p2pnet.graph.spec import with_access
-from p2pnet.records.manifest import open_manifest
+
+if TYPE_CHECKING:
+    from p2pnet.features.language.generation.draft_model import DraftModel
+    from p2pnet.features.language.generation.generator import TextGenerator
+    from p2pnet.features.language.text.tokenizer import Tokenizer
 
 
-class CheckpointImporter(ModelImporter):
-    """Imports safetensors and GGUF checkpoints."""
-
-    def __init__(self, client: Connected) -> None:
-        self._client = client
-
-    async def import_model(
-        self,
-        path: str | Path,
-        *,
-        name: str,
-        context: int = 0,
-        weights: str = "",
-        train: Sequence[str] = (),
-        optimizer: Mapping[str, Any] | None = None,
-        orchestrator: str = "",
-        access: Mapping[str, str | Sequence[str]] | None = None,
-        progress: Callable[[int, int], object] = lambda done, total: None,
-        chat_template: str = "",
-        draft_model: str = "",
-        guesser: str = "",
-        stored: Callable[[int, int], object] = lambda done, total: None,
-        from_scratch: bool = False,
-        tokenizer: str | Path = "",
-        max_length: int | None = None,
-        rounds: int | str | Mapping[str, Any] | None = None,
-        seed: int = 0,
-        check: str = "",
-        training_version: int | None = None,
-    ) -> AsyncNetwork:
-        if draft_model and guesser:
-            raise UsageError("guesser is an alias of draft_model: pass only one of them")
-        if from_scratch:
-            if train or weights not in ("", "float32"):
-                raise UsageError(
-                    "--from-scratch trains all weights, in float32: leave out --train and --weights"
-                )
-        elif tokenizer or seed:
-            raise UsageError("--tokenizer and --seed are for a new model: add --from-scratch")
-        elif not train and (max_length or rounds or check):
-            raise UsageError(
-                "--check, --max-length and --rounds are for training: add --train or "
-                "--from-scratch, or give them to `p2pnet train --adapter`"
-            )
-        elif not train and training_version is not None:
-            raise UsageError("--training-version is for training: add --train or --from-scratch")
-        session, draft_model = self._client.session, draft_model or guesser
-        policy = await with_timeout(session.policy())
-        policy.check_submitter(self._client.owner().peer_id)
-        policy.check_access(access or {})
-        settings: dict[str, Any] = {}
-        if rounds:
-            settings["rounds"] = dict(rounds) if isinstance(rounds, Mapping) else {"steps": rounds}
-        if check:
-            settings["check"] = check
-        if training_version is not None:
-            settings["training_version"] = training_version
-        if from_scratch:
-            checkpoint: Checkpoint = await new_model(session, Path(path), str(tokenizer), seed)
-            train, settings["seed"] = ["*"], seed
-        else:
-            found = await asyncio.to_thread(checkpoint_path, Path(path))
-            checkpoint = await asyncio.to_thread(open_checkpoint, found)
-        taken = await with_timeout(session.look_up(name))
-        theirs = None if taken is None else from_json((await session.status(taken)).graph)
-        optimizer = dict(optimizer or {})
-        if from_scratch:
-            if "type" not in optimizer:
-                optimizer["type"] = await import_export.usual_optimizer(
-                    session, name, theirs, training_version
-                )
-            optimizer = pretraining_optimizer(checkpoint.config, optimizer)
-        elif optimizer.get("type", MUON) == MUON:  # others have torch's default rates
-            kind = theirs.optimizer.type if theirs and theirs.trainable else "AdamW"
-            optimizer = {"type": kind, "lr": FINE_TUNING_LR, **optimizer}
-        if theirs is not None and max_length is None:  # earlier versions had another default
-            max_length = None if theirs.is_packed else 0
-        is_preset = bool(policy.trusted) and bool(train) and rounds is None
-        if is_preset and (theirs is None or theirs.rounds):
-            settings["rounds"] = {"steps": ROUND_STEPS if theirs is None else theirs.rounds}
-        if "rounds" in settings:
-            policy.check_round_check(check)
-        compiled = partial(
-            import_export.network_of, checkpoint, name, context, weights, train, optimizer
-        )
-        graph, plan = compiled(max_length, **settings)
-        is_open = taken is None and max_length is None and not (from_scratch or settings)
-        if is_open and await submission.needs_windows(session, graph):
-            graph, plan = compiled(0)
-        if train:
-            graph = await import_export.with_usual_training(session, graph, theirs)
-        if training_version != 1:
-            graph = await with_usual_version(session, graph, theirs, is_preset=is_preset)
-        states = import_export.States(graph, checkpoint, plan)
-        files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
-        # Once it is trained, its adapters no longer fit the model that it came from.
-        origin = (name, "") if train else base_model.name_of_checkpoint(found, files)
-        files = base_model.without_paths(with_draft_model(files, draft_model))
-        files = base_model.named(files, *origin)
-        parsed = await asyncio.to_thread(PretrainedTokenizer, files)
-        parsed.check()
-        warn_of_missing_end(parsed)
-        await asyncio.to_thread(warn_of_untrained_end, parsed, checkpoint, graph, plan)
-        if draft_model:
-            await with_timeout(find_draft_model(session, draft_model, parsed))
-        sizes = {node.id: node.param_bytes for node in graph.nodes if node.id in states}
-        uploaded: list[int] = []
-
-        def report(vnode: str) -> None:
-            uploaded.append(sizes[vnode])
-            progress(len(uploaded), len(sizes))
-            stored(sum(uploaded), sum(sizes.values()))
-
-        graph = with_access(graph, access or {})
-        if taken is not None and theirs is not None:
-            if policy.trusted:  # its charter decides access
-                theirs = with_access(theirs, graph.access.shown())
-            # The graph of a new model determines its weights, which training may have changed.
-            if await import_export.is_import(session, theirs, graph, files) and (
-                (from_scratch and self._owns(taken))
-                or await import_export.has_states(session, taken, states, report)
-            ):
-                return AsyncNetwork(self._client, taken, parsed)
-            raise submission.name_taken(taken)
-        owner = self._client.owner()
-        dataset, upload = await import_export.prepare_files(session, owner, files)
-        graph = replace(graph, tokenizer=dataset)
-        info = await submission.submit(
-            session, graph, owner, states, orchestrator, stored=report, after_upload=upload
-        )
-        if is_preset:
-            presets.report_rounds(policy, graph, "--rounds 0")
-        return AsyncNetwork(self._client, info, parsed)
-
-    def _owns(self, network: NetworkInfo) -> bool:
-        manifest = None if network.manifest is None else open_manifest(network.manifest)
-        return manifest is not None and manifest.owner == self._client.owner().public_key
-
-
-class NetworkLanguageModel(LanguageModel):
+class LanguageModel(NetworkInference, NetworkWeights):
     """One network, used as a language model. Caches its tokenizer, generator and draft model."""
 
     def __init__(
-        self,
-        trainer: NetworkTrainer,
-        inference: NetworkInference,
-        weights: NetworkWeights,
-        tokenizer: Tokenizer | None,
+        self, client: Connected, info: NetworkInfo, tokenizer: Tokenizer | None = None
     ) -> None:
-        self._network, self._steps = trainer.network, trainer.steps
-        self._inference, self._weights = inference, weights
-        self._tokenizer = tokenizer  # None until it is downloaded
-        self._writer: generator.TextGenerator | None = None
+        super().__init__(client, info)
+        self._tokenizer = tokenizer  # downloaded at first use, unless an import already has it
+        self._writer: TextGenerator | None = None
         self._draft_model: DraftModel | None = None
 
     async def generate(
@@ -222,10 +49,26 @@ class NetworkLanguageModel(LanguageModel):
         top_k: int = 0,
         seed: int = 0,
     ) -> AsyncGenerator[str, None]:
+        """Continues a prompt for up to `tokens` tokens, and yields the text as it is generated.
+
+        The same weights, prompt and seed give the same text. When the text outgrows the model's
+        context, its second half becomes the new context. A network that was trained from scratch
+        here uses UTF-8 bytes as tokens.
+
+        Args:
+            temperature: 0 for greedy decoding, 1 to sample from the model's own distribution.
+            top_k: sample only from the k most likely tokens; 0 for no limit.
+
+        Raises:
+            UsageError: the network is not a language model.
+        """
+        from p2pnet.features.language.generation.generator import BEGINNING
+        from p2pnet.features.language.generation.sampling import Sampling
+
         await self._steps.finish()
         writer = await self._new_writer()
         sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
-        encoded = writer.tokenizer.encode(prompt or generator.BEGINNING)
+        encoded = writer.tokenizer.encode(prompt or BEGINNING)
         async with aclosing(writer.text(encoded, sampling, endless=True)) as pieces:
             async for piece in pieces:
                 yield piece
@@ -242,6 +85,23 @@ class NetworkLanguageModel(LanguageModel):
         seed: int = 0,
         tools: Sequence[Mapping[str, Any]] = (),
     ) -> AsyncGenerator[str, None]:
+        """Yields the model's reply in a conversation as it is generated.
+
+        Args:
+            messages: one user message, or the conversation so far:
+                `[{"role": "user", "content": "Hello"}, ...]`.
+            tokens: the maximum length of the reply.
+            temperature, top_p, top_k: sampling parameters. They default to the checkpoint's
+                generation_config.json, or else to 0.7, 1 and 0 (no limit).
+            stop: strings that end the reply.
+            seed: the random seed for sampling.
+            tools: functions that the model may call, in the format of OpenAI's API.
+
+        Raises:
+            UsageError: the network has no chat template, or the conversation is too long.
+        """
+        from p2pnet.features.language.generation.sampling import Sampling
+
         if isinstance(messages, str):
             messages = [{"role": "user", "content": messages}]
         writer = await self.writer()
@@ -257,27 +117,32 @@ class NetworkLanguageModel(LanguageModel):
                 yield piece
 
     async def tokenizer(self) -> Tokenizer:
+        """Returns the network's tokenizer; raises NotFoundError if no peer has its files."""
+        from p2pnet.features.language import import_export
+
         if self._tokenizer is None:
-            graph = await self._network.graph()
+            graph = await self.graph()
             self._tokenizer = await import_export.tokenizer_of(self._network.session, graph)
         return self._tokenizer
 
-    async def writer(self) -> generator.TextGenerator:
+    async def writer(self) -> TextGenerator:
+        """Returns the generator behind `chat`, which reuses KV caches for shared prefixes."""
         if self._writer is None:
             self._writer = await self._new_writer(together=True)
         return self._writer
 
-    async def _new_writer(self, *, together: bool = False) -> generator.TextGenerator:
-        router = await self._inference.router()
+    async def _new_writer(self, *, together: bool = False) -> TextGenerator:
+        from p2pnet.features.language.generation.draft_model import DraftModel, serve_locally
+        from p2pnet.features.language.generation.generator import TextGenerator
+
+        router = await self._router()
         tokenizer = await self.tokenizer()
         if self._draft_model is None and tokenizer.guesser:
             load = serve_locally(self._network.session, tokenizer.guesser, tokenizer)
             self._draft_model = DraftModel(tokenizer.guesser, load)
-        return generator.TextGenerator(
-            router, tokenizer, together=together, draft_model=self._draft_model
-        )
+        return TextGenerator(router, tokenizer, together=together, draft_model=self._draft_model)
 
-    async def export_checkpoint(
+    async def _export_checkpoint(
         self,
         path: Path,
         step: int | None,
@@ -285,7 +150,12 @@ class NetworkLanguageModel(LanguageModel):
         weights: str,
         progress: Callable[[int, int], object],
     ) -> Exported:
-        from p2pnet.features.language.export.checkpoint_writer import write_checkpoint  # loads gguf
+        """Writes what transformers, peft or llama.cpp can load; see `AsyncNetwork.export`."""
+        from p2pnet.features.language.adapters import write_adapter
+        from p2pnet.features.language.export.checkpoint_writer import write_checkpoint
+        from p2pnet.features.language.export.released_adapter import ReleasedAdapter
+        from p2pnet.features.language.export.staging import check_unused
+        from p2pnet.features.language.export.weight_stream import WeightStream
 
         is_file, network = path.suffix.lower() == GGUF, self._network
         check_unused(path, is_file=is_file)  # before anything is downloaded
@@ -297,31 +167,100 @@ class NetworkLanguageModel(LanguageModel):
             if weights not in ("", "float32"):
                 raise UsageError("an adapter is written in float32: add --merge, or omit --weights")
             if kept:
-                states = await self._weights.states(step)
+                states = await self._states(step)
                 found = await kept.weights(network.session, network.info, states)
                 graph, files = kept.unmerged(graph, files)
             else:
-                found = await self._weights.of_vnodes(adapters, step)
+                found = await self._weights_of(adapters, step)
             await asyncio.to_thread(write_adapter, path, graph, found, files)
             return await asyncio.to_thread(Exported.of, found)
-        stream = WeightStream.of(network.session, network.info, await self._weights.states(step))
+        stream = WeightStream.of(network.session, network.info, await self._states(step))
         verify = partial(check_digest, network.info)
         return await write_checkpoint(path, graph, stream, files, weights, verify, progress)
 
-    async def submit_merged(
-        self, name: str, step: int | None, weights: str, progress: Callable[[int, int], object]
-    ) -> NetworkInfo:
+    async def merge(
+        self,
+        name: str,
+        step: int | None = None,
+        *,
+        weights: str = "",
+        progress: Callable[[int, int], object] = lambda done, total: None,
+    ) -> Self:
+        """Creates a frozen network from a commit, with an adapter merged into the weights.
+
+        It runs at the speed of an imported model, can get an `adapter` again, and has the same
+        access restrictions. This network stays unchanged.
+
+        Args:
+            step: the step of an earlier commit; by default the latest commit.
+            weights: "float32", "bfloat16", "int8" or "int4". By default as in this network, but
+                "int8" for an adapter of "int4".
+            progress: called with the number of VNodes that are merged and stored, and their total.
+
+        Raises:
+            UsageError: the name is taken, or the swarm is too small.
+            ForgedError: the network is a release, and its weights differ from the signed ones.
+        """
+        from p2pnet.features.language.export.frozen_network import merge_network
+
         await self._steps.finish()
         network = self._network
-        return await merge_network(
+        info = await merge_network(
             network.session, network.owner(), network.info, name, step, weights, progress
         )
+        return type(self)(self._client, info, self._tokenizer)
 
-    async def submit_adapter(
-        self, settings: Adaptation, path: str | Path, chat_template: str = ""
-    ) -> NetworkInfo:
+    async def adapter(
+        self,
+        rank: int = 8,
+        *,
+        alpha: float = 0.0,
+        lr: float = 2e-4,
+        name: str = "",
+        rounds: int | str | None = None,
+        path: str | Path = "",
+        max_length: int | None = None,
+        check: str = "",
+        replicas: int = 0,
+        chat_template: str = "",
+        training_version: int | None = None,
+        optimizer: str = "",
+    ) -> Self:
+        """Creates a network that fine-tunes this one with LoRA. This one stays unchanged.
+
+        The new network has the same weights, frozen, plus low-rank adapters. It can be trained, run
+        and exported like any other. If it already exists, it is returned.
+
+        Args:
+            rank: the adapters' rank. A higher rank can learn more.
+            alpha: the adapters' output is scaled by alpha / rank; by default twice the rank.
+            lr: the learning rate.
+            name: by default this network's name plus `-adapter`.
+            rounds: train in rounds (DiLoCo) of this many local steps, or `auto`, for slow links; by
+                default as this network does, and in a community `auto` unless this is 0.
+            path: an adapter's directory, written by `export` or peft, to start from. It also
+                determines rank and alpha.
+            max_length: the most tokens in a sample, for a language model; by default its context,
+                up to 2,048. Hosts reserve memory for that many.
+            check: `auto` or `all` to have other hosts recompute steps, as in a spec.
+            replicas: how many hosts have each layer, and share each step; with `check`, 2 by
+                default. Both settings are otherwise those of this network.
+            chat_template: a Jinja template; by default the one in `path`, or else this network's.
+            training_version: as in a spec; 1 lets peers with earlier versions take part.
+            optimizer: `AdamW`, the default for a new network, or `Muon`.
+
+        Raises:
+            SpecError: the network has no layers to adapt, or a setting is invalid.
+            UsageError: a different network has that name, or the swarm is too small.
+        """
+        from p2pnet.features.language.adapters import AdapterFile, adapt
+        from p2pnet.features.language.checkpoints.model_files import TEMPLATE, with_templates_of
+
+        settings = Adaptation(
+            rank, alpha, lr, name, rounds, max_length, check, replicas, training_version, optimizer
+        )
         await self._steps.finish()
-        network, graph, file, files = self._network, await self._network.graph(), None, {}
+        network, graph, file, files = self._network, await self.graph(), None, {}
         if path or chat_template:
             files = own = await self._checkpoint_files()
             if path:
@@ -335,10 +274,15 @@ class NetworkLanguageModel(LanguageModel):
         def states(adapted: CompiledGraph) -> Mapping[str, bytes]:
             return {} if file is None else file.states(adapted, files)
 
-        return await adapt(network.session, network.owner(), network.info, graph, settings, states)
+        info = await adapt(network.session, network.owner(), network.info, graph, settings, states)
+        return type(self)(self._client, info, None if path or chat_template else self._tokenizer)
 
     async def _store_files(self, files: Mapping[str, str]) -> str:
         """Checks and stores text files with another chat template. Returns their dataset's id."""
+        from p2pnet.features.language import import_export
+        from p2pnet.features.language.end_tokens import warn_of_missing_end
+        from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
+
         session, owner = self._network.session, self._network.owner()
         (await with_timeout(session.policy())).check_submitter(owner.peer_id)
         parsed = await asyncio.to_thread(PretrainedTokenizer, files)
@@ -351,7 +295,9 @@ class NetworkLanguageModel(LanguageModel):
 
     async def _checkpoint_files(self) -> dict[str, str]:
         """Downloads the config and tokenizer files; raises UsageError unless it was imported."""
-        graph = await self._network.graph()
+        from p2pnet.features.language import import_export
+
+        graph = await self.graph()
         files = await import_export.files_of(self._network.session, graph)
         import_export.check_imported(graph, files)
         return files

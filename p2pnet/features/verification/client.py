@@ -1,13 +1,12 @@
-"""Implements the methods of `AsyncNetwork` for quarantine and credits."""
+"""The methods of `AsyncNetwork` for quarantine and credits."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from p2pnet.client.connection import raise_refusal, with_timeout
-from p2pnet.client.extensions.verification import HostStanding
 from p2pnet.client.inspection.explain import read_log
-from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.network import NetworkBase
 from p2pnet.client.ownership import change_access
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.verification import verdicts
@@ -17,24 +16,36 @@ from p2pnet.v1 import orchestrator_pb2
 LIFT_TIMEOUT_S = 10.0
 
 
-class LoggedStanding(HostStanding):
-    """Derives hosts' standing from the network's log, or from its community's standings."""
-
-    def __init__(self, network: NetworkHandle) -> None:
-        self._network = network
+class HostStanding(NetworkBase):
+    """Hosts' wrong results, quarantine and credits, from the log or a community's standings."""
 
     async def quarantined(self) -> list[dict[str, Any]]:
-        network = self._network
-        log = await with_timeout(read_log(network.session, network.info))
+        """Lists the hosts that get no VNodes because they returned wrong results.
+
+        The dicts are those of `p2pnet quarantine list --json`.
+        """
+        log = await with_timeout(read_log(self._network.session, self.info))
         if (status := await self._status_with_volunteers()) is not None:
             return verdicts.penalized(log, status.volunteers)
         return verdicts.quarantined(log)
 
     async def lies(self, peer_id: str) -> list[dict[str, Any]]:
-        network = self._network
-        return verdicts.lies(await with_timeout(read_log(network.session, network.info)), peer_id)
+        """Lists the verdicts against a host, as `p2pnet quarantine show --json` prints them.
+
+        Raises:
+            NotFoundError: no verdict against this host is in force.
+        """
+        return verdicts.lies(
+            await with_timeout(read_log(self._network.session, self.info)), peer_id
+        )
 
     async def pardon(self, peer_id: str) -> None:
+        """Lifts a host's quarantine, so that it can get VNodes again.
+
+        Raises:
+            NotFoundError: no verdict against this host is in force.
+            UsageError: you are not the network's owner.
+        """
         if (status := await self._status_with_volunteers()) is not None:
             await self._lift(status.orchestrator, peer_id)
             return
@@ -45,14 +56,15 @@ class LoggedStanding(HostStanding):
         )
 
     async def credits(self) -> list[dict[str, Any]]:
-        entries = await with_timeout(read_log(self._network.session, self._network.info))
-        return verdicts.credits(entries, await self._network.graph())
+        """Lists how much each host has computed and stored, as `p2pnet credits` does."""
+        entries = await with_timeout(read_log(self._network.session, self.info))
+        return verdicts.credits(entries, await self.graph())
 
     async def _status_with_volunteers(self) -> orchestrator_pb2.StatusReply | None:
         """The status of a community's network that trains in rounds; None for other networks."""
-        if not community_of(self._network.info.manifest):
+        if not community_of(self.info.manifest):
             return None
-        status = await self._network.status()
+        status = await self.status()
         return status if status.HasField("volunteers") else None
 
     async def _lift(self, trusted_node: str, peer_id: str) -> None:

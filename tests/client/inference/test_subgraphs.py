@@ -18,11 +18,11 @@ from small_network import small_graph
 from torch import nn
 from virtual_time import InlineCompute
 
+from p2pnet import AsyncNetwork
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.inference.subgraphs import SubgraphCalls
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph

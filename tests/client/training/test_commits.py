@@ -12,7 +12,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import SNAPSHOT_EVERY, plain, submit, train
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.client.training import commits
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.log.jobs import STOPPED

@@ -14,10 +14,10 @@ from job_swarm import FedSwarm, User, data, ended, submitted
 from memory_wire import keypair_of
 from small_network import batch
 
+from p2pnet import AsyncNetwork
 from p2pnet.base.clock import wall_ms
 from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_contents import read_samples
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.training import jobs
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UsageError

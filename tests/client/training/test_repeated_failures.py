@@ -11,7 +11,7 @@ from job_swarm import FedSwarm, User, submitted
 from round_jobs import data
 from small_network import small_graph, submit
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.graph.memory import host_bytes
 from p2pnet.log.jobs import DONE
 from p2pnet.orchestrator.training.repeated_failures import FAILURES_MIN

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from job_swarm import FedSwarm, User, submitted
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.errors import UnreachableError
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -70,5 +70,5 @@ async def test_a_job_that_could_not_be_stopped_is_named(
 
     async with FedSwarm(tmp_path, "a") as swarm:
         network = await submitted(swarm, **ROUNDS)
-        monkeypatch.setattr(network._trainer, "stop_job", unreachable)
+        monkeypatch.setattr(network, "stop_job", unreachable)
         assert "may still be running: `p2pnet stop small`" in (await advice(network))[-1]

@@ -17,7 +17,7 @@ from memory_swarm import MemorySwarm
 from small_network import SMALL, trained_by_torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.client.training.drivers import RunProgress
 from p2pnet.data.datasets import batches
 from p2pnet.errors import UsageError

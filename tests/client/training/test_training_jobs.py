@@ -14,8 +14,8 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import trained_by_torch
 
+from p2pnet import AsyncNetwork
 from p2pnet.client import datasets
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.training import jobs
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.data.datasets import batches

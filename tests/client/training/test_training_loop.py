@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 from small_network import small_graph
 
-from p2pnet.client.api import Client, Network
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork, Client, Network
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_events import StepResult
@@ -67,9 +66,8 @@ class Steps(StepQueue):
 
     def as_network(self) -> AsyncNetwork:
         network = AsyncNetwork(Nobody(), self.network.info)
-        trainer = network._trainer
-        trainer.network = trainer.data.network = self.network
-        trainer.steps = self
+        network._network = network._data.network = self.network
+        network._steps = self
         return network
 
     async def give(self, x: Any, y: Any) -> QueuedBatch:

@@ -19,9 +19,9 @@ from scale import first
 from test_packed_rounds import data as tokens
 from test_packed_rounds import packed, slow_down
 
+from p2pnet import AsyncNetwork
 from p2pnet.base import keys
 from p2pnet.client.inspection.describe import status_json
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.features.demo.faults import Faults
 from p2pnet.features.diloco.community import coordinator, notices, timed_round, verification_queue

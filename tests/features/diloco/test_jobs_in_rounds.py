@@ -22,8 +22,8 @@ from round_jobs import (
 )
 from small_network import SMALL
 
+from p2pnet import AsyncNetwork
 from p2pnet.base.keys import peer_id_of
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.training.jobs import epochs_json
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.features.diloco import worker
@@ -223,7 +223,7 @@ async def test_interrupted_run_resumes(
         network = await submitted(swarm, **ROUNDS)
         with monkeypatch.context() as patch:
             if how == "crashed":  # so nobody stops the job
-                patch.setattr(network._trainer, "stop_job", lambda: asyncio.sleep(0))
+                patch.setattr(network, "stop_job", lambda: asyncio.sleep(0))
             await interrupted(swarm, network, **options)
         if how == "scheduled":
             with pytest.raises(UsageError, match=r"cannot resume the schedule .* --again"):

@@ -30,7 +30,7 @@ from test_packed_rounds import data as tokens
 from test_packed_rounds import packed, slow_down
 from virtual_time import InlineCompute
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import assignment_of, first, samples_of

@@ -17,8 +17,8 @@ from rounding_emulation import emulate_rounding
 from tiny_language import CONTEXT, SPEC, language_graph
 from virtual_time import InlineCompute
 
+from p2pnet import AsyncNetwork
 from p2pnet.base.keys import peer_id_of
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.training import job_feeder
 from p2pnet.client.training.jobs import epochs_json
 from p2pnet.data.token_samples import write_samples

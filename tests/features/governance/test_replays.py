@@ -23,11 +23,11 @@ from memory_wire import keypair_of
 from small_network import small_graph
 
 import p2pnet
+from p2pnet import AsyncNetwork
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
 from p2pnet.bootstrap.introduction import make_introduction, open_introduction
 from p2pnet.client import datasets
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training import jobs
 from p2pnet.data.arrays import Samples

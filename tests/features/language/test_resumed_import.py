@@ -16,9 +16,9 @@ from memory_wire import keypair_of
 from scripted_model import config, published, tokenizer_files
 from small_network import small_graph
 
+from p2pnet import AsyncClient
 from p2pnet.client import submission
 from p2pnet.errors import UsageError
-from p2pnet.features.language.client import CheckpointImporter
 from p2pnet.features.language.import_export import has_states
 from p2pnet.vnode.state import PARAM, encode_state
 
@@ -36,9 +36,11 @@ async def test_has_states_compares_with_the_last_commit(tmp_path: Path) -> None:
         assert not await has_states(session, network, {"fc1": b"others"})
 
 
-def importer(swarm: MemorySwarm) -> CheckpointImporter:
-    client: Any = SimpleNamespace(session=MemorySession(swarm), owner=lambda: keypair_of("owner"))
-    return CheckpointImporter(client)
+def importer(swarm: MemorySwarm) -> AsyncClient:
+    client = AsyncClient(data_dir=swarm.directory / "client")
+    client._session = MemorySession(swarm)
+    client.owner = lambda: keypair_of("owner")
+    return client
 
 
 @pytest.mark.runs_on("virtual asyncio")
@@ -82,4 +84,4 @@ async def test_import_without_packing_is_found_again(tmp_path: Path) -> None:
 async def test_options_without_effect_are_refused(options: dict[str, Any], message: str) -> None:
     client: Any = SimpleNamespace(session=None)
     with pytest.raises(UsageError, match=message):
-        await CheckpointImporter(client).import_model("model", name="lm", **options)
+        await AsyncClient.import_model(client, "model", name="lm", **options)

@@ -14,7 +14,7 @@ from memory_wire import keypair_of
 from scripted_model import published
 from small_network import SMALL
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.export.frozen_network import frozen, merged_graph
 from p2pnet.graph.adapters import parse_adaptation

@@ -11,7 +11,7 @@ from memory_swarm import MemorySwarm, Node
 from memory_wire import keypair_of
 from small_network import submit
 
-from p2pnet.client.network import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.log.jobs import DONE, FAILED, STOPPED
 

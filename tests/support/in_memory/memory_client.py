@@ -8,7 +8,7 @@ from pathlib import Path
 from memory_swarm import MemorySwarm, Records
 from memory_wire import keypair_of
 
-from p2pnet.client.aio import AsyncClient
+from p2pnet import AsyncClient
 from p2pnet.hops.peers import MemberView
 from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.testing.nodes.session import NodeSession

@@ -18,9 +18,9 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client.connection import RetryBudget, with_timeout
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.inference.subgraphs import SubgraphCalls
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import PARTS_MAX
+from p2pnet.client.training.trainer import NetworkTrainer
 from p2pnet.errors import BatchError, LocalError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.features.hivemind.experts.batching import BATCHES_MAX, BatchQueue
 from p2pnet.features.hivemind.experts.batching_shell import Batcher, Work
@@ -41,7 +41,7 @@ PARTS_BYTES_MAX = 128 << 20  # per step; the rest waits for the next one
 
 
 class _SessionClient:
-    """The client that `AsyncNetwork` needs."""
+    """The client that `NetworkTrainer` needs."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -69,7 +69,7 @@ class Trainer:
 
     def __init__(self, session: Session, info: NetworkInfo) -> None:
         self._info = info
-        self._network = AsyncNetwork(_SessionClient(session), info)
+        self._network = NetworkTrainer(_SessionClient(session), info)
         self._lock = asyncio.Lock()
         self._requests: list[_PartRequest] = []
         self._commit: asyncio.TimerHandle | None = None

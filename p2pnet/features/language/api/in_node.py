@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 
-from p2pnet.client.aio import AsyncClient
+from p2pnet.api.async_client import AsyncClient
 from p2pnet.client.http_role import HttpRole
 from p2pnet.client.http_server import listen
 from p2pnet.features.language.api.access import Access

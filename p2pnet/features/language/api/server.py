@@ -14,15 +14,16 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from importlib import resources
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic import BaseModel
 
+from p2pnet.api.async_client import AsyncClient
+from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.core import keep_latest
 from p2pnet.base.tasks import all_of
-from p2pnet.client.aio import AsyncClient, AsyncNetwork
 from p2pnet.client.http_server import listen, run_app, url_of
 from p2pnet.client.networks import runs_in
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
@@ -188,7 +189,7 @@ class Api:
     async def _generator(self, name: str) -> TextGenerator:
         network = await self._network(name)
         try:
-            return cast(TextGenerator, await network.writer())
+            return await network.writer()
         except P2PNetError:  # it may have been resubmitted
             self._networks = {key: net for key, net in self._networks.items() if net is not network}
             raise

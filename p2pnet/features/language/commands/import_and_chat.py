@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -30,8 +30,7 @@ from p2pnet.cli.output import ProgressBar, print_generated, print_json
 from p2pnet.errors import NotFoundError, RemoteError, ResourceError, TooLongError, UsageError
 
 if TYPE_CHECKING:
-    from p2pnet.client import Client, Network
-    from p2pnet.features.language.text.tokenizer import Tokenizer
+    from p2pnet.api.blocking import Client, Network
 
 _History = list[Mapping[str, str]]
 _HISTORY_BYTES_MAX = 64 << 20
@@ -221,7 +220,7 @@ def import_model(
                 training_version=training_version,
             )
         graph = network.graph
-        text = cast("Tokenizer", network.tokenizer())
+        text = network.tokenizer()
     info = network.info
     size = sum(math.prod(shape) for node in graph.nodes for shape in node.param_shapes.values())
     if common.as_json:
@@ -407,7 +406,7 @@ def _recent(network: Network, history: _History) -> _History:
     """Drops the oldest messages that do not fit the model's context."""
     from p2pnet.features.language.generation.generator import recent
 
-    kept = recent(history, cast("Tokenizer", network.tokenizer()), network.graph.context_tokens)
+    kept = recent(history, network.tokenizer(), network.graph.context_tokens)
     if len(kept) < len(history):
         click.echo(
             f"(The conversation exceeds the context of {network.name}: dropped the first "

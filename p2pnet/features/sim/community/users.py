@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.keys import KeyPair
-from p2pnet.client.aio import AsyncClient
 from p2pnet.errors import NotFoundError
 from p2pnet.features.governance.service_policy import publish_list
 from p2pnet.features.sim.community.members import MemberNode

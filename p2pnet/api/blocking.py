@@ -3,6 +3,8 @@
 They run `AsyncClient` and `AsyncNetwork` on an event loop in a background thread, and block until
 each call finishes. The program's batch iterators and callbacks run in the program's own thread,
 where they may block and be interrupted.
+
+A feature's methods are taken from its own class, which refuses them if the feature is deleted.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ from typing import (
     Unpack,
 )
 
+from p2pnet.api.async_client import AsyncClient, Governance, ModelImporter
+from p2pnet.api.async_network import AsyncNetwork, HostStanding, LanguageModel
 from p2pnet.base.keys import KeyPair
-from p2pnet.client.aio import AsyncClient
 from p2pnet.client.callbacks import Callback, FunctionCallback
 from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
-from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import EpochBatches, epochs_of, is_data
@@ -276,24 +278,24 @@ class Client:
     drop_data = blocking(AsyncClient.drop_data)
     jobs = blocking(AsyncClient.jobs)
 
-    create_community = blocking(AsyncClient.create_community)
-    community = blocking(AsyncClient.community)
-    invite = blocking(AsyncClient.invite)
-    new_charter = blocking(AsyncClient.new_charter)
-    choose_charter = blocking(AsyncClient.choose_charter)
-    charter = blocking(AsyncClient.charter)
-    charter_history = blocking(AsyncClient.charter_history)
-    release_key = blocking(AsyncClient.release_key)
-    apply_charter = blocking(AsyncClient.apply_charter)
-    proposals = blocking(AsyncClient.proposals)
-    propose = blocking(AsyncClient.propose)
-    sign = blocking(AsyncClient.sign)
-    releases = blocking(AsyncClient.releases)
-    prune = blocking(AsyncClient.prune)
-    migrate = blocking(AsyncClient.migrate)
-    object_to = blocking(AsyncClient.object_to)
-    verify_release = blocking(AsyncClient.verify_release)
-    fork = blocking(AsyncClient.fork)
+    create_community = blocking(Governance.create_community)
+    community = blocking(Governance.community)
+    invite = blocking(Governance.invite)
+    new_charter = blocking(Governance.new_charter)
+    choose_charter = blocking(Governance.choose_charter)
+    charter = blocking(Governance.charter)
+    charter_history = blocking(Governance.charter_history)
+    release_key = blocking(Governance.release_key)
+    apply_charter = blocking(Governance.apply_charter)
+    proposals = blocking(Governance.proposals)
+    propose = blocking(Governance.propose)
+    sign = blocking(Governance.sign)
+    releases = blocking(Governance.releases)
+    prune = blocking(Governance.prune)
+    migrate = blocking(Governance.migrate)
+    object_to = blocking(Governance.object_to)
+    verify_release = blocking(Governance.verify_release)
+    fork = blocking(Governance.fork)
 
     @typed_like(AsyncClient.submit)
     def submit(self, model: str | Path | Mapping[str, Any] | nn.Module, **options: Any) -> Network:
@@ -302,7 +304,8 @@ class Client:
 
     def import_model(self, path: str | Path, *, name: str, **options: Any) -> Network:
         """Creates a network from a published language model; see `AsyncClient.import_model`."""
-        return Network(self, self.wait(self._twin.import_model(path, name=name, **options)))
+        importing = ModelImporter.import_model(self._twin, path, name=name, **options)
+        return Network(self, self.wait(importing))
 
     def network(self, name: str) -> Network:
         """Finds a network by name or id; see `AsyncClient.network`."""
@@ -381,7 +384,7 @@ class Network:
         callbacks = options.pop("callbacks", ())
         functions = FunctionCallback(options.pop("on_step", None), options.pop("on_epoch", None))
         called = [_PortalCallback(portal, callback) for callback in (functions, *callbacks)]
-        graph = self._wait(self._twin._trainer.network.graph())
+        graph = self._wait(self._twin.graph())
         # Peers cut the batches in rounds, so a stored corpus need not be downloaded. A community
         # checks whose dataset it is, which its samples would not show.
         as_whole = (graph.rounds and graph.is_packed) or community_of(self._twin.info.manifest)
@@ -404,7 +407,7 @@ class Network:
         **others: object,
     ) -> EpochBatches:
         """Returns each epoch's batches, arranged so that the program's thread creates them."""
-        fed = self._wait(epochs_of(self._twin._trainer.data, batches, epochs, batch_size, seed))
+        fed = self._wait(epochs_of(self._twin._data, batches, epochs, batch_size, seed))
         batches_of: Any = fed.of
         return replace(fed, of=lambda epoch: portal.iterate(lambda: batches_of(epoch)))
 
@@ -429,14 +432,14 @@ class Network:
 
     __call__ = blocking(AsyncNetwork.__call__)
     infer = streaming(AsyncNetwork.infer)
-    generate = streaming(AsyncNetwork.generate)
-    tokenizer = blocking(AsyncNetwork.tokenizer)
+    generate = streaming(LanguageModel.generate)
+    tokenizer = blocking(LanguageModel.tokenizer)
 
     def chat(
         self, messages: str | Sequence[Mapping[str, Any]], **options: Any
     ) -> Generator[str, None, None]:
         """Yields the model's reply in a conversation; see `AsyncNetwork.chat`."""
-        return _iterate(self, self._twin.chat(messages, **options))
+        return _iterate(self, LanguageModel.chat(self._twin, messages, **options))
 
     serve = streaming(AsyncNetwork.serve)
     locate = blocking(AsyncNetwork.locate)
@@ -446,9 +449,9 @@ class Network:
     revoke_tickets = blocking(AsyncNetwork.revoke_tickets)
 
     access = blocking(AsyncNetwork.access)
-    quarantined = blocking(AsyncNetwork.quarantined)
-    lies = blocking(AsyncNetwork.lies)
-    pardon = blocking(AsyncNetwork.pardon)
+    quarantined = blocking(HostStanding.quarantined)
+    lies = blocking(HostStanding.lies)
+    pardon = blocking(HostStanding.pardon)
     revert = blocking(AsyncNetwork.revert)
     commits = blocking(AsyncNetwork.commits)
     learning_rate = blocking(AsyncNetwork.learning_rate)
@@ -458,19 +461,21 @@ class Network:
         """Creates an independent network from the latest commit; see `AsyncNetwork.copy`."""
         return Network(self._client, self._wait(self._twin.copy(*args, **options)))
 
-    credits = blocking(AsyncNetwork.credits)
+    credits = blocking(HostStanding.credits)
     weights = blocking(AsyncNetwork.weights)
     export = blocking(AsyncNetwork.export)
 
-    @signature_of(AsyncNetwork.merge)
+    @signature_of(LanguageModel.merge)
     def merge(self, *args: Any, **options: Any) -> Network:
         """Creates a frozen network with the merged weights; see `AsyncNetwork.merge`."""
-        return Network(self._client, self._wait(self._twin.merge(*args, **options)))
+        return Network(self._client, self._wait(LanguageModel.merge(self._twin, *args, **options)))
 
-    @signature_of(AsyncNetwork.adapter)
+    @signature_of(LanguageModel.adapter)
     def adapter(self, *args: Any, **options: Any) -> Network:
         """Creates a network that fine-tunes this one with LoRA; see `AsyncNetwork.adapter`."""
-        return Network(self._client, self._wait(self._twin.adapter(*args, **options)))
+        return Network(
+            self._client, self._wait(LanguageModel.adapter(self._twin, *args, **options))
+        )
 
     state_dict = blocking(AsyncNetwork.state_dict)
     digest = blocking(AsyncNetwork.digest)

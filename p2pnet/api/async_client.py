@@ -1,34 +1,26 @@
-"""`AsyncClient`, the client for async programs. This module also re-exports `AsyncNetwork`.
-
-`Client` and `Network` (`p2pnet.client.api`) are the blocking versions, with the same methods,
-arguments and results.
-"""
+"""`AsyncClient`, the client for async programs. `Client` is its blocking version."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 
 from p2pnet import wiring
+from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.delegation import delegate
-from p2pnet.client.extensions.governance import Governance
-from p2pnet.client.extensions.model_import import ModelImporter
 from p2pnet.client.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.client.inspection.dataset_contents import list_rows, read_samples, row_of
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.local_node import control_socket
-from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.network_handle import Connected
 from p2pnet.client.session import Session
 from p2pnet.client.training import jobs as training_jobs
 from p2pnet.client.training.community_data import mix_references
@@ -39,7 +31,6 @@ from p2pnet.hops.tensors import Array
 from p2pnet.net import identity
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms
-from p2pnet.wiring import Slot
 
 if TYPE_CHECKING:
     from torch import nn
@@ -47,14 +38,20 @@ if TYPE_CHECKING:
 
     from p2pnet.graph.compiled import CompiledGraph
 
-__all__ = ["AsyncClient", "AsyncNetwork"]
+if TYPE_CHECKING or wiring.is_installed("governance"):
+    from p2pnet.features.governance.client import Governance
+else:
+    Governance = wiring.MissingClass("governance")
+if TYPE_CHECKING or wiring.is_installed("language"):
+    from p2pnet.features.language.model_import import ModelImporter
+else:
+    ModelImporter = wiring.MissingClass("language")
+
+__all__ = ["AsyncClient", "Governance", "ModelImporter"]
 
 LIST_NETWORKS_S = 60.0
 TICKETS_EVERY_S = 2.0
 SUBMIT_LIMIT_S = 300.0  # several orchestrators may be tried
-
-_GOVERNANCE = Slot[Callable[[Connected, Path], Governance]]("client extension")
-_IMPORTER = Slot[Callable[[Connected], ModelImporter]]("client extension")
 
 
 class ModelSettings(TypedDict, total=False):
@@ -81,7 +78,7 @@ class ModelSettings(TypedDict, total=False):
     trainable: bool
 
 
-class AsyncClient:
+class AsyncClient(Governance, ModelImporter):
     """A client of a swarm. It connects through the local node, or through `bootstrap` peers.
 
     Use it in `async with`. It then belongs to the running event loop.
@@ -241,7 +238,7 @@ class AsyncClient:
                 raise UsageError(
                     "a charter controls access: leave out --train, --infer and --export"
                 )
-            access = await self._governance.submission_access(charter)
+            access = await Governance._submission_access(self, charter)
         states: dict[str, bytes] = {}
         if isinstance(model, (str, Path, Mapping)):
             if settings:
@@ -301,10 +298,8 @@ class AsyncClient:
             )
             network = AsyncNetwork(self, await with_timeout(submitting, SUBMIT_LIMIT_S))
         if charter:
-            await self._governance.govern(network.info, charter)
+            await Governance._govern(self, network.info, charter)
         return network
-
-    import_model = delegate("_importer", ModelImporter.import_model)
 
     async def register_data(self, name: str, data: Data, model: str = "") -> dict[str, Any]:
         """Stores a dataset on peers under a name. Returns it as `p2pnet data show --json` does.
@@ -384,33 +379,6 @@ class AsyncClient:
             NotFoundError: there is no such network.
         """
         return AsyncNetwork(self, await with_timeout(self.session.find(name)))
-
-    create_community = delegate("_governance", Governance.create_community)
-    community = delegate("_governance", Governance.community)
-    invite = delegate("_governance", Governance.invite)
-    new_charter = delegate("_governance", Governance.new_charter)
-    choose_charter = delegate("_governance", Governance.choose_charter)
-    charter = delegate("_governance", Governance.charter)
-    charter_history = delegate("_governance", Governance.charter_history)
-    release_key = delegate("_governance", Governance.release_key)
-    apply_charter = delegate("_governance", Governance.apply_charter)
-    proposals = delegate("_governance", Governance.proposals)
-    propose = delegate("_governance", Governance.propose)
-    sign = delegate("_governance", Governance.sign)
-    releases = delegate("_governance", Governance.releases)
-    prune = delegate("_governance", Governance.prune)
-    migrate = delegate("_governance", Governance.migrate)
-    object_to = delegate("_governance", Governance.object_to)
-    verify_release = delegate("_governance", Governance.verify_release)
-    fork = delegate("_governance", Governance.fork)
-
-    @property
-    def _governance(self) -> Governance:
-        return _GOVERNANCE["governance"](self, self._data_dir)
-
-    @property
-    def _importer(self) -> ModelImporter:
-        return _IMPORTER["model importer"](self)
 
     def _keys(self) -> list[KeyPair]:
         """Returns the keys of the user and of the local node, omitting any that cannot be read."""
