@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 IN_USE_WAITS_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8)
 OPEN_FILES = 10_240  # macOS allows 256 by default, and refuses more than this
@@ -37,6 +37,10 @@ if sys.platform == "win32":
         os.O_CREAT: win32file.OPEN_ALWAYS,
         os.O_CREAT | os.O_EXCL: win32file.CREATE_NEW,
     }
+
+    def _descriptor_of(handle: Any) -> int:
+        return msvcrt.open_osfhandle(handle.Detach(), os.O_NOINHERIT)  # in binary mode
+
 else:
     import fcntl
     import resource
@@ -55,7 +59,7 @@ def open_descriptor(path: str | Path, flags: int, mode: int = 0o600) -> int:
         with os_errors(path):
             security = private_attributes() if flags & os.O_CREAT and not mode & 0o077 else None
             handle = win32file.CreateFile(str(path), access, _SHARED, security, creation, 0, None)
-        return msvcrt.open_osfhandle(int(handle.Detach()), os.O_NOINHERIT)
+        return _descriptor_of(handle)
     else:
         return os.open(path, flags & ~os.O_APPEND, mode)
 
@@ -70,7 +74,7 @@ def read_into(buffer: memoryview, descriptor: int, offset: int) -> int:
     if sys.platform == "win32":
         with os_errors():
             handle = win32file.ReOpenFile(msvcrt.get_osfhandle(descriptor), _READ, _SHARED, 0)
-        with open(msvcrt.open_osfhandle(int(handle.Detach()), os.O_NOINHERIT), "rb") as file:
+        with open(_descriptor_of(handle), "rb") as file:
             file.seek(offset)
             return file.readinto(buffer)
     else:

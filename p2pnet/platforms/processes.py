@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -113,7 +113,8 @@ async def wait_for_end_of_input() -> None:
         # While a thread reads standard input, loading a DLL or starting a process can block on it.
         with open(os.devnull, "rb") as nothing:  # noqa: ASYNC230
             os.dup2(nothing.fileno(), 0)
-        while await trio.to_thread.run_sync(os.read, descriptor, 1024, abandon_on_cancel=True):
+        read = partial(os.read, descriptor, 1024)
+        while await trio.to_thread.run_sync(read, abandon_on_cancel=True):  # type: ignore[call-arg]
             pass
     else:
         async with trio.lowlevel.FdStream(descriptor) as stdin:

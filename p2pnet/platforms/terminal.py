@@ -10,7 +10,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TextIO
+from typing import Any, TextIO
 
 if sys.platform != "win32":
     import termios
@@ -62,7 +62,8 @@ def enable_escape_sequences(out: TextIO) -> bool:
         import win32console
 
         try:
-            console = win32console.PyConsoleScreenBufferType(msvcrt.get_osfhandle(out.fileno()))
+            handle = msvcrt.get_osfhandle(out.fileno())
+            console: Any = win32console.PyConsoleScreenBufferType(handle)
             console.SetConsoleMode(console.GetConsoleMode() | _VIRTUAL_TERMINAL_PROCESSING)
         except pywintypes.error:  # such as NUL, which passes for a terminal
             return False
