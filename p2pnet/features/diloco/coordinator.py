@@ -27,7 +27,6 @@ from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -40,11 +39,10 @@ class DilocoTraining(RoundStrategy):
 
     _keeps_work = True
 
-    def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
+    def __init__(self, network: ControllerState, verifier: NodeVerifier | None) -> None:
         super().__init__(network, verifier)
         self._verifier = None
         if verifier is not None:
-            assert isinstance(verifier, NodeVerifier)
             self._verifier = RoundVerification(verifier.arbiter(network.graph))
         self._workers = Participants(network)
         self._round: rounds.Round | None = None

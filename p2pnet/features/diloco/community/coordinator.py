@@ -42,7 +42,6 @@ from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.commits import UPLOAD_BYTES_PER_S
-from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.observed_addresses import CHALLENGE_BYTES
 from p2pnet.v1 import orchestrator_pb2
 from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, RoundStart
@@ -58,9 +57,8 @@ class CommunityTraining(RoundStrategy):
 
     _keeps_work = False
 
-    def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
+    def __init__(self, network: ControllerState, verifier: NodeVerifier) -> None:
         super().__init__(network, verifier)
-        assert isinstance(verifier, NodeVerifier)
         rng: random.Random = verifier.rng()
         standings = verifier.standings.table
         self._workers = self._roster = roster = Roster(network, standings)
