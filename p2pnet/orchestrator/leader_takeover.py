@@ -12,10 +12,9 @@ requests for the network, even if its process is alive.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Protocol
 
 from p2pnet.base.core import Tick, keep_latest
 from p2pnet.base.keys import bare, short
@@ -278,39 +277,33 @@ class LeaderTakeover:
 # Describing networks from logs and claims
 
 
-class LogSource(Protocol):
-    """The log replica on this node."""
-
-    def histories(self) -> Iterable[History]:
-        """All logs that are replicated here; read-only."""
-
-
-class ClaimSource(Protocol):
-    """The host on this node."""
-
-    def claims(self) -> Iterable[tuple[common_pb2.Signed, bool]]:
-        """For each network: its newest validated claim, and whether it is closed."""
-
-
 def closed_by_owner(name: str, why: str) -> str:
     """The message that a network is closed."""
     return f"its owner has closed {name}" + (f": {why}" if why else "")
 
 
 class LocalNetworks:
-    """Lists the networks with a log or VNodes on this node. It is called every second."""
+    """Lists the networks with a log or VNodes on this node. It is called every second.
 
-    def __init__(self, log_replica: LogSource, host: ClaimSource) -> None:
-        self._log_replica = log_replica
-        self._host = host
+    Args:
+        histories: returns the logs that are replicated here; read-only.
+        claims: the host's `LocalHost.claims`.
+    """
+
+    def __init__(
+        self,
+        histories: Callable[[], Iterable[History]],
+        claims: Callable[[], Iterable[tuple[common_pb2.Signed, bool]]],
+    ) -> None:
+        self._histories, self._claims = histories, claims
         self._hosted: dict[tuple[bytes, bool], KnownNetwork | None] = {}  # by the claim's signature
 
     def __call__(self) -> list[KnownNetwork]:
         """The networks; one is listed twice if the host's view of it is newer than the log's."""
-        seen = list(filter(None, map(of_history, self._log_replica.histories())))
+        seen = list(filter(None, map(of_history, self._histories())))
         kept = {known.network_id: (known.term, known.closed) for known in seen}
         before, self._hosted = self._hosted, {}
-        for signed, closed in self._host.claims():
+        for signed, closed in self._claims():
             key = signed.signature, closed
             self._hosted[key] = known = before.get(key) or _of_claim(signed.payload, closed)
             if known is not None and (known.term, closed) > kept.get(known.network_id, (-1, False)):

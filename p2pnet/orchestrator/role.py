@@ -25,7 +25,7 @@ class OrchestratorRole(Orchestrator, Role, LocalOrchestrator):
         super().__init__(
             self._peers,
             node.config.state_url,
-            local_networks=LocalNetworks(replica, roles.find(LocalHost)),
+            local_networks=LocalNetworks(replica.histories, roles.find(LocalHost).claims),
             logs=replica.histories,
             local_log=replica.history,
             serves=node.computes_for,

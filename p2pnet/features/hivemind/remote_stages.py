@@ -22,7 +22,7 @@ from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import LOSSY, Array, through
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.extensions import Gateways, RemoteLayers
-from p2pnet.vnode.inference.batch_runner import Failure, Result
+from p2pnet.vnode.inference.batch_runner import Failure, Result, do_join
 from p2pnet.vnode.inference.batching import BatchItem
 
 # How long a call is retried: less than an orchestrator waits for a step (its STALL_S), so that it
@@ -169,9 +169,3 @@ def do_sum(arrays: Sequence[Array], what: str) -> Array:
     total = reduce(operator.add, arrays)
     do_check(total, what)
     return total
-
-
-def do_join(arrays: Sequence[Array]) -> Array:
-    """Concatenates the samples of several requests."""
-    joined: Array = arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
-    return joined

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from pathlib import Path
 
 from p2pnet.base.datadir import read_whole, write_whole
@@ -20,6 +21,32 @@ REPUTATION_BYTES_MAX = 8 << 20
 _KIND, _VERSION = b"seen", 1
 
 
+class SavedFile:
+    """A file that is rewritten when its content has changed. A failure is only logged.
+
+    Args:
+        loss: what a failure means, for the warning.
+    """
+
+    def __init__(self, path: Path | None, content: Callable[[], bytes], loss: str) -> None:
+        self.written = b""
+        self._path, self._content, self._loss = path, content, loss
+        self._lock = asyncio.Lock()
+
+    async def save(self) -> None:
+        # A cancelled caller must not release the lock while a thread is still writing.
+        await asyncio.shield(asyncio.ensure_future(self._save()))
+
+    async def _save(self) -> None:
+        async with self._lock:
+            if self._path is not None and (data := self._content()) != self.written:
+                try:
+                    await asyncio.to_thread(write_whole, self._path, data)
+                    self.written = data
+                except LocalError as error:
+                    logger.warning("%s: %s", self._loss, error)
+
+
 class PersistentReputation(Reputation):
     """A `Reputation` backed by a file. Runs on the gRPC thread.
 
@@ -28,14 +55,13 @@ class PersistentReputation(Reputation):
 
     def __init__(self, path: Path) -> None:
         super().__init__()
-        self._path = path
-        self._written = b""
-        self._lock = asyncio.Lock()
+        loss = "after a restart, all hosts will be verified as if new"
+        self._file = SavedFile(path, self._sealed, loss)
         try:
             data = read_whole(path, REPUTATION_BYTES_MAX)
             if data is not None:
                 self._load(data)
-                self._written = data
+                self._file.written = data
         except LocalError as error:
             logger.warning("ignoring %s, so all hosts are verified as if new: %s", path, error)
 
@@ -46,20 +72,7 @@ class PersistentReputation(Reputation):
             await self.save()
 
     async def save(self) -> None:
-        """Saves now, if anything has changed."""
-        # A cancelled caller must not release the lock while a thread is still writing.
-        await asyncio.shield(asyncio.ensure_future(self._save()))
-
-    async def _save(self) -> None:
-        async with self._lock:
-            data = self._sealed()
-            if data == self._written:
-                return
-            try:
-                await asyncio.to_thread(write_whole, self._path, data)
-                self._written = data
-            except LocalError as error:
-                logger.warning("after a restart, all hosts will be verified as if new: %s", error)
+        await self._file.save()
 
     def _sealed(self) -> bytes:
         """Encodes the file. Faulty hosts come last, so that truncation keeps them."""

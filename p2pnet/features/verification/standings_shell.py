@@ -9,10 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import read_whole
 from p2pnet.base.keys import short
 from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError
+from p2pnet.features.verification.reputation_file import SavedFile
 from p2pnet.features.verification.standings import Standings
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NOT_GRANTED, raise_refusal
@@ -36,8 +37,8 @@ class ReplicatedStandings:
     def __init__(self, swarm: Peers, path: Path | None) -> None:
         self.table = Standings(wall_ms)
         self._swarm, self._path = swarm, path
-        self._community_id, self._written = "", b""
-        self._saving = asyncio.Lock()
+        self._community_id = ""
+        self._file = SavedFile(path, self._sealed, "a restart would lose the volunteers' standings")
         self._changed = asyncio.Event()
         try:
             self._load()
@@ -82,28 +83,20 @@ class ReplicatedStandings:
         return StandingsReply(digest=digest, entries=entries)
 
     async def save(self) -> None:
-        """Saves now, if anything has changed."""
-        # A cancelled caller must not release the lock while a thread is still writing.
-        await asyncio.shield(asyncio.ensure_future(self._save()))
+        await self._file.save()
 
-    async def _save(self) -> None:
-        async with self._saving:
-            kept = KeptStandings(community=self._community_id, entries=self.table.entries())
-            data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
-            if self._path is None or data == self._written or not (kept.entries or self._written):
-                return
-            try:
-                await asyncio.to_thread(write_whole, self._path, data)
-                self._written = data
-            except LocalError as error:
-                logger.warning("a restart would lose the volunteers' standings: %s", error)
+    def _sealed(self) -> bytes:
+        """The file's content; empty, so that no file is made, until there is a standing."""
+        kept = KeptStandings(community=self._community_id, entries=self.table.entries())
+        data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+        return data if kept.entries or self._file.written else b""
 
     def _load(self) -> None:
         data = None if self._path is None else read_whole(self._path, STANDINGS_BYTES_MAX)
         if data is not None:
             kept = unseal_message(KeptStandings, _KIND, _VERSION, data, STANDINGS_BYTES_MAX)
             self.table.merge(kept.entries)
-            self._community_id, self._written = kept.community, data
+            self._community_id, self._file.written = kept.community, data
 
     def _follow_community(self) -> None:
         """Starts afresh if this node has joined another community."""

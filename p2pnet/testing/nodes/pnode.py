@@ -305,7 +305,7 @@ class SimulatedPNode(Process):
         self.orchestrator = _Orchestrator(
             self,
             self._state_url,
-            local_networks=LocalNetworks(self.log_replica, self.host),
+            local_networks=LocalNetworks(self.log_replica.histories, self.host.claims),
             local_log=self.log_replica.history,
             logs=self.log_replica.histories,
             serves=self.serves,

@@ -52,7 +52,7 @@ def run_concatenated(
 ) -> list[Result]:
     """Like `run_batch`, but raises MalformedError if one of several requests is invalid."""
     inputs = {
-        (edge.node, edge.slot): _joined([part.tensors[place] for part in parts])
+        (edge.node, edge.slot): do_join([part.tensors[place] for part in parts])
         for place, edge in enumerate(stage.inputs)
     }
     try:
@@ -66,6 +66,7 @@ def run_concatenated(
     return [{node: out[start:end] for node, out in outputs.items()} for start, end in bounds]
 
 
-def _joined(arrays: Sequence[Any]) -> Array:
+def do_join(arrays: Sequence[Any]) -> Array:
+    """Concatenates the samples of several requests."""
     joined: Array = arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
     return joined
