@@ -36,7 +36,6 @@ class Deadlines(Generic[K]):
         self._at.pop(key, None)
 
     def get(self, key: K) -> float | None:
-        """A key's deadline, or None."""
         found = self._at.get(key)
         return None if found is None else found[0]
 

@@ -229,7 +229,6 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON."
 
 
 def data_dir_option(command: F) -> F:
-    """Adds --data-dir."""
     return click.option(
         "--data-dir",
         # An unreadable directory gets a better error later, which names its owner.

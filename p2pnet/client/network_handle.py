@@ -48,15 +48,12 @@ class NetworkHandle:
         return getattr(self.client, "runs", None)
 
     def owner(self) -> KeyPair:
-        """The user's key."""
         return self.client.owner()
 
     async def status(self) -> orchestrator_pb2.StatusReply:
-        """Returns the network's status, as its orchestrator reports it."""
         return await with_timeout(self.session.status(self.info))
 
     async def graph(self) -> CompiledGraph:
-        """Returns the network's compiled graph."""
         if self._graph is None:
             self._graph = from_json(self.info.held_graph or (await self.status()).graph)
         return self._graph

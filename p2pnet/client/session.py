@@ -120,7 +120,6 @@ class Session(Transfers):
         self._dialer.show(tickets)
 
     async def close(self) -> None:
-        """Closes all connections."""
         await self._hops.close()
         await self._dialer.close()
         await self._control.close()

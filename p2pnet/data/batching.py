@@ -35,7 +35,6 @@ class StepBatch:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all arrays."""
         return sum(array.nbytes for each in self.micro_batches for array in each.values())
 
 
@@ -136,5 +135,4 @@ class PackedBatching(Batching):
 
 
 def batching_of(graph: CompiledGraph) -> Batching:
-    """A network's batching."""
     return PackedBatching(graph) if graph.is_packed else FixedShapeBatching(graph)

@@ -244,7 +244,6 @@ def token_dtype(top: int) -> np.dtype[Any]:
 
 
 def encode_record(sample: Sample, dtype: np.dtype[Any]) -> bytes:
-    """Serializes a sample."""
     bits = b"" if sample.mask[1:].all() else np.packbits(sample.mask).tobytes()
     return sample.tokens.astype(dtype, copy=False).tobytes() + bits
 

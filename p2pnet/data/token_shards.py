@@ -110,7 +110,6 @@ def describe(samples: TokenSamples, tokenizer: str, source: str) -> dict[str, An
 
 
 def shard_size(samples: int, shards: int, shard: int) -> int:
-    """The number of samples in a shard."""
     return samples // shards + (shard < samples % shards)
 
 

@@ -69,7 +69,6 @@ class Kademlia:
         self._effects: list[ev.Effect] = []
 
     def handle(self, event: ev.Event, now: float) -> Sequence[ev.Effect]:
-        """Handles one event and returns the effects."""
         self._now = now
         match event:
             case Tick():

@@ -105,7 +105,6 @@ class MaintenanceSchedule:
         self._read_backs.discard(record.key)
 
     def stop_renewing(self, key: bytes) -> None:
-        """Stops renewing a record."""
         self._kept.pop(key, None)
         del self._misses[key]
         self._renewals.discard(key)

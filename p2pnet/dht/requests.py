@@ -107,7 +107,6 @@ class Requests:
             del self.probed[peer_id]
 
     def overdue(self, request: Request) -> None:
-        """Marks a request as overdue."""
         request.overdue_at = None
         self._local.stalled[request.peer.peer_id] += 1
 

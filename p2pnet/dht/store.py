@@ -302,7 +302,6 @@ class RecordStore:
         return held.past if held else self._tombstones.get((key, author)) or _NEVER
 
     def expire(self, now: float) -> None:
-        """Drops expired records."""
         over = [
             (key, author)
             for key, entries in self._entries.items()

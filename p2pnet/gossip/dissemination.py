@@ -135,7 +135,6 @@ class News(Sender):
         self.push_at: float | None = None  # when `push` must be called next
 
     def spread(self, statement: MemberRecord | OpenAccusation, now: float) -> None:
-        """Spreads a new statement."""
         if self._builder.client or not self._may_spread(statement, now):
             return
         self._builder.spread(statement)
@@ -242,7 +241,6 @@ class AntiEntropy(Sender):
         return [self.sync(peer_id, now) for peer_id in chosen]
 
     def sync(self, peer_id: str, now: float) -> ev.Send:
-        """Starts a sync with one peer."""
         members = max(self._table.roster.live, min(self._peer_members, self._config.members_max))
         summary = self._builder.summary(self._cursor, depth_for(members))
         data = self._builder.sync(peer_id, summary)

@@ -145,7 +145,6 @@ class Gossip:
         return members
 
     def member(self, peer_id: str) -> ev.Member | None:
-        """The member with this peer id, or None."""
         return self._core.member(peer_id) or self._recall(peer_id)
 
     def member_record_of(self, peer_id: str) -> MemberRecord | None:

@@ -26,7 +26,6 @@ Point = tuple[bytes, str]
 
 @lru_cache(maxsize=16384)
 def position(peer_id: str) -> bytes:
-    """A peer's position on the ring."""
     return sha256(peer_id.encode() + _SALT)
 
 
@@ -64,7 +63,6 @@ class Ring:
             self._added.insert(bisect_left(self._added, point), point)
 
     def remove(self, peer_id: str) -> None:
-        """Removes a peer."""
         point = (position(peer_id), peer_id)
         at = bisect_left(self._added, point)
         if at < len(self._added) and self._added[at] == point:

@@ -87,7 +87,6 @@ class Membership:
     # Queries
 
     def member(self, peer_id: str) -> ev.Member | None:
-        """The member with this peer id, or None."""
         return self._table.roster.member(peer_id)
 
     def members(self) -> list[ev.Member]:

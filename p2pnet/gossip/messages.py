@@ -304,7 +304,6 @@ class MessageBuilder:
         return self._serialise(kind, batch) if batch else None
 
     def accusation(self, accusation: OpenAccusation) -> bytes:
-        """A message with one accusation."""
         batch = self._batch()
         batch.accusation(accusation.raw)
         return self._serialise(Kinds.KIND_NEWS, batch)

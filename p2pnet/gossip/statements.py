@@ -224,7 +224,6 @@ class MemberRecord:
 
     @property
     def signed(self) -> common_pb2.Signed:
-        """The signed statement."""
         return common_pb2.Signed.FromString(self.raw)
 
     @property
@@ -260,7 +259,6 @@ class OpenAccusation:
 
     @property
     def signed(self) -> common_pb2.Signed:
-        """The signed statement."""
         return common_pb2.Signed.FromString(self.raw)
 
 

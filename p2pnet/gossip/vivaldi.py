@@ -56,7 +56,6 @@ class Coordinate:
 
 
 def write_coordinate(coordinate: Coordinate) -> pb.Coordinate:
-    """The coordinate as a message."""
     return pb.Coordinate(
         axes=coordinate.axes, height=coordinate.height, error=min(1.0, coordinate.error)
     )

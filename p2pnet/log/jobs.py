@@ -92,7 +92,6 @@ class Job:
 
     @property
     def last_step(self) -> int:
-        """The job's final step."""
         return int(self.begin.after_step + self.begin.steps)
 
 

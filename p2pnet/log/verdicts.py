@@ -24,7 +24,6 @@ def lift_of(verdict: Verdict) -> Verdict:
 
 
 def is_lift(verdict: Verdict) -> bool:
-    """Whether a logged verdict is a lift."""
     return bool(verdict.version) and not (verdict.ip_group or verdict.units)
 
 

@@ -38,7 +38,6 @@ class Allowlist:
         self._peers = self._read()
 
     def admits(self, peer_id: str) -> bool:
-        """Whether a peer is on the list."""
         try:
             if (now := self._state()) != self._seen:
                 self._seen = now  # set first, so that an invalid file is reported only once

@@ -250,7 +250,6 @@ class MuxedStream:
         return data
 
     async def write(self, data: bytes) -> None:
-        """Writes all of `data`."""
         await self._connection.send(self, data)
 
     async def close(self) -> None:

@@ -126,7 +126,6 @@ class Yamux:
     # Streams
 
     def open(self) -> Stream:
-        """Opens a stream to the peer."""
         stream = self._streams[self._next_id] = Stream(self._next_id)
         self._next_id += 2
         self._queue(_WINDOW_UPDATE, _SYN, stream.stream_id, 0)

@@ -60,7 +60,6 @@ class BandwidthEstimate:
         self._up, self._down, self._near = (deque[float](maxlen=_WINDOW) for _ in range(3))
 
     def add(self, found: Measurement) -> None:
-        """Adds a measurement."""
         sending_s = max(1e-6, found.sent_s - found.empty_s)
         # The downlink is often so much faster that its time is lost in the noise.
         receiving_s = max(sending_s / 16, found.echoed_s - found.sent_s)

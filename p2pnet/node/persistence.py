@@ -131,7 +131,6 @@ class _WriteSchedule:
             self._written = changes
 
     def is_written(self, changes: int) -> bool:
-        """Whether all changes are written."""
         return changes == self._written
 
 

@@ -182,7 +182,6 @@ class Roles:
             self.has_runtime = True
 
     async def close(self) -> None:
-        """Closes all roles."""
         self._is_closed = True
         for role in reversed(list(self)):
             await role.close()

@@ -117,7 +117,6 @@ class ControllerState:
 
     @property
     def network_id(self) -> str:
-        """The network's id."""
         return self.history.network_id
 
     @property

@@ -67,7 +67,6 @@ class LeaderTakeoverShell:
         self._tasks = TaskSet("leader takeover")
 
     def start(self) -> None:
-        """Starts watching."""
         self._tasks.spawn(self._watch())
         if self._state_url:
             self._tasks.spawn(self._watch_store())

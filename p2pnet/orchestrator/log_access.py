@@ -127,7 +127,6 @@ class LogAccess:
         return ""
 
     def read_failed(self) -> None:
-        """Ends a read that failed."""
         self._reading = False
 
     def waits(self) -> None:

@@ -20,7 +20,6 @@ _ROW = struct.Struct("<II4x4sII12xI16x")  # of MIB_IPFORWARDROW
 
 
 def default_route(version: int) -> Route:
-    """See `routes.default_route`."""
     if sys.platform == "win32":
         route = of_forward_table(_forward_table(), _interface_name)
         return route if version == 4 else Route(route.interface)  # that table has only IPv4

@@ -354,7 +354,6 @@ def _community_shown(community: Community) -> dict[str, Any]:
 
 
 def release_shown(release: Release) -> dict[str, Any]:
-    """A release as a dict."""
     fields = "model_digest", "name", "network_id", "of", "step"
     row = {key: getattr(release, key) for key in fields}
     if release.content:  # a community's

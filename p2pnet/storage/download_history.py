@@ -29,7 +29,6 @@ class DownloadHistory:
         keep_latest(self._avoided, peer_id, until, AVOIDED_MAX)
 
     def is_avoided(self, peer_id: str, now: float) -> bool:
-        """Whether a peer is excluded."""
         return now < self._avoided.get(peer_id, -math.inf)
 
     def advance(self, digest: bytes, arrived_bytes: int, size_bytes: int, now: float) -> None:
@@ -39,7 +38,6 @@ class DownloadHistory:
         self._running[digest], self._active_at = (arrived_bytes, size_bytes), now
 
     def end(self, digest: bytes, is_complete: bool) -> None:
-        """Records the end of a download."""
         _, size_bytes = self._running.pop(digest, (0, 0))
         self._finished_bytes += size_bytes if is_complete else 0
 

@@ -101,7 +101,6 @@ class Recording:
     seen: list[Observation] = field(default_factory=list)
 
     def note(self, observation: Observation) -> None:
-        """Adds an observation."""
         self.seen.append(observation)
 
     def of(self, kind: type[T]) -> list[T]:
@@ -133,7 +132,6 @@ def check(
     golden: Golden = lambda step: None,
     loss: GoldenLoss = lambda step: None,
 ) -> list[Violation]:
-    """Returns all violations in a recording."""
     slots, found = _log_of(recording)
     return [
         *found,

@@ -146,7 +146,6 @@ class LocalSwarm:
         )
 
     def by_peer(self, peer_id: str) -> LocalNode:
-        """Returns the node with this peer id."""
         return next(node for node in self.nodes if node.peer_id == peer_id)
 
     def kill(self, node: LocalNode) -> None:

@@ -103,7 +103,6 @@ def transpose(builder: Builder, call: Call, given: Arguments) -> Ref:
 
 
 def cat(builder: Builder, call: Call, given: Arguments) -> Ref:
-    """Converts cat."""
     tensors = [given["tensors"]] if isinstance(given["tensors"], Ref) else given["tensors"]
     # skips an empty KV cache
     tensors = [value for value in tensors if not isinstance(value, Tensor) or value.numel()]

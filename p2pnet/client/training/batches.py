@@ -32,7 +32,6 @@ class PartsBatch:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all arrays."""
         return sum(array.nbytes for arrays in self.batches.values() for array in arrays)
 
 

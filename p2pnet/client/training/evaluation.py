@@ -151,7 +151,6 @@ class ErrorMetrics:
         self._confusion = np.zeros((few, few), np.int64)
 
     def add(self, output: Array, target: Array) -> None:
-        """Adds a batch."""
         if self._axis is None:
             if output.shape == target.shape:
                 self._absolute_error += float(np.abs(output.astype(np.float64) - target).sum())

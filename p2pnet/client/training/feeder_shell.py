@@ -107,7 +107,6 @@ class TrainingRun:
 
     @property
     def is_over(self) -> bool:
-        """Whether the run has ended."""
         return self._over.done()
 
     async def step(self, inputs: dict[str, Array], target: Array) -> ev.StepResult:

@@ -38,7 +38,6 @@ class EpochMetrics:
         self._correct = 0
 
     def add(self, batch: QueuedBatch, result: StepResult) -> None:
-        """Adds a decided step."""
         self._samples += batch.samples
         self._tokens += batch.tokens
         if result.known:

@@ -124,7 +124,6 @@ class OrchestratorLink:
             self._find_at = now
 
     def stream_ended(self, reason: str, now: float) -> None:
-        """Notes that the stream has ended."""
         self.not_ready(reason[:CAUSE_CHARS_MAX], now)
         self.up = self._has_answered = False
         self._open_by = None

@@ -65,7 +65,6 @@ class Measured(Finding):
     value: float | str = ""
 
     def json(self) -> dict[str, Any]:
-        """See `Finding`."""
         return Finding.json(self) | {"value": self.value}
 
 

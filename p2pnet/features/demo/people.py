@@ -35,7 +35,6 @@ class People(LocalSwarm):
         return self._on(number, "join") if self._internet else super().command(number)
 
     def node_of(self, person: str) -> LocalNode:
-        """A person's node."""
         return self.nodes[self._numbers[person]]
 
     def name_of(self, peer_id: str) -> str:

@@ -21,7 +21,6 @@ Positions = tuple[range, ...]  # none of them empty
 
 
 def count(positions: Positions) -> int:
-    """The number of positions."""
     return sum(each.stop - each.start for each in positions)
 
 

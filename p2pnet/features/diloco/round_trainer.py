@@ -70,7 +70,6 @@ class RoundTrainer:
 
     @property
     def software(self) -> str:
-        """See `Unit`."""
         return _software() if self.trusted else ""
 
     @property

@@ -93,11 +93,9 @@ class DilocoWorker(RoundWorker):
             await worker.tidy()
 
     def activities(self) -> dict[str, str]:
-        """See `RoundWorker`."""
         return {network_id: worker.activity for network_id, worker in self._communities.items()}
 
     def notice(self) -> common_pb2.Notice | None:
-        """See `RoundWorker`."""
         notice, age_s = copy(self._notice), loop_time() - self._noticed_at
         if age_s >= (notice.seconds_left or NOTICE_S):
             return None

@@ -57,7 +57,6 @@ class LocalRound:
         return wanted.samples < self.assignment.samples
 
     def cancel(self) -> None:
-        """Cancels all tasks."""
         for work in filter(None, (self.work, self.trains, *self.fetches.values())):
             work.cancel()
 
@@ -83,7 +82,6 @@ class WorkerNetwork:
     stored: list[list[bytes]] = field(default_factory=list)
 
     def cancel(self) -> None:
-        """Cancels all tasks."""
         self.drop_ahead()
         self.local.cancel()
         if self.replay is not None:

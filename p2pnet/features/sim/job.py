@@ -50,7 +50,6 @@ class Job:
 
     @property
     def network_id(self) -> str:
-        """The network's id."""
         return self.recording.network_id
 
 

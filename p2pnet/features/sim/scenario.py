@@ -77,7 +77,6 @@ class Report:
         }
 
     def text(self) -> str:
-        """The report as text."""
         width = max((len(name) for name in self.figures), default=0)
         lines = [f"{self.name}, {self.nodes} nodes, seed {self.seed}"]
         lines += [

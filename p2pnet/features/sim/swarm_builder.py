@@ -54,7 +54,6 @@ class Peer:
 
     @property
     def dht(self) -> DhtNode:
-        """Its DHT driver."""
         assert self.maybe_dht is not None, "a peer without a DHT"
         return self.maybe_dht
 
@@ -66,7 +65,6 @@ class Peer:
 
     @property
     def peer_id(self) -> str:
-        """The machine's peer id."""
         return self.machine.peer_id
 
     def where(self, peer_id: str) -> Sequence[str]:

@@ -42,7 +42,6 @@ class Attempt:
 
     @property
     def fingerprints(self) -> dict[str, None]:
-        """The fingerprints of all hosts."""
         return {statement.fingerprint: None for statement in self.statements.values()}
 
     def contradiction(self) -> tuple[str, ...]:

@@ -53,7 +53,6 @@ class StepReplayer(Replayer):
         return await _commits_of(self.session, self.network)
 
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
-        """See `Replayer`."""
         run, first = self.run, commits[0]
         epochs = await epochs_of(run.data, run.batches, run.epochs, run.batch_size, run.seed)
         if run.began_after > first.step:
@@ -74,7 +73,6 @@ class StepReplayer(Replayer):
         resources.callback(lambda: self._local.stop())  # or Ctrl-C would wait for a whole step
 
     async def replay(self, before: Commit, commit: Commit) -> Audit | None:
-        """See `Replayer`."""
         graph, fingerprint = self.graph, self.compute.fingerprint
         ours = await self._train_to(commit)
         unequal = [
@@ -114,7 +112,6 @@ class StepReplayer(Replayer):
         return replace(result, host=fault.host, why=fault.why)
 
     def summary(self, first: Commit, last: Commit) -> Audit:
-        """See `Replayer`."""
         if self._correct is last:
             return Audit(first.step, last.step, self._rounding)
         return Audit(self._correct.step, last.step, self._diffs, is_clear=False, why=self._why)

@@ -150,7 +150,6 @@ class StepVerification:
 
     @property
     def disputed(self) -> bool:
-        """Whether a dispute is open."""
         return bool(self._disputes or self._disagreeing)
 
     def taints(self, host: str, committed: int) -> bool:

@@ -47,7 +47,6 @@ class VerifiedSteps(StepVerifier):
 
     @property
     def disputed(self) -> bool:
-        """Whether a dispute is open."""
         return self._core.disputed
 
     def begin_term(self) -> None:

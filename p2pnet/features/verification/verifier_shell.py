@@ -81,7 +81,6 @@ class NodeVerifier(Verifier):
         return _DrawnRandom(self._draw)
 
     def policy(self) -> Policy:
-        """This node's policy."""
         return self._swarm.policy()
 
     @cached_property

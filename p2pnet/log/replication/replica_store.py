@@ -115,7 +115,6 @@ def decided_record(signed: common_pb2.Signed, proof: log_pb2.Proof) -> bytes:
 
 
 def to_ballot(key: BallotKey) -> log_pb2.Ballot:
-    """A ballot as a message."""
     return log_pb2.Ballot(round=key[0], proposer=key[1])
 
 

@@ -60,6 +60,5 @@ class LoopbackChannel(Channel):
                 await old.close()
 
     async def close(self) -> None:
-        """See `Channel.close`."""
         self._is_closed = True
         await super().close()

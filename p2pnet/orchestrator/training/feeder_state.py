@@ -36,7 +36,6 @@ class Feeder:
 
     @property
     def connected(self) -> bool:
-        """Whether a feeder is connected."""
         return self.stream is not None
 
     @property
@@ -53,7 +52,6 @@ class Feeder:
         self.waits = True
 
     def disconnect(self) -> None:
-        """Unregisters the feeder."""
         self.stream, self.waits = None, False
 
 

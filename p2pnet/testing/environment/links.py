@@ -70,13 +70,11 @@ class Links:
 
     @property
     def any_cut(self) -> bool:
-        """Whether any link is cut."""
         return bool(self._cut or self._side)
 
     # Faults
 
     def cut(self, sender: BaseMachine, receiver: BaseMachine, *, both_ways: bool = False) -> None:
-        """Cuts the link from `sender` to `receiver`."""
         self._cut[sender.number, receiver.number] = None
         if both_ways:
             self._cut[receiver.number, sender.number] = None

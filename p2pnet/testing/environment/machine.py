@@ -131,7 +131,6 @@ class BaseMachine:
 
     @property
     def wall_ms(self) -> int:
-        """The wall clock."""
         return self.clock.wall_ms(self._scheduler.now)
 
     @property

@@ -29,7 +29,6 @@ class Scheduler:
         heappush(self._queue, (when, self._order, action, arguments))
 
     def after(self, delay_s: float, action: Action, *arguments: Any) -> None:
-        """Schedules an action after a delay."""
         self.at(self.now + delay_s, action, *arguments)
 
     def run_for(self, seconds: float) -> None:

@@ -146,7 +146,6 @@ class Wire:
     # On a connection
 
     def send(self, request: Request, connection: Connection) -> None:
-        """Sends a request over a connection."""
         scheduler = self.scheduler
         request.connection = connection
         connection.used_at = scheduler.now

@@ -29,7 +29,6 @@ def batch_of(name: str, step: int, micro_batch: int = 0) -> bytes:
 
 
 def initial(seed: int, vnode: str) -> bytes:
-    """A VNode's initial state."""
     return _hash(b"init", b"%d" % seed, vnode.encode())
 
 

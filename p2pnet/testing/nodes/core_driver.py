@@ -30,7 +30,6 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
 
     @property
     def peer_id(self) -> str:
-        """The machine's peer id."""
         return self.machine.peer_id
 
     @abstractmethod

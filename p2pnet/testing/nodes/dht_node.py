@@ -87,7 +87,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         return ev.Keep(make(), op_id)
 
     def stop_renewing(self, key: bytes) -> None:
-        """Stops renewing a record."""
         self._makers.pop(key, None)
         self.feed(ev.Unkeep(key))
 

@@ -51,7 +51,6 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
         return self.core.members()
 
     def own_record(self) -> MemberRecord:
-        """Its current member record."""
         own = self.core.member(self.peer_id)
         assert own is not None, "a client is not a member"
         return own.member_record

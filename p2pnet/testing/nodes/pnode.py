@@ -98,7 +98,6 @@ class Process(Transfers):
             work.close()
 
     def open_log(self, manifest: common_pb2.Signed) -> Log:
-        """Opens a network's log."""
         return open_log(self, network_id_of(manifest), manifest)
 
     def serves(self, network_id: str, owner: bytes) -> str:
@@ -403,7 +402,6 @@ class Disk:
         self._files = files
 
     def blobs(self) -> BlobStore:
-        """Opens the blob store."""
         return _Blobs(self._files.setdefault("blobs", {}), self._files.setdefault("downloads", {}))
 
     @property
@@ -414,7 +412,6 @@ class Disk:
     def log_replica(
         self, key: KeyPair, emit: Callable[..., None] | None = None
     ) -> LogReplicaService:
-        """Opens the log replica."""
         return _LogReplica(key, self._files.setdefault("logs", {}), emit)
 
     def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:

@@ -370,7 +370,6 @@ class MessageStream(Generic[M]):
         self._end.reset("the connection was lost")
 
     async def write(self, message: Message) -> None:
-        """Sends a message."""
         self._end.send(message.SerializeToString(deterministic=True))
         await _drain(self._loop, self._end)
 

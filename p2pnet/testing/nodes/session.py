@@ -57,7 +57,6 @@ class NodeSession(ClientSession):
         self._me = me
 
     def joined(self) -> Policy:
-        """The node's policy."""
         raise NotImplementedError
 
     def views(self) -> Sequence[MemberView]:
@@ -65,11 +64,9 @@ class NodeSession(ClientSession):
         raise NotImplementedError
 
     def record_of(self, peer_id: str) -> common_pb2.Signed | None:
-        """A member's signed record."""
         raise NotImplementedError
 
     async def read_log(self, network_id: str) -> Sequence[common_pb2.Signed]:
-        """The entries of a network's log."""
         raise NotImplementedError
 
     async def close(self) -> None:

@@ -73,7 +73,6 @@ class Reservations:
 
     @property
     def used_bytes(self) -> int:
-        """The sum of all reservations."""
         return self._total(self._table)
 
     def size_bytes(self, use: Use, name: Hashable = "") -> int:

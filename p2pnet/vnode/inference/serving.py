@@ -61,7 +61,6 @@ class Leases:
         return True
 
     def end(self, network_id: str, caller: str) -> None:
-        """Ends a caller's lease."""
         self._until.get(network_id, {}).pop(caller, None)
 
     def forget(self, network_id: str) -> None:
@@ -134,7 +133,6 @@ class Serving:
         self._tasks = TaskSet("networks served whole")
 
     async def close(self) -> None:
-        """Stops serving."""
         self._alarm.stop()
         await self._tasks.close()
 

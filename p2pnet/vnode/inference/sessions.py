@@ -168,7 +168,6 @@ class Sessions:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all caches."""
         return sum(session.size_bytes for session in self._sessions.values())
 
     def __len__(self) -> int:

@@ -219,7 +219,6 @@ class InferenceComponent:
             raise self._translate(error, ()) from None
 
     def _translate(self, error: Exception, inputs: Sequence[Tensor]) -> P2PNetError:
-        """Translates a torch error."""
         if _no_memory(error):
             return ResourceError(
                 f"there is not enough memory for {self.vnode}: use smaller batches"

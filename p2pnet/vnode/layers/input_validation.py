@@ -124,5 +124,4 @@ class InputValidator:
 
 
 def dtype_and_shape(tensor: Tensor) -> Expected:
-    """A tensor's dtype and shape."""
     return Expected(str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape))

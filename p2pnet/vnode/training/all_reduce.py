@@ -214,7 +214,6 @@ class AllReduce:
         return bounds[part], bounds[part + 1]
 
     def codec(self, vnode: str, part: int) -> common_pb2.Codec:
-        """Returns a part's wire codec."""
         exact = self._bounds[vnode][part] >= self._gradients[vnode]
         return RAW if exact else codec_of(self._graph.exchange)
 

@@ -79,7 +79,6 @@ class LiveRows:
         self._ended = False
 
     def print_above(self, line: str) -> None:
-        """Prints a line above the rows."""
         with self._lock:
             if self._ended or not is_foreground(self._out):
                 self._write(f"{line}\n")

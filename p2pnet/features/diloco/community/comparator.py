@@ -56,7 +56,6 @@ class UpdateComparator:
                 self._work[key] = self._tasks.spawn(self._inspect(each))
 
     def cancel(self, but: Container[bytes] = ()) -> None:
-        """Cancels inspections."""
         for key in [key for key in self._work if key not in but]:
             self._work.pop(key).cancel()
             self._found.pop(key, None)

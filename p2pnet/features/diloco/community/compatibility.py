@@ -35,7 +35,6 @@ class Compatibility:
         self._failed: dict[str, tuple[Build, frozenset[Build]]] = {}  # by peer
 
     def build(self, software: str, fingerprint: str) -> Build:
-        """The build of a machine."""
         return software, fingerprint[:STEPS_CHARS] if self.has_dropout else ""
 
     def of(self, result: Result) -> Build:

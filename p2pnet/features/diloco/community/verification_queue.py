@@ -121,7 +121,6 @@ class Task:
         return [peer for peer in asked if peer not in self.results and peer not in self.excused]
 
     def awaits(self, peer: str) -> bool:
-        """Whether a peer is in `awaited`."""
         is_asked = peer in self.verifiers or peer in (self.referee, self.second)
         return is_asked and peer in self.awaited
 

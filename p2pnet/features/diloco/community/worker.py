@@ -100,7 +100,6 @@ class CommunityWorker:
         return "loading" if running else "waiting"
 
     def cancel(self) -> None:
-        """Cancels all work."""
         self._is_over = True
         for kind in Kind:
             self._want(kind, None)

@@ -147,7 +147,6 @@ class ConnectionHandler:
     async def _info(
         self, request: runtime_pb2.ExpertUID, context: P2PContext
     ) -> runtime_pb2.ExpertInfo:
-        """Returns an expert's schema."""
         _, expert = self.find(request.uid, backward=False)
         outputs = tuple(self._descriptor(slot) for slot in expert.outputs)
         info = {

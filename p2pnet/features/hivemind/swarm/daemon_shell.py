@@ -135,7 +135,6 @@ class Daemon:
 
     @property
     def is_up(self) -> bool:
-        """Whether the daemon is up."""
         return self._link is not None
 
     async def through(self, work: Callable[[Any], Awaitable[T]], timeout_s: float) -> T:

@@ -72,7 +72,6 @@ class Access:
 
 
 def is_preflight(request: web.Request) -> bool:
-    """Whether a request is a CORS preflight."""
     wanted = ("Origin", "Access-Control-Request-Method")
     return request.method == "OPTIONS" and all(name in request.headers for name in wanted)
 

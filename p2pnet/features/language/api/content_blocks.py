@@ -68,7 +68,6 @@ class BlockEncoder(ABC):
             yield from self.extended(self.blocks[-1], text)
 
     def _finish(self, ending: Reply) -> Iterator[Event]:
-        """The events for the end of the reply."""
         if self.blocks:
             self.blocks[-1].cut_off = ending.end == LENGTH
         yield from self._close()

@@ -88,7 +88,6 @@ class Merge:
     weights: str = ""
 
     async def state(self, vnode: str) -> bytes:
-        """A VNode's merged state."""
         if self._is_unchanged(vnode):
             return await self._fetch(vnode)
         adapter = adapters_of(self.graph).get(vnode)

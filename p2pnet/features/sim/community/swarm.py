@@ -91,7 +91,6 @@ class CommunitySwarm:
             yield
 
     def running_nodes(self) -> list[MemberNode]:
-        """The members that are alive."""
         return [node for node in self.roster.nodes.values() if node.machine.alive]
 
     def start_user(

@@ -135,7 +135,6 @@ class _Collusion:
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
-    """Runs the scenario."""
     collusion = _Collusion(report.nodes, report.seed, options)
     world = collusion.world
     world.run_for(_BEFORE_ATTACK_S)

@@ -21,7 +21,6 @@ _QUIET_RUN_S = 4.0
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
-    """Runs the scenario."""
     nodes = report.nodes
     world = World(report.seed, Links(loss=options["loss"]))
     peers = converged_swarm(world, nodes, dht=False, homes=options["homes"])

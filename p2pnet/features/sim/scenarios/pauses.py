@@ -20,7 +20,6 @@ _BEFORE_PAUSE_S = 2.0
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
-    """Runs the scenario."""
     nodes = report.nodes
     world = World(report.seed, Links(loss=options["loss"]))
     config = GossipConfig(

@@ -18,7 +18,6 @@ _VNODES = 7
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
-    """Runs the scenario."""
     nodes = report.nodes
     world = World(report.seed, Links(loss=options["loss"]))
     peers = converged_swarm(world, nodes, dht=False)
