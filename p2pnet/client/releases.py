@@ -21,11 +21,7 @@ from p2pnet.client.networks import (
 from p2pnet.client.replicated_logs import ReplicatedLog, find_logs, read_replicated_log
 from p2pnet.client.signed_lists import find as find_lists
 from p2pnet.client.signed_lists import released
-from p2pnet.errors import (
-    NotFoundError,
-    RemoteError,
-    UnreachableError,
-)
+from p2pnet.errors import NotFoundError, RemoteError, UnreachableError
 from p2pnet.records.charter import is_release
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.policy import Policy, policy_of

@@ -307,9 +307,8 @@ class Orchestrator:
             raise RefusedError(
                 f"this peer was not started with --state {parsed.state_url}", code=NOT_GRANTED
             )
-        if why := self._swarm.policy().why_not_run(signed) or self._serves(
-            network_id, parsed.owner
-        ):
+        policy = self._swarm.policy()
+        if why := policy.why_not_run(signed) or self._serves(network_id, parsed.owner):
             raise RefusedError(why, code=NOT_IN_SERVICE)
 
     def _start_controller(

@@ -29,7 +29,7 @@ def summary_of(
 ) -> dict[str, Any]:
     """Describes a community whose charter is known, given the live members' records."""
     assert community.charter is not None
-    names, offers = community.terms.names, {each.peer_id: each.capabilities for each in live}
+    names, offers = community.names, {each.peer_id: each.capabilities for each in live}
     return {
         "found": True,
         "name_in_commands": name_in_commands(community),

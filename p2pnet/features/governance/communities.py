@@ -110,7 +110,7 @@ async def describe(session: Session) -> dict[str, Any]:
     community, charter = await joined(session)
     terms = charters.shown(ServiceManifest.FromString(charter.payload))
     members = {member.peer_id: member for member in await session.live_member_records()}
-    me, names = (await session.info()).peer_id, community.terms.names
+    me, names = (await session.info()).peer_id, community.names
     kept = ["threshold", "train", "infer", "export", "release", "check", "verifiers"]
     return {
         "charter": community.community_id,

@@ -72,7 +72,7 @@ async def networks_of(session: Session, community: Community) -> list[History]:
 async def look_up_latest(session: Session, network_id: str) -> NetworkInfo | None:
     """Like `Session.look_up`, but follows a community's network to its successor."""
     community = await session.community()
-    if community is not None and community.charter is not None and community.terms.generation:
+    if community is not None and community.generation:
         for log in await networks_of(session, community):
             if network_id in manifest_of(log).predecessors:
                 return await session.look_up(log.network_id)
