@@ -1,10 +1,11 @@
 # make demo      a local swarm trains a network and survives three kills
 # make test      lint, types, import rules and the fast tests
 # make more      the slower tests: more cases, more processes
-# make release-check  what is too slow for CI: releases, mutants, more seeds, soak, other-cpus, core, s3, bench
+# make release-check  what is too slow for CI: releases, mutants, more seeds, soak, other-cpus, core, s3, windows, bench
 # make other-cpus     the numeric tests on other CPUs' code paths
 # make core      the core's tests, with every feature package deleted
 # make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
+# make windows   the portable tests, and communities with Windows nodes, under Wine (Debian, as root)
 # make pythons   `make test` with every supported Python, from conda-forge (micromamba)
 # make bar       every test at full size, including docs/reliability.md: hours; ARGS='-k r18'
 # make soak      six nodes under load and faults must not leak; ARGS='--for 2h --seed 1'
@@ -23,6 +24,7 @@ NEIGHBOUR := $(VENV)/.neighbour
 SPHINX := $(VENV)/.sphinx
 PROGRAMS := build/programs
 S3 := build/s3
+WINDOWS := build/windows
 DIAGRAMS := $(VENV)/diagrams/node_modules
 
 # Without cached bytecode, every process would compile all of p2pnet, and pytest all tests.
@@ -40,8 +42,11 @@ NUMERIC = $(filter-out tests/cluster/% tests/features/hivemind/% tests/packaging
 S3_TESTS = tests/net/test_object_store.py tests/log/test_network_log.py \
   tests/bar/test_r24_stores.py tests/cluster/training/test_state_in_a_bucket.py
 
-.PHONY: demo test more release-check core other-cpus s3 pythons lint bar soak bench programs gpu \
-  dist docs clean setup
+# They run on Linux, and start Windows nodes. `make release-check` selects them by their marker.
+WINDOWS_NODES = tests/cluster/windows
+
+.PHONY: demo test more release-check core other-cpus s3 windows pythons lint bar soak bench programs \
+  gpu dist docs clean setup
 
 demo: $(READY)
 	@$(BIN)/p2pnet demo $(ARGS)
@@ -54,10 +59,10 @@ more: $(NEIGHBOUR)
 	$(TOGETHER) -m 'more and not alone and not release'
 	$(BIN)/pytest -m 'alone and not release'
 
-release-check: $(NEIGHBOUR) $(PROGRAMS)/.ready
+release-check: $(NEIGHBOUR) $(PROGRAMS)/.ready $(WINDOWS)/.ready
 	$(TOGETHER) -m 'release and not alone'
 	$(BIN)/pytest -m 'release and alone'
-	$(MAKE) other-cpus core s3
+	$(MAKE) other-cpus core s3 windows WINDOWS_NODES=
 	$(MAKE) bench ARGS=--smoke
 
 # No test may depend on one CPU's rounding: torch, MKL and oneDNN take other CPUs' code paths.
@@ -78,6 +83,10 @@ s3: $(READY)
 	$(S3)/bin/docker-compose config --quiet
 	PATH="$$PATH:$(CURDIR)/$(S3)/bin" $(BIN)/python tests/support/compose_s3.py $(BIN)/pytest \
 	  $(S3_TESTS)
+
+windows: $(WINDOWS)/.ready
+	tools/wine.sh python -m pytest -q @tests/platforms/portable.txt
+	$(if $(WINDOWS_NODES),$(BIN)/pytest $(WINDOWS_NODES))
 
 pythons:
 	set -e; for version in $(PYTHONS); do \
@@ -139,6 +148,10 @@ $(PROGRAMS)/.ready: $(READY)
 	$(PROGRAMS)/bin/pip install --quiet openai anthropic instructor langchain langchain-openai \
 	  'litellm[proxy]' llama-index-embeddings-openai-like llama-index-llms-openai-like llm \
 	  openai-agents 'pydantic-ai-slim[openai]'
+	@touch $@
+
+$(WINDOWS)/.ready: $(READY) tools/wine.sh tools/wine_workarounds.py
+	PATH="$(CURDIR)/$(BIN):$$PATH" tools/wine.sh setup
 	@touch $@
 
 # Sphinx and its extensions.

@@ -1,21 +1,9 @@
-"""Makes up for what Wine 8 lacks. wine.sh has its Windows Python import this at start-up."""
+"""Makes up for what Wine 8 lacks. wine.sh installs this as its Python's `sitecustomize`."""
 
-import socket
+import _winapi
 import sys
 
-# Wine aborts in WMI queries. Without the module, `platform` asks the registry.
-sys.modules["_wmi"] = None
-
-_KEEPALIVE = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
-
-
-def _setsockopt(self, level, option, *value, original=socket.socket.setsockopt):
-    """Skips the keepalive timings, which Windows has had since 2017."""
-    if level != socket.IPPROTO_TCP or option not in _KEEPALIVE:
-        original(self, level, option, *value)
-
-
-socket.socket.setsockopt = _setsockopt
+del _winapi.CopyFile2  # shutil then copies the bytes itself
 
 
 class _Trio:

@@ -5,6 +5,7 @@ import hashlib
 import math
 import mmap
 import operator
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -52,7 +53,12 @@ def at_the_end(array: Any) -> Any:
     """A copy that is followed by a guard page."""
     size = -(-array.nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
     room = np.frombuffer(mmap.mmap(-1, size + mmap.PAGESIZE), np.uint8)
-    assert not ctypes.CDLL(None).mprotect(ctypes.c_void_p(room.ctypes.data + size), 1, 0)
+    guard = ctypes.c_void_p(room.ctypes.data + size), ctypes.c_size_t(1)
+    if sys.platform == "win32":
+        no_access, before = 1, ctypes.c_ulong()
+        assert ctypes.windll.kernel32.VirtualProtect(*guard, no_access, ctypes.byref(before))
+    else:
+        assert not ctypes.CDLL(None).mprotect(*guard, 0)
     copy = room[size - array.nbytes : size].view(array.dtype).reshape(array.shape)
     copy[...] = array
     return copy

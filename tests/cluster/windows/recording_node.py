@@ -1,0 +1,43 @@
+"""`recording_node.py FOLDER ARG...` is `p2pnet ARG...`, and saves each update that it computes.
+
+A file is named BASE.TRAINER.SIGNER.npy: a replay's signer is the verifier.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pnet.base import keys
+from p2pnet.cli import main
+from p2pnet.features.diloco import outer_step
+from p2pnet.features.diloco.round_trainer import RoundTrainer
+from p2pnet.vnode.state import PARAM, view_state
+
+FOLDER = Path(sys.argv.pop(1))
+publish = RoundTrainer.publish
+
+
+async def record(self: RoundTrainer, base: Any, unit: Any, update: bytes, stored: Any) -> Any:
+    signed = await publish(self, base, unit, update, stored)
+    start, signer = base.start, keys.peer_id_of(signed.public_key)
+    before = {each: view_state(start.states[each])[0] for each in outer_step.trained(start.graph)}
+    packed = outer_step._open_update(before, update)
+    values = [
+        outer_step._dequantize(packed[f"{vnode}/{name}"], like).ravel()
+        for vnode, tensors in before.items()
+        for name, like in tensors.items()
+        if name.startswith(PARAM)
+    ]
+    name = f"{unit.base.hex()[:16]}-{unit.steps}.{unit.trainer or signer}.{signer}"
+    with (FOLDER / name).open("wb") as file:
+        np.save(file, np.concatenate(values))
+    (FOLDER / name).replace(FOLDER / f"{name}.npy")
+    return signed
+
+
+RoundTrainer.publish = record
+main()
