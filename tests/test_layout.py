@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import ast
+from collections import Counter
+from collections.abc import Iterator
 from graphlib import TopologicalSorter
+from pathlib import Path
 
 import grimp
 import pytest
 
+import p2pnet
 from p2pnet import wiring
 from p2pnet.errors import UsageError
 
@@ -32,3 +37,34 @@ def test_missing_feature_is_left_out_and_refused(monkeypatch: pytest.MonkeyPatch
     assert dict(slot) == {"here": UsageError}
     with pytest.raises(UsageError, match=r"needs the package p2pnet\.features\.deleted"):
         slot["gone"]
+
+
+def _conditions(tree: ast.AST) -> Iterator[ast.expr]:
+    """The expressions that are used as truth values, or compared with 0."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.If(test) | ast.IfExp(test) | ast.While(test) | ast.Assert(test):
+                yield test
+            case ast.UnaryOp(ast.Not(), value) | ast.Call(ast.Name("bool"), [value]):
+                yield value
+            case ast.Compare(value, _, [ast.Constant(0)]):
+                yield value
+            case ast.BoolOp(values=values) | ast.comprehension(ifs=values):
+                yield from values
+
+
+def test_max_length_selects_packed_training_in_one_place() -> None:
+    """Other code asks `mode_of` or `batching_of`, or failing that `is_packed`."""
+    package = Path(p2pnet.__file__).parent
+    found = Counter(
+        path.relative_to(package).as_posix()
+        for path in package.rglob("*.py")
+        if ".max_length" in (source := path.read_text(encoding="utf-8"))
+        for each in _conditions(ast.parse(source))
+        if isinstance(each, ast.Attribute) and each.attr == "max_length"
+    )
+    assert found == {
+        "graph/draft.py": 1,  # `is_packed`
+        "graph/spec.py": 1,  # a spec's key, before there are settings
+        "client/training/data_sources.py": 2,  # the option of `TrainingData`
+    }

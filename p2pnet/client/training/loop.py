@@ -61,7 +61,7 @@ class EpochMetrics:
             "loss": self._loss / predictions,
             "accuracy": self._correct / predictions if graph.loss.type in CLASS_LOSSES else None,
             "samples_per_s": self._samples / seconds,
-            **({"tokens_per_s": self._tokens / seconds} if graph.max_length else {}),
+            **({"tokens_per_s": self._tokens / seconds} if graph.is_packed else {}),
         }
 
 
