@@ -183,3 +183,19 @@ def test_checkpoint_that_contradicts_the_log_is_refused() -> None:
     other.entries[-1], _ = given.resign(A, other.entries[-1], previous=bytes(32))
     with pytest.raises(ForgedError, match="not this log's"):
         other.copy().before_checkpoint(checkpoint)
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"network_id": "0" * 32}, "not this one's"),
+        ({"keepers": [B.peer_id]}, "different replicas"),
+    ],
+)
+def test_checkpoint_cannot_change_its_network_or_replicas(
+    changes: dict[str, object], why: str
+) -> None:
+    checkpoint = new_checkpoint(claimed(A, commits=5), A)
+    assert checkpoint is not None
+    with pytest.raises(ForgedError, match=why):
+        History(given.NETWORK).before_checkpoint(given.resign(A, checkpoint, **changes)[0])

@@ -11,6 +11,7 @@ import pytest
 
 from p2pnet.errors import LocalError, MalformedError, ResourceError
 from p2pnet.log.history import History
+from p2pnet.log.new_entries import new_commit
 from p2pnet.log.stores import Folder, StoredLogs
 
 A = given.key(1)
@@ -99,3 +100,31 @@ def test_directory_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(ResourceError, match="cannot write the log at"):
         StoredLogs(Folder(tmp_path / "file")).append(given.claimed(A).entries[0], 1)
+
+
+def test_slot_that_is_compacted_during_a_write_stays_empty(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a slow writer would take its entry for decided."""
+    log, history = filled(tmp_path, commits=0)
+    create = Folder.create
+
+    def after_compaction(self: Folder, key: str, data: bytes) -> bool:
+        log.forget(given.NETWORK, 2)
+        return create(self, key, data)
+
+    monkeypatch.setattr(Folder, "create", after_compaction)
+    with pytest.raises(LocalError, match=r"slot 2 .* was compacted"):
+        log.append(new_commit(history, A, 20, given.states()), 2)
+    assert log.read(given.NETWORK) == []
+
+
+def test_store_that_contradicts_itself_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log, history = filled(tmp_path, commits=0)
+    monkeypatch.setattr(Folder, "get", lambda *_: None)
+    with pytest.raises(ResourceError, match="neither created nor found"):
+        log.append(history.entries[0], 1)
+    with pytest.raises(LocalError, match=r"00000001\.entry is missing"):
+        log.read(given.NETWORK)

@@ -16,7 +16,8 @@ from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError
 from p2pnet.storage.dataset_service import DatasetService
-from p2pnet.v1 import common_pb2
+from p2pnet.storage.transfers import BLOB_BYTES_MAX
+from p2pnet.v1 import common_pb2, data_pb2
 from p2pnet.vnode.state import encode_state
 from p2pnet.vnode.training.component_factory import make_component
 
@@ -105,3 +106,29 @@ async def test_peers_of_an_earlier_version_get_the_weights_directly(tmp_path: Pa
         _, refs = await submit(swarm)
         assert len(sent(swarm, "Blob/Put")) == submission.INITIAL_COPIES * len(refs)
         assert all(len(ref.holders) == submission.INITIAL_COPIES for ref in refs)
+
+
+@pytest.mark.parametrize(
+    ("ref", "why"),
+    [
+        (common_pb2.BlobRef(digest=b"short"), "not named by its SHA-256"),
+        (common_pb2.BlobRef(digest=bytes(32), size_bytes=BLOB_BYTES_MAX + 1), "too large"),
+    ],
+)
+async def test_invalid_state_is_not_promised(
+    tmp_path: Path, ref: common_pb2.BlobRef, why: str
+) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        reply = await swarm.ask("a", data_pb2.KeepStatesRequest(network_id="0" * 32, states=[ref]))
+        assert why in reply.refusal.detail
+
+
+async def test_next_peer_is_asked_if_one_is_unreachable(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "abcd") as swarm:
+        ref = await swarm["a"].run(swarm["a"].blobs.store(b"state", "0" * 32, (), ""))
+        swarm.kill(swarm["c"].peer_id)
+        chain = [swarm[name].peer_id for name in "cd"]
+        request = data_pb2.KeepStatesRequest(network_id="0" * 32, states=[ref], next=chain)
+        await swarm.ask("b", request)
+        await asyncio.sleep(60)
+        assert [swarm[name].store.has(ref.digest.hex()) for name in "bcd"] == [True, False, True]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import io
 import logging
 import random
 from collections import Counter
@@ -18,9 +20,10 @@ from memory_swarm import MemorySwarm
 
 from p2pnet.base import waits
 from p2pnet.base.keys import sha256
-from p2pnet.errors import RefusedError, UnreachableError
+from p2pnet.errors import RefusedError, ResourceError, UnreachableError
 from p2pnet.hops.refusals import NO_ACCESS, STATE_LOST
 from p2pnet.storage.blob_store import BlobStore
+from p2pnet.storage.chunk_file import ChunkFile
 from p2pnet.storage.transfers import CHUNK_BYTES
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.vnode_pb2 import BlobChunk, ChunksRequest, TrackRequest
@@ -213,3 +216,20 @@ async def test_progress_counts_consecutive_downloads(
             await swarm["x"].blobs.hold(ref, NET)
     (message,) = caplog.messages
     assert message.startswith("waiting for the download of weights or data: 4")
+
+
+async def test_volunteer_refuses_to_be_a_tracker(tmp_path: Path) -> None:
+    async with community(tmp_path, "ax") as (swarm, _):
+        reply = await swarm.ask("x", TrackRequest(digest=DIGEST, wants_peers=True))
+        assert "only a community's trusted nodes are trackers" in reply.refusal.detail
+
+
+def test_chunk_that_does_not_fit_on_the_disk_is_not_counted() -> None:
+    class Full(io.BytesIO):
+        def flush(self) -> None:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    file = ChunkFile(Full(), 5, [sha256(b"chunk")])
+    with pytest.raises(ResourceError, match="cannot be written to disk: No space left"):
+        file.write(0, b"chunk")
+    assert not file.have

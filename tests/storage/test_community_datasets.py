@@ -18,7 +18,7 @@ from p2pnet.client import datasets
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.inspection.dataset_contents import list_rows
 from p2pnet.data.arrays import Samples
-from p2pnet.errors import RefusedError, UnreachableError, UsageError
+from p2pnet.errors import LocalError, RefusedError, UnreachableError, UsageError
 from p2pnet.records.datasets import OpenDataset, sign_dataset, sign_drop
 from p2pnet.storage import community_datasets, contributions
 from p2pnet.storage.dataset_service import UPKEEP_S
@@ -265,3 +265,28 @@ async def test_strangers_share_names_but_shadow_none(tmp_path: Path) -> None:
         swarm.kill(swarm["a"].peer_id)
         with pytest.raises(UnreachableError, match="trusted nodes of club"):
             await datasets.find(session, "facts")
+
+
+async def test_stored_or_deleted_dataset_takes_no_upload(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        swarm.found("a")
+        dataset, ann, node = (
+            await register(swarm, "ann", "facts"),
+            MemorySession(swarm, "ann"),
+            swarm["a"],
+        )
+        upload = node.peer_id, dataset.signed, b"shard", dataset.about.parts[0]
+        with pytest.raises(RefusedError, match="has the dataset already"):
+            await ann.put_shard(*upload)
+        await drop(swarm, "ann", "facts")
+        with pytest.raises(RefusedError, match="this dataset was deleted"):
+            await ann.put_shard(*upload)
+        assert disks_with(swarm, dataset) == ""
+
+
+async def test_error_names_a_damaged_file_of_statuses(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        node, file = swarm["a"], tmp_path / "statuses"
+        file.write_bytes(b"damaged")
+        with pytest.raises(LocalError, match=r"statuses: .* other trusted nodes restore it"):
+            community_datasets.CommunityDatasets(node, node.blobs, tmp_path / "datasets", file)

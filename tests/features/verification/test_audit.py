@@ -50,12 +50,13 @@ async def audited(
     steps: int = STEPS,
     *,
     corrupt_at: int = 0,
+    began_after: int = 0,
     commits: tuple[int, int] | None = None,
     **changes: Any,
 ) -> Audit:
     handle = NetworkHandle(SimpleNamespace(session=session), network)
     handle._graph = small_graph(**changes)
-    run = AuditedRun(NetworkData(handle), fed(steps, corrupt_at))
+    run = AuditedRun(NetworkData(handle), fed(steps, corrupt_at), began_after=began_after)
     return await audit.audit(run, commits)
 
 
@@ -280,3 +281,12 @@ async def test_compacted_log_can_be_audited(
         with pytest.raises(UsageError, match="no commit of step 3, but of 0, "):
             await audited(session, network, steps, commits=(SNAPSHOT_EVERY, steps))
         assert (await audited(session, network, steps, commits=(0, steps))).verdict == "same"
+
+
+async def test_run_that_began_after_the_audited_commit_is_refused(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path) as swarm:
+        session = MemorySession(swarm)
+        network = await submit(session, swarm["a"].peer_id)
+        await train(session, network, SNAPSHOT_EVERY)
+        with pytest.raises(UsageError, match="this run began only after step 1"):
+            await audited(session, network, began_after=1)

@@ -96,3 +96,19 @@ def test_newer_file_is_ignored_but_not_overwritten(
     with pytest.raises(ResourceError, match="written by a newer p2pnet"):
         write_whole(file, known._sealed())
     assert file.read_bytes() == newer
+
+
+async def test_failed_save_is_a_warning_and_is_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def full(path: Path, data: bytes) -> None:
+        raise ResourceError("the disk is full")
+
+    known = PersistentReputation(tmp_path / "hosts")
+    known.valid(GOOD)
+    with monkeypatch.context() as patch:
+        patch.setattr(reputation_file, "write_whole", full)
+        await known.save()
+    assert "will be verified as if new: the disk is full" in caplog.text
+    await known.save()
+    assert PersistentReputation(tmp_path / "hosts").rate(GOOD) == known.rate(GOOD) < 1

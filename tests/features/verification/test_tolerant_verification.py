@@ -18,7 +18,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.weights import fetch_weights
 from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 from p2pnet.hops.frames import Request
-from p2pnet.hops.tensors import Array
+from p2pnet.hops.tensors import Array, encode
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -153,3 +153,21 @@ async def test_orchestrator_settles_a_dispute_between_two_hosts(tmp_path: Path) 
         assert sorted(swarm.names(list(hosts))) == ["a", "c"]
         assert "c" not in quarantined(swarm)
         await check_weights(session, network, trained)
+
+
+@pytest.mark.more
+async def test_host_whose_tensors_contradict_its_signature_is_caught(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "acd") as swarm:
+        await emulate_rounding(swarm, c="exact", d="twice")
+        session, usual = MemorySession(swarm), swarm["c"].answer_hop
+
+        def answer(request: Request, payload: memoryview | None, caller: Caller) -> Any:
+            if isinstance(request, vnode_pb2.StatedRequest):
+                tensor, data = encode(np.ones(3, np.float32))
+                return vnode_pb2.HopReply(tensor=tensor), data
+            return usual(request, payload, caller)
+
+        swarm["c"].answer_hop = answer
+        network = await submit(session, swarm["a"].peer_id, hosts_min=0, check="all", **BOTH)
+        await check_weights(session, network, await train(session, network, STEPS))
+        assert quarantined(swarm) == ["c"]

@@ -7,6 +7,7 @@ import random
 import log_helpers as given
 import pytest
 
+from p2pnet.errors import ForgedError
 from p2pnet.log import compaction
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_checkpoint, new_commit, new_verdict
@@ -82,3 +83,20 @@ def test_checkpoint_that_fits_keeps_every_reconfiguration() -> None:
         changes += log.history.log_replicas != before
     assert len(log.compact()[1].handovers) == changes
     assert not log.history.is_long
+
+
+def test_checkpoint_needs_the_proof_of_every_reconfiguration() -> None:
+    rng, log = random.Random(0), Log()
+    for _ in range(5):
+        log.reconfigure(rng)
+    checkpoint = new_checkpoint(log.history, WRITER)
+    assert checkpoint is not None
+    votes = given.proof_of(log.history, checkpoint, PAIRS)
+    with pytest.raises(ForgedError, match=r"reconfiguration in slot \d is lost"):
+        with_handovers(votes, checkpoint, log.history, {})
+    with pytest.raises(ForgedError, match="does not prove its replica set"):
+        add_decided(checkpoint, votes, History(log.history.network_id))
+    nested = log.decide(checkpoint)
+    nested.handovers[min(nested.handovers)].handovers[1].CopyFrom(votes)
+    with pytest.raises(ForgedError, match="a proof within a proof"):
+        add_decided(checkpoint, nested, History(log.history.network_id))

@@ -544,3 +544,12 @@ def test_one_faulty_replica_cannot_exhaust_the_rounds(faulty: str) -> None:
     proposer.handle(Tick(), 2.0)
     assert isinstance(run_quietly(proposer, log_replicas), Decided)
     assert rounds == [1, 2]
+
+
+def test_second_entry_under_one_ballot_gets_no_vote() -> None:
+    log_replica = log_replica_of(K1)
+    ask(log_replica, prepare(A, 1))
+    ask(log_replica, accept(A, 1, first_claim(A)))
+    with pytest.raises(ForgedError, match="two entries were proposed under one ballot"):
+        log_replica.handle(accept(A, 1, first_claim(A, reason="another")), 0.0)
+    assert ask(log_replica, prepare(B, 2))[0].entry == first_claim(A)

@@ -11,6 +11,7 @@ from p2pnet.base.core import Tick
 from p2pnet.errors import RemoteError
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_commit
+from p2pnet.log.replication import reader as reader_module
 from p2pnet.log.replication import replica as log_replica_module
 from p2pnet.log.replication.proposer import learn_requests
 from p2pnet.log.replication.reader import (
@@ -329,3 +330,13 @@ def test_slower_replica_is_asked_when_the_fastest_goes_silent() -> None:
     left = drained(reader, dict(log_replicas), asks)
     assert left == [Done()]
     assert history.entries == source_log.entries
+
+
+def test_log_over_the_size_limit_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    source_log, history = long(), History(NETWORK)
+    log_replicas = {name: replica_with(name, source_log, 4) for name in K[:3]}
+    monkeypatch.setattr(reader_module, "LOGS_BYTES_MAX", long(2).size_bytes)
+    _, end, _ = run(LogReader(history, first=K[:3]), {**log_replicas})
+    assert isinstance(end, Failed)
+    assert "exceeds the size limit" in str(end)
+    assert history.entries == source_log.entries[:3]
