@@ -109,7 +109,7 @@ def format_duration(seconds: float) -> str:
     return f"{hours} h {minutes} min" if hours else f"{minutes} min"
 
 
-AUTO, CPU = "auto", "cpu"
+AUTO_DEVICE, CPU = "auto", "cpu"
 CUDA, MPS = "cuda", "mps"  # torch's names for the GPUs of NVIDIA and AMD, and of Apple
 GPU_ENVIRONMENT = {
     "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # numbers GPUs like `nvidia-smi`, not by speed
@@ -143,6 +143,6 @@ def parse_device(text: str) -> str:
     Raises:
         UsageError: anything else.
     """
-    if text not in (AUTO, CPU, MPS) and not _CUDA.fullmatch(text):
+    if text not in (AUTO_DEVICE, CPU, MPS) and not _CUDA.fullmatch(text):
         raise UsageError(f"{text!r} is not a device: use auto, cpu, mps, cuda or e.g. cuda:1")
     return text

@@ -25,17 +25,17 @@ _CLONE_FILES = (LIST_NAME, "p2pnet/__init__.py", "setup.py")  # these identify a
 LIST_BYTES_MAX = 1 << 20
 PROBLEMS_MAX = 10  # reported per list
 REMOTE_MAX = 8  # URLs and /dnsaddr/ names that are read
-ADDRS_MAX = 1000
-HIVEMIND = "hivemind:"
+LISTED_ADDRS_MAX = 1000
+HIVEMIND_PREFIX = "hivemind:"
 HIVEMIND_ADDRS_MAX = 16  # per hivemind swarm
 HIVEMIND_SWARMS_MAX = 4
 NOT_INSTALLED = "hivemind is not installed: install it with `pip install 'p2pnet[hivemind]'`"
 _STRIPPED = " \t\r\n\u00a0\"',[]"  # whitespace, and the punctuation of JSON and YAML lists
 _COMMENT = re.compile(r"(^|\s)#.*")  # does not match in "hivemind:ADDR#NAME"
 _COMMAND = re.compile(r"(?:^|[\s/`])p2pnet\s+join(?=\s|$)([^`\n]*)")
-_REMOTE = (*remote.URLS, DNSADDR)
+_REMOTE = (*remote.LIST_URLS, DNSADDR)
 _MULTIADDRS = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/")
-_NO_FILE = (*_MULTIADDRS, HIVEMIND, *_REMOTE)
+_NO_FILE = (*_MULTIADDRS, HIVEMIND_PREFIX, *_REMOTE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ def parse_list(text: str, name: str) -> Bootstrap:
     problems: list[str] = []
     for number, line in enumerate(text.splitlines(), start=1):
         source = _COMMENT.sub("", line)
-        if HIVEMIND not in source:
+        if HIVEMIND_PREFIX not in source:
             source = source.split("#", 1)[0]
         if not source.strip(_STRIPPED):
             continue
@@ -170,7 +170,7 @@ def _parse(source: str) -> Bootstrap:
     if is_link(source):
         link = parse_link(source)
         return Bootstrap(link.addrs, remote=link.names, links=(link,))
-    if source.startswith(HIVEMIND):
+    if source.startswith(HIVEMIND_PREFIX):
         swarm = parse_hivemind_source(source)
         check_installed()
         return Bootstrap((), hivemind_swarms=(swarm,))
@@ -188,7 +188,7 @@ def _parse(source: str) -> Bootstrap:
 
 def _merged(parts: Sequence[Bootstrap]) -> Bootstrap:
     return Bootstrap(
-        tuple(dict.fromkeys(addr for part in parts for addr in part.addrs))[:ADDRS_MAX],
+        tuple(dict.fromkeys(addr for part in parts for addr in part.addrs))[:LISTED_ADDRS_MAX],
         tuple(problem for part in parts for problem in part.problems),
         _by_name(swarm for part in parts for swarm in part.hivemind_swarms),
         tuple(dict.fromkeys(source for part in parts for source in part.remote)),
@@ -203,7 +203,7 @@ def parse_hivemind_source(source: str) -> HivemindSource:
     Raises:
         MalformedError: invalid, or without /p2p/ in its multiaddr.
     """
-    addr, _, name = source.removeprefix(HIVEMIND).partition("#")
+    addr, _, name = source.removeprefix(HIVEMIND_PREFIX).partition("#")
     check_hivemind(addr)
     name = name or introduction.MAIN
     introduction.check_name(name)

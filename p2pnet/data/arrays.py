@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from p2pnet.data import tables
-from p2pnet.data.column_selection import ALL, LABELS, Selection
+from p2pnet.data.column_selection import ALL_COLUMNS, LABELS, Selection
 from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import Names, read_labels
@@ -41,7 +41,10 @@ class Samples(NamedTuple):
 
 
 def read_samples(
-    path: Path, rows: slice | None = None, file: BinaryIO | None = None, choice: Selection = ALL
+    path: Path,
+    rows: slice | None = None,
+    file: BinaryIO | None = None,
+    choice: Selection = ALL_COLUMNS,
 ) -> Samples:
     """Reads the samples and labels in a file as numbers.
 

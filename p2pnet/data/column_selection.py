@@ -32,7 +32,7 @@ class Selection:
     needs_labels: bool = True
 
 
-ALL = Selection()
+ALL_COLUMNS = Selection()
 
 
 class ColumnsError(UsageError):

@@ -27,7 +27,7 @@ import numpy as np
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.text import counted, printable
 from p2pnet.base.waits import waiting
-from p2pnet.data.downloads import PINNED, URLS, RemoteFile, check_digest, downloaded, name_in
+from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.files import read_errors
 from p2pnet.data.record_files import (
     COMPRESSED,
@@ -53,9 +53,9 @@ from p2pnet.errors import MalformedError, UsageError
 
 Document = Iterable[str]  # in pieces
 
-FILES_MAX = 1_000_000
+CORPUS_FILES_MAX = 1_000_000
 PIECE_CHARS = 1 << 16
-NAMED_MAX = 5  # of the skipped files or records, per reason
+SKIPPED_NAMED_MAX = 5  # of the skipped files or records, per reason
 REASONS_MAX = 8
 COLUMN = "text"
 _LINES, _TABLES = (".jsonl", ".ndjson"), (".csv", ".tsv")
@@ -102,7 +102,7 @@ class Corpus:
         """Returns a digest that changes with the files; None if that cannot be told in advance."""
         digest = hashlib.sha256(json.dumps([self._column, self._has_tables]).encode())
         for file in self.files:
-            found: object = file.partition(PINNED)[2]
+            found: object = file.partition(DIGEST_MARK)[2]
             if not file.startswith(URLS):
                 with read_errors(Path(file)):
                     found = os.path.isfile(file) and file_identity(Path(file))
@@ -157,7 +157,7 @@ class Corpus:
         if len(self._skipped) >= REASONS_MAX and (verb, kind, reason) not in self._skipped:
             reason = reason.partition(";")[0]  # without the columns, which may differ each time
         count, names = self._skipped.get((verb, kind, reason), (0, []))
-        self._skipped[verb, kind, reason] = count + 1, [*names, printable(name)][:NAMED_MAX]
+        self._skipped[verb, kind, reason] = count + 1, [*names, printable(name)][:SKIPPED_NAMED_MAX]
 
     def _read(self, name: Path, file: str, raw: IO[bytes]) -> Iterator[Document]:
         column = self._column
@@ -203,7 +203,7 @@ def corpus_of(named: Reference) -> Corpus:
     if named.choice.label or len(columns) > 1:
         raise UsageError(f"{place} is read as texts: give no --label, and one name as --columns")
     if named.sha256 and place.startswith(URLS) and not named.files:
-        place += PINNED + named.sha256
+        place += DIGEST_MARK + named.sha256
     elif named.sha256:
         with read_errors(path := next(iter(named.files.values()), Path(place).expanduser())):
             check_digest(path, named.sha256, place)
@@ -245,7 +245,7 @@ def _list(place: str) -> list[str]:
             os.stat(path)
         return [path]
     if not files:
-        raise UsageError(f"there are no files {place}: check the name, and put a pattern in quotes")
+        raise UsageError(f"no file matches {place}: check the path, and put a pattern in quotes")
     return _shuffled(files)
 
 
@@ -277,8 +277,10 @@ def _distinct(paths: Iterable[str]) -> list[str]:
     for path in filter(os.path.isfile, paths):
         real = os.path.realpath(path)
         found[real] = min(path, found.get(real, path))
-        if len(found) > FILES_MAX:
-            raise UsageError(f"a corpus has up to {FILES_MAX:,} files: put them into .jsonl files")
+        if len(found) > CORPUS_FILES_MAX:
+            raise UsageError(
+                f"a corpus has up to {CORPUS_FILES_MAX:,} files: put them into .jsonl files"
+            )
     return list(found.values())
 
 

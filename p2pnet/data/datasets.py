@@ -23,7 +23,7 @@ from p2pnet.base.text import counted
 from p2pnet.data import hub, images
 from p2pnet.data.arrays import ARRAY_SUFFIXES, BY_ROWS, Samples, read_samples
 from p2pnet.data.column_selection import Selection
-from p2pnet.data.downloads import PINNED, URLS, RemoteFile, check_digest, downloaded, name_in
+from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
 from p2pnet.data.record_files import plain_suffix
 from p2pnet.data.references import Reference, files_of, is_pattern, parse_reference
@@ -91,7 +91,7 @@ def read_reference(named: Reference, *, needs_labels: bool = True) -> Samples:
         found = _read_files(place, files, choice)
         found = found._replace(x=found.x[rows or slice(None)], y=found.y[rows or slice(None)])
     else:
-        pinned = f"{place}{PINNED}{named.sha256}" if named.sha256 else place
+        pinned = f"{place}{DIGEST_MARK}{named.sha256}" if named.sha256 else place
         found = _read_file(pinned, rows, choice)
     return found._replace(x=found.x.astype(np.float32, copy=False))
 
@@ -100,7 +100,7 @@ def _read_file(ref: str, rows: slice | None, choice: Selection) -> Samples:
     """Reads one file, whose name may be followed by its SHA-256."""
     if ref.startswith(URLS):
         return _from_url(ref, rows, choice)
-    place, _, digest = ref.partition(PINNED)
+    place, _, digest = ref.partition(DIGEST_MARK)
     path = path_of(place) if ref.startswith("file:") else Path(place).expanduser()
     if digest and path.is_file():
         check_digest(path, digest, place)
@@ -141,7 +141,7 @@ def _check_alike(one: str, first: Samples, other: str, found: Samples) -> None:
 
 def _from_url(url: str, rows: slice | None, choice: Selection) -> Samples:
     path = name_in(url)
-    if rows is not None and PINNED not in url and path.suffix.lower() in BY_ROWS:
+    if rows is not None and DIGEST_MARK not in url and path.suffix.lower() in BY_ROWS:
         remote = RemoteFile(url)
         if remote.has_parts:
             file = io.BufferedReader(remote, READ_BYTES)

@@ -29,12 +29,12 @@ from p2pnet.errors import ResourceError, UsageError
 from p2pnet.net.object_store import open_bucket
 from p2pnet.platforms.paths import file_name
 
-PINNED = "#sha256="
+DIGEST_MARK = "#sha256="
 URLS = ("http://", "https://", "s3://")
-BYTES_MAX = 64 << 30
-TIMEOUT_S = 30.0  # without any bytes
-TRIES = 5  # in a row, without any progress
-RETRY_S, RETRY_MAX_S = 0.2, 5.0
+DOWNLOAD_BYTES_MAX = 64 << 30
+DOWNLOAD_TIMEOUT_S = 30.0  # without any bytes
+DOWNLOAD_TRIES = 5  # in a row, without any progress
+DOWNLOAD_RETRY_S, DOWNLOAD_RETRY_MAX_S = 0.2, 5.0
 _CHUNK_BYTES = 1 << 20
 _OBJECT_CHUNK_BYTES = 16 << 20
 _RESERVED = "%!$&'()*+,/:;=?@[]~"  # reserved characters, which stay unescaped in a URL
@@ -55,7 +55,7 @@ def downloaded(url: str) -> Iterator[Path]:
     """
     with tempfile.TemporaryDirectory(prefix="p2pnet-") as folder:
         path = folder / name_in(url)
-        url, _, digest = url.partition(PINNED)
+        url, _, digest = url.partition(DIGEST_MARK)
         try:
             if url.startswith("s3://"):
                 _from_bucket(url, path)
@@ -86,7 +86,7 @@ def name_in(url: str) -> Path:
 
 def _from_bucket(url: str, path: Path) -> None:
     remote = RemoteFile(url)
-    if remote.size_bytes > min(BYTES_MAX, shutil.disk_usage(path.parent).free):
+    if remote.size_bytes > min(DOWNLOAD_BYTES_MAX, shutil.disk_usage(path.parent).free):
         raise UsageError(f"{url} is too large for this disk")
     with path.open("wb") as file:
         while chunk := remote.read(_OBJECT_CHUNK_BYTES):
@@ -133,7 +133,7 @@ def _decode(url: str, path: Path, coding: str) -> None:
 def _request(url: str, headers: Mapping[str, str]) -> http.client.HTTPResponse:
     request = urllib.request.Request(_escaped(url), headers={"User-Agent": "p2pnet", **headers})
     opener = urllib.request.build_opener(_HubToken)
-    response: http.client.HTTPResponse = opener.open(request, timeout=TIMEOUT_S)
+    response: http.client.HTTPResponse = opener.open(request, timeout=DOWNLOAD_TIMEOUT_S)
     return response
 
 
@@ -182,7 +182,7 @@ def _retrying(url: str, attempt: Callable[[], T], progress: Callable[[], int] = 
         UsageError: the server refuses the request.
         ResourceError: the tries are used up.
     """
-    tries, backoff = 0, Backoff(RETRY_S, RETRY_MAX_S)
+    tries, backoff = 0, Backoff(DOWNLOAD_RETRY_S, DOWNLOAD_RETRY_MAX_S)
     with waiting(f"the download of {name_in(url)} from {urlsplit(url).hostname}") as wait:
         while True:
             check_cancelled()
@@ -192,7 +192,7 @@ def _retrying(url: str, attempt: Callable[[], T], progress: Callable[[], int] = 
             except _BROKEN as error:
                 why, wait_s = _diagnose(url, error)
             tries = 1 if progress() > before else tries + 1
-            if tries >= TRIES:
+            if tries >= DOWNLOAD_TRIES:
                 raise ResourceError(f"{url} cannot be fetched: {why}")
             wait.why = f"{why}; trying again"
             time.sleep(max(wait_s, backoff.failed()))
@@ -284,7 +284,7 @@ class RemoteFile(io.RawIOBase):
 def _copy(response: http.client.HTTPResponse, file: BinaryIO, url: str) -> None:
     size = response.headers.get("Content-Length")
     began = file.tell()
-    if began + int(size or 0) > min(BYTES_MAX, began + shutil.disk_usage(file.name).free):
+    if began + int(size or 0) > min(DOWNLOAD_BYTES_MAX, began + shutil.disk_usage(file.name).free):
         raise UsageError(f"{url} is too large for this disk")
     _copy_all(response, file, url)
     if size is not None and file.tell() - began < int(size):
@@ -295,5 +295,5 @@ def _copy_all(source: io.BufferedIOBase, file: BinaryIO, url: str) -> None:
     while chunk := source.read(_CHUNK_BYTES):
         check_cancelled()
         file.write(chunk)
-        if file.tell() > BYTES_MAX:
-            raise UsageError(f"{url} has over {BYTES_MAX >> 30} GiB")
+        if file.tell() > DOWNLOAD_BYTES_MAX:
+            raise UsageError(f"{url} has over {DOWNLOAD_BYTES_MAX >> 30} GiB")

@@ -26,7 +26,7 @@ from p2pnet.base.redaction import redacted
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.units import format_size
 from p2pnet.base.waits import waiting
-from p2pnet.data.downloads import BYTES_MAX, TIMEOUT_S, TRIES
+from p2pnet.data.downloads import DOWNLOAD_BYTES_MAX, DOWNLOAD_TIMEOUT_S, DOWNLOAD_TRIES
 from p2pnet.errors import NotFoundError, P2PNetError, ResourceError, UsageError
 
 P = ParamSpec("P")
@@ -158,7 +158,7 @@ def patient(request: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(request)
     def repeat(*args: P.args, **options: P.kwargs) -> T:
-        for _ in range(TRIES - 1):
+        for _ in range(DOWNLOAD_TRIES - 1):
             try:
                 return request(*args, **options)
             except _UnreachableError as error:
@@ -219,7 +219,9 @@ def _list_files(repo: str, revision: str, folder: str, known: Listing | None) ->
 
     api, sizes = HfApi(), {}
     with _dataset_errors(repo), waiting(f"the Hugging Face hub to list {repo}"):
-        about = api.dataset_info(repo, revision=revision or None, timeout=TIMEOUT_S, expand=["sha"])
+        about = api.dataset_info(
+            repo, revision=revision or None, timeout=DOWNLOAD_TIMEOUT_S, expand=["sha"]
+        )
         if known is not None and known.commit == about.sha:
             return known
         tree = api.list_repo_tree(
@@ -247,11 +249,12 @@ def download(repo: str, listing: Listing, names: Sequence[str]) -> list[Path]:
     cache = Path(constants.HF_HUB_CACHE).absolute()
     free_bytes = shutil.disk_usage(next(filter(Path.exists, (cache, *cache.parents)))).free
     size_bytes = sum(listing.sizes[name] for name in names if not is_cached(name))
-    if size_bytes > min(BYTES_MAX, free_bytes):
-        limit = f"the limit is {format_size(BYTES_MAX)}"
+    if size_bytes > min(DOWNLOAD_BYTES_MAX, free_bytes):
+        limit = f"{cache} has {format_size(free_bytes)} free"
+        if size_bytes > DOWNLOAD_BYTES_MAX:
+            limit = f"the limit is {format_size(DOWNLOAD_BYTES_MAX)}"
         raise UsageError(
-            f"these files of {repo} have {format_size(size_bytes)}, but "
-            f"{limit if size_bytes > BYTES_MAX else f'{cache} has {format_size(free_bytes)} free'}"
+            f"these files of {repo} have {format_size(size_bytes)}, but {limit}"
             f": choose a smaller config, or some files, such as '{PREFIX}{repo}/{names[0]}'"
         )
     paths = []

@@ -21,7 +21,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from p2pnet.base.redaction import public_place
-from p2pnet.data.column_selection import ALL, Selection
+from p2pnet.data.column_selection import ALL_COLUMNS, Selection
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import open_bucket
 
@@ -52,7 +52,7 @@ class Reference:
     place: str
     rows: slice | None = None
     sha256: str = ""
-    choice: Selection = ALL
+    choice: Selection = ALL_COLUMNS
     config: str = ""
     split: str = ""
     files: Mapping[str, Path] = field(default_factory=dict)

@@ -36,10 +36,10 @@ _COUNTS_MAX = {
     "credentials": CREDENTIALS_MAX, "relays": RELAYS_MAX,
 }  # fmt: skip
 NETWORK_ID_CHARS = 32
-NAME_CHARS_MAX = 32
+NODE_NAME_CHARS_MAX = 32
 # Older peers reject signed fields that they do not know. So a machine's name, which is only its own
 # claim, travels in the free-text `agent`, like a comment in HTTP's User-Agent: "p2pnet (attic)".
-_AGENT = re.compile(rf"p2pnet \((.{{1,{NAME_CHARS_MAX}}})\)")
+_AGENT = re.compile(rf"p2pnet \((.{{1,{NODE_NAME_CHARS_MAX}}})\)")
 
 
 @dataclass(frozen=True, slots=True)

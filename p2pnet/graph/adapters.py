@@ -18,7 +18,7 @@ from p2pnet.graph.compiler import changed, draft_of
 from p2pnet.graph.draft import (
     CHAIN,
     EVERYTHING,
-    FORWARD,
+    FORWARD_ONLY,
     OFF,
     PLANNED,
     REPLICAS_MAX,
@@ -145,7 +145,7 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         settings["micro_batches"] = graph.lanes
     elif not graph.trainable or graph.is_packed:
         settings["batch_max"] = ADAPTER_BATCH_MAX
-    settings["experts"] = FORWARD if graph.experts == TRAIN else graph.experts
+    settings["experts"] = FORWARD_ONLY if graph.experts == TRAIN else graph.experts
     if adaptation.rounds:
         defaults = Settings()
         shared = ("lanes", "micro_batches", "replicas", "exchange", "checked", "staleness")

@@ -13,7 +13,7 @@ import dataclasses
 import math
 
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.draft import CHAIN, FORWARD, NO_CALLS
+from p2pnet.graph.draft import CHAIN, FORWARD_ONLY, NO_CALLS
 
 CHEAP_FLOPS = 16  # per output value: a norm takes 8, a linear layer with 64 inputs 128
 
@@ -23,7 +23,7 @@ def regrouped(graph: CompiledGraph) -> CompiledGraph:
 
     This affects only groups named after a node, as in traced models; others were chosen by a user.
     """
-    if graph.learning != CHAIN or graph.experts not in (NO_CALLS, FORWARD):
+    if graph.learning != CHAIN or graph.experts not in (NO_CALLS, FORWARD_ONLY):
         return graph  # their results depend on groups
     groups = {node.id: node.group for node in (*graph.nodes, graph.loss)}
     made = {node.group for node in graph.nodes if groups.get(node.group) == node.group != ""}

@@ -48,7 +48,7 @@ REPEATED_MIN = 0.02  # share of steps sampled, besides one per snapshot interval
 UPDATES_VERIFIED_MIN = 0.05  # share of DiLoCo pseudo-gradients
 OFF, SOME, ALL = CHECKS = ("off", "auto", "all")
 # What callers may do with a network's subgraphs; each level includes the previous ones.
-NO_CALLS, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
+NO_CALLS, FORWARD_ONLY, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
 # Steps in progress at a time: one is applied while the next is fed.
 CHAIN_WINDOW, LOCAL_WINDOW = 2, 32
 # Micro-batches between forward and backward, for which a VNode keeps activations (1F1B's bound).
@@ -164,7 +164,7 @@ class Settings:
     staleness: int = 0
     replicas: int = 1
     codec: str = CODECS[0]
-    experts: str = FORWARD
+    experts: str = FORWARD_ONLY
     exchange: str = EXCHANGES[0]
     checked: str = OFF
     trusted: str = ""

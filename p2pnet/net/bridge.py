@@ -26,7 +26,7 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 CROSSINGS_MAX = 4096  # concurrent calls into trio; more are refused
-STOP_S = 10.0
+BRIDGE_READY_S = 10.0
 
 _STOPPING = "this node is shutting down"
 
@@ -48,9 +48,9 @@ class AsyncioThread:
     def start(self) -> None:
         """Starts the loop, and waits until it runs."""
         self._thread.start()
-        self._ready.result(STOP_S)
+        self._ready.result(BRIDGE_READY_S)
 
-    def stop(self, timeout_s: float = STOP_S) -> None:
+    def stop(self, timeout_s: float = BRIDGE_READY_S) -> None:
         """Cancels all tasks, waits for them, and ends the thread.
 
         Their callers get CancelledByUs. A second call does nothing.

@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from obstore import GetOptions, ObjectMeta
     from obstore.store import S3Store
 
-TIMEOUT_S = 30.0  # per request
-PART_BYTES = 5 << 20  # the smallest part that S3 takes
+S3_TIMEOUT_S = 30.0  # per request
+UPLOAD_PART_BYTES = 5 << 20  # the smallest part that S3 takes
 PARTS_AT_ONCE = 2
 PART_TIMEOUT_S = 300.0  # two at a time: an uplink of 35 kB/s is enough
 CONNECT_TIMEOUT_S = 5.0
 RETRY_TIMEOUT_S = 20.0
 RETRIES_MAX = 3
-LISTED_MAX = 1_000_000
+OBJECTS_MAX = 1_000_000
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _PREFIX_CHARS_MAX = 400
 _DETAIL_CHARS_MAX = 160
@@ -94,7 +94,9 @@ class Bucket:
     def put(self, key: str, data: bytes) -> None:
         """Writes or replaces an object; raises as `create`."""
         with self._translating_errors("write", key):
-            self._transfers.put(key, data, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE)
+            self._transfers.put(
+                key, data, chunk_size=UPLOAD_PART_BYTES, max_concurrency=PARTS_AT_ONCE
+            )
 
     def get(self, key: str, size_bytes_max: int) -> bytes | None:
         """The content of an object; None if it does not exist.
@@ -112,7 +114,7 @@ class Bucket:
                 raise ResourceError(
                     f"{self.url}/{key} has {size_bytes} bytes, the limit is {size_bytes_max}"
                 )
-            if size_bytes <= PART_BYTES:
+            if size_bytes <= UPLOAD_PART_BYTES:
                 data = bytes(found.bytes())
             else:
                 data = self._parts(key, 0, size_bytes, found.meta["e_tag"])
@@ -129,8 +131,8 @@ class Bucket:
 
     def _parts(self, key: str, start: int, stop: int, tag: str | None) -> bytes:
         parts = []
-        for at in range(start, stop, PART_BYTES):
-            wanted: GetOptions = {"range": (at, min(at + PART_BYTES, stop))}
+        for at in range(start, stop, UPLOAD_PART_BYTES):
+            wanted: GetOptions = {"range": (at, min(at + UPLOAD_PART_BYTES, stop))}
             found = self._transfers.get(key, options=wanted)
             if tag and found.meta["e_tag"] != tag:
                 raise ResourceError(f"{self.url}/{key} has changed while it was read: try again")
@@ -170,8 +172,8 @@ class Bucket:
             names: list[str] = []
             for page in self._store.list(prefix, offset=after or None):
                 names += [str(meta["path"]) for meta in page]
-                if len(names) > LISTED_MAX:
-                    raise ResourceError(f"{self.url}/{prefix} has over {LISTED_MAX} objects")
+                if len(names) > OBJECTS_MAX:
+                    raise ResourceError(f"{self.url}/{prefix} has over {OBJECTS_MAX} objects")
             return sorted(names)
 
     def written_at(self, prefix: str) -> dict[str, float]:
@@ -269,7 +271,7 @@ def open_bucket(url: str) -> Bucket:
         )
 
     transfers = store(PART_TIMEOUT_S, PART_TIMEOUT_S * RETRIES_MAX)
-    return Bucket(store(TIMEOUT_S, RETRY_TIMEOUT_S), transfers, url.rstrip("/"))
+    return Bucket(store(S3_TIMEOUT_S, RETRY_TIMEOUT_S), transfers, url.rstrip("/"))
 
 
 def check_bucket_url(url: str) -> None:

@@ -31,10 +31,10 @@ logger = logging.getLogger(__name__)
 
 TOLERATED_MS = 65 * 60_000  # an hour, as with summer time, and some drift
 CORRECTION_MS_MAX = 26 * 3600_000 + TOLERATED_MS  # the largest difference between time zones
-ASKED_MAX = 7
-CALL_TIMEOUT_S = 5.0
-POLL_S, JOINING_POLL_S = 10.0, 1.0
-SOON_S, LATER_S = 20.0, 3600.0  # the first and the longest pause between comparisons
+CLOCKS_ASKED_MAX = 7
+CLOCK_TIMEOUT_S = 5.0
+FIRST_CHECK_S, JOINING_POLL_S = 10.0, 1.0
+COMPARE_SOON_S, LATER_S = 20.0, 3600.0  # the first and the longest pause between comparisons
 _NO_NETWORK = "0" * 32  # any list of events ends with the time, also in earlier versions
 _EFFECT = "so this node may find no charter or data, and get no work"
 _FIX = (
@@ -72,14 +72,14 @@ async def read_clocks(
 
     async def ahead_ms(peer_id: str) -> int:
         request = NetworkEventsRequest(network_id=_NO_NETWORK)
-        reply = await call(peer_id, request, timeout_s=CALL_TIMEOUT_S)
+        reply = await call(peer_id, request, timeout_s=CLOCK_TIMEOUT_S)
         try:
             theirs = min(max(0, int(json.loads(reply.json[-1])["wall_ms"])), WALL_MS_MAX)
         except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
             raise MalformedError("a peer did not send the time of its clock") from None
         return clock.clocks.wall_ms() - theirs
 
-    asked = sorted(peers, key=lambda peer: peer not in trusted)[:ASKED_MAX]
+    asked = sorted(peers, key=lambda peer: peer not in trusted)[:CLOCKS_ASKED_MAX]
     return await ask_each(asked, ahead_ms)
 
 
@@ -95,7 +95,7 @@ def correction(
     theirs = [ahead_ms[peer] for peer in trusted if peer in ahead_ms]
     for ms in sorted(theirs, key=abs):
         agreeing = sum(abs(other - ms) <= TOLERATED_MS for other in theirs)
-        if 2 * agreeing > min(len(trusted), ASKED_MAX):
+        if 2 * agreeing > min(len(trusted), CLOCKS_ASKED_MAX):
             return -ms if TOLERATED_MS < abs(ms) <= CORRECTION_MS_MAX else 0
     return before_ms
 
@@ -143,10 +143,10 @@ def _amount(ahead_ms: float) -> str:
 
 async def watch_clock(node: NodeContext) -> None:
     """Corrects a volunteer's time, and warns when a difference of clocks keeps it from working."""
-    last, again_at, pause_s, epoch_ms = ClockReport(""), 0.0, SOON_S, 0.0
+    last, again_at, pause_s, epoch_ms = ClockReport(""), 0.0, COMPARE_SOON_S, 0.0
     while True:
         is_joining = node.policy().community_id and node.policy().charter is None
-        await trio.sleep(JOINING_POLL_S if is_joining else POLL_S)
+        await trio.sleep(JOINING_POLL_S if is_joining else FIRST_CHECK_S)
         before_ms, epoch_ms = epoch_ms, clock.clocks.wall_ms() - 1000 * clock.now()
         has_jumped = abs(epoch_ms - before_ms) > TOLERATED_MS  # as when its user sets it right
         if trio.current_time() < again_at and not has_jumped:
@@ -164,8 +164,8 @@ async def watch_clock(node: NodeContext) -> None:
         if report.outcome != last.outcome:
             text = f"{report.detail}: {report.advice}"
             logger.warning("%s", text if report.advice else "the clocks no longer hinder this node")
-            pause_s = SOON_S
-        pause_s = SOON_S if has_jumped else pause_s
+            pause_s = COMPARE_SOON_S
+        pause_s = COMPARE_SOON_S if has_jumped else pause_s
         last, again_at = report, trio.current_time() + pause_s
         pause_s = min(4 * pause_s, LATER_S)
 
@@ -178,7 +178,7 @@ async def _check(node: NodeContext, peers: list[str]) -> ClockReport | None:
     node.rng.shuffle(peers)
     try:
         found = await node.bridge.to_asyncio(
-            read_clocks, node.peers.call, peers, trusted, timeout_s=3 * CALL_TIMEOUT_S
+            read_clocks, node.peers.call, peers, trusted, timeout_s=3 * CLOCK_TIMEOUT_S
         )
     except (P2PNetError, TimeoutError):
         return None

@@ -23,7 +23,7 @@ import psutil
 import trio
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.base.units import AUTO, CPU, CUDA, GPU_ENVIRONMENT, MPS, Device, format_size
+from p2pnet.base.units import AUTO_DEVICE, CPU, CUDA, GPU_ENVIRONMENT, MPS, Device, format_size
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.gossip.statements import ARCH_CHARS_MAX, DEVICE_CHARS_MAX, DEVICES_MAX, Capabilities
@@ -56,7 +56,7 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
     if config.client:
         return Capabilities(), Device()
     if not can_compute():
-        if config.memory_bytes or config.device not in (AUTO, CPU):
+        if config.memory_bytes or config.device not in (AUTO_DEVICE, CPU):
             raise UsageError(NEEDS_TORCH)
         config = replace(config, memory_bytes=0, device=CPU)
     found = await trio.to_thread.run_sync(
@@ -237,12 +237,12 @@ def _write_cache(cache: Path, model: str, gflops: float) -> None:
 
 # Choosing the device
 
-ASK_TIMEOUT_S = 60.0  # loading torch from a cold disk, and starting the driver, are slow
+GPU_PROBE_TIMEOUT_S = 60.0  # loading torch from a cold disk, and starting the driver, are slow
 GPU_BYTES_MIN = 512 << 20  # with less free memory, `auto` prefers the CPU
 
 
 async def choose_device(
-    wanted: str, found: Sequence[str], *, timeout_s: float = ASK_TIMEOUT_S
+    wanted: str, found: Sequence[str], *, timeout_s: float = GPU_PROBE_TIMEOUT_S
 ) -> Device:
     """Resolves `wanted` (see `parse_device`) to a device of this machine.
 
@@ -253,15 +253,15 @@ async def choose_device(
         ResourceError: the GPU that was requested by name cannot be used.
     """
     first = next((title.split()[0] for title in found if title != CPU), CPU)
-    if (name := {AUTO: first, CUDA: f"{CUDA}:0"}.get(wanted, wanted)) == CPU:
+    if (name := {AUTO_DEVICE: first, CUDA: f"{CUDA}:0"}.get(wanted, wanted)) == CPU:
         return Device()
     try:
         device = await _probe_gpu(name, timeout_s)
-        if wanted == AUTO and device.memory_bytes < GPU_BYTES_MIN:
+        if wanted == AUTO_DEVICE and device.memory_bytes < GPU_BYTES_MIN:
             raise ResourceError(f"only {format_size(device.memory_bytes)} is free on {name}")
         return device
     except ResourceError as error:
-        if wanted != AUTO:
+        if wanted != AUTO_DEVICE:
             raise ResourceError(f"--device {wanted}: {error}") from error
         log.warning("this node computes on the CPU: %s", error)
         return Device()

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from p2pnet.base.units import AUTO, Hours
+from p2pnet.base.units import AUTO_DEVICE, Hours
 from p2pnet.bootstrap.link import Link
 from p2pnet.bootstrap.sources import HivemindSource
 from p2pnet.dht.wire import KAD_PROTOCOL
@@ -45,7 +45,7 @@ class NodeConfig:
     """CPUs to contribute; None for all."""
     threads: int = 1
     """torch's intra-op threads; at most `cpus`."""
-    device: str = AUTO
+    device: str = AUTO_DEVICE
     """The compute device; see `base.units.parse_device`."""
     memory_bytes: int | None = None
     """Memory to contribute; None for half of the free memory. On a GPU, at most its free memory."""

@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-QUEUE_MAX = 1024
+COMPUTE_QUEUE_MAX = 1024
 _SWITCH_S = 0.0005
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 KEPT_BLOCK_BYTES = 32 << 20  # glibc's maximum
@@ -86,7 +86,7 @@ class ComputePool:
     def __init__(
         self,
         threads: int = 1,
-        queue_max: int = QUEUE_MAX,
+        queue_max: int = COMPUTE_QUEUE_MAX,
         *,
         device: str = CPU,
         cpus: float | None = None,

@@ -143,7 +143,7 @@ async def trained(
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
     monkeypatch.setattr(object_store, "RETRIES_MAX", 0)
-    for name in ("TIMEOUT_S", "PART_TIMEOUT_S"):
+    for name in ("S3_TIMEOUT_S", "PART_TIMEOUT_S"):
         monkeypatch.setattr(object_store, name, 0.3)
     with serving(monkeypatch, "states") as server:
         yield server

@@ -43,7 +43,7 @@ def test_invalid_line_is_reported_and_the_others_are_used(line: str) -> None:
 
 
 def test_a_list_has_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sources, "ADDRS_MAX", 3)
+    monkeypatch.setattr(sources, "LISTED_ADDRS_MAX", 3)
     many = "\n".join(A.replace("4001", str(port)) for port in range(5000, 5010))
     assert len(parse_list(many, "peers.txt").addrs) == 3
     monkeypatch.setattr(sources, "LIST_BYTES_MAX", 100)

@@ -90,7 +90,7 @@ def test_what_is_not_text_is_counted_and_named(tmp_path, monkeypatch):
     ]
     with pytest.raises(UsageError, match=r"latin\.txt has no text; skipped 1 file"):
         read("latin.txt")
-    with pytest.raises(UsageError, match="there are no files"):
+    with pytest.raises(UsageError, match="no file matches"):
         Corpus("*.py")
 
 

@@ -75,8 +75,8 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    monkeypatch.setattr(downloads, "RETRY_S", 0.001)
-    monkeypatch.setattr(downloads, "RETRY_MAX_S", 0.001)
+    monkeypatch.setattr(downloads, "DOWNLOAD_RETRY_S", 0.001)
+    monkeypatch.setattr(downloads, "DOWNLOAD_RETRY_MAX_S", 0.001)
     file = io.BytesIO()
     np.savez(file, x=X, y=Y)
     with Server(file.getvalue()) as found:
@@ -167,7 +167,7 @@ def test_failed_download_is_reported(server: Server) -> None:
     server.cut = 0
     with pytest.raises(ResourceError, match="cannot be fetched"):
         open_data(server.url)
-    assert len(server.asked) == downloads.TRIES
+    assert len(server.asked) == downloads.DOWNLOAD_TRIES
     server.status = 404
     with pytest.raises(UsageError, match="the server says 404"):
         open_data(server.url)

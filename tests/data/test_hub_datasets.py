@@ -112,14 +112,14 @@ def test_a_test_split_alone_is_trained_on_only_by_name(mock_hub: MockHub) -> Non
 def test_too_much_is_refused_before_it_is_downloaded(
     mock_hub: MockHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hub, "BYTES_MAX", 20)
+    monkeypatch.setattr(hub, "DOWNLOAD_BYTES_MAX", 20)
     with pytest.raises(UsageError, match=r"such as 'hf://datasets/ann/set/a/x1\.jsonl'"):
         texts("hf://datasets/ann/set/a")
     assert not mock_hub.downloads
 
 
 def test_a_rate_limit_is_waited_for_unless_it_lasts(mock_hub: MockHub) -> None:
-    for refusals in ([BUSY] * hub.TRIES, [(429, {"RateLimit": '"api";r=0;t=3600'}, b"")]):
+    for refusals in ([BUSY] * hub.DOWNLOAD_TRIES, [(429, {"RateLimit": '"api";r=0;t=3600'}, b"")]):
         mock_hub.refusals = refusals
         with pytest.raises(UsageError, match="limits your requests"):
             texts("ann/set")

@@ -15,7 +15,7 @@ from s3_server import PAGE, S3Server, serving
 
 from p2pnet.errors import MalformedError, NotFoundError, ResourceError, UsageError
 from p2pnet.net import object_store
-from p2pnet.net.object_store import PART_BYTES, Bucket, open_bucket
+from p2pnet.net.object_store import UPLOAD_PART_BYTES, Bucket, open_bucket
 from p2pnet.storage.blob_store import check_state, open_state
 
 KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION")
@@ -121,7 +121,7 @@ def test_store_failure_is_reported_in_one_sentence(s3: S3Server, fault: str, dee
 
 
 def test_a_timeout_is_named(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(object_store, "TIMEOUT_S", 0.05)
+    monkeypatch.setattr(object_store, "S3_TIMEOUT_S", 0.05)
     s3.fault = lambda method, key: "hang"
     with pytest.raises(ResourceError, match="it does not answer in time"):
         open_bucket("s3://states/slow").create("k", b"data")
@@ -149,7 +149,7 @@ def test_store_without_exclusive_creation_is_refused_for_logs(s3: S3Server) -> N
 @WITH_MOTO
 @pytest.mark.more
 def test_large_objects_are_sent_in_parts_and_only_a_lost_part_is_retried(s3: S3Server) -> None:
-    data = random.Random(1).randbytes(2 * PART_BYTES + 7)
+    data = random.Random(1).randbytes(2 * UPLOAD_PART_BYTES + 7)
     faults = {("PUT", 2): "503", ("GET", 3): "lost"}  # at the second part, and at the third
     count: Counter[str] = Counter()
 
@@ -212,7 +212,7 @@ def test_prefixes_may_have_unusual_characters(s3: S3Server, folder: str) -> None
 @WITH_MOTO
 @pytest.mark.more
 def test_object_replaced_during_a_read_is_not_mixed_up(s3: S3Server) -> None:
-    old, new = (bytes([byte]) * (2 * PART_BYTES) for byte in (1, 2))
+    old, new = (bytes([byte]) * (2 * UPLOAD_PART_BYTES) for byte in (1, 2))
     s3.objects["k"] = old
     count = 0
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from p2pnet.base.clock import Causality, wall_ms
-from p2pnet.node.clock_check import ASKED_MAX, compare, correction, read_clocks
+from p2pnet.node.clock_check import CLOCKS_ASKED_MAX, compare, correction, read_clocks
 from p2pnet.node.event_bus import EventBus
 from p2pnet.v1.pnode_pb2 import NetworkEventsReply
 
@@ -82,4 +82,4 @@ async def test_a_crowd_does_not_hide_the_trusted_nodes() -> None:
         return NetworkEventsReply(json=['{"wall_ms": 0}'])
 
     found = await read_clocks(call, list("abcdefghijk"), trusted=("k",))
-    assert ("k" in found, len(found)) == (True, ASKED_MAX)
+    assert ("k" in found, len(found)) == (True, CLOCKS_ASKED_MAX)

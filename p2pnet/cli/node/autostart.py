@@ -16,7 +16,7 @@ from p2pnet.cli.options import AnyPath, data_dir_option
 from p2pnet.node.timings import SERVICE_STOP_S
 from p2pnet.platforms.permissions import current_user
 
-NAME = "p2pnet"
+SERVICE_NAME = "p2pnet"
 _UNIT = """\
 [Unit]
 Description=p2pnet node
@@ -50,14 +50,14 @@ _TASK = """\
 </Task>
 """
 _HOW = {
-    "systemd": f"Save this as ~/.config/systemd/user/{NAME}.service, then run:\n"
-    f"    systemctl --user daemon-reload && systemctl --user enable --now {NAME}\n"
+    "systemd": f"Save this as ~/.config/systemd/user/{SERVICE_NAME}.service, then run:\n"
+    f"    systemctl --user daemon-reload && systemctl --user enable --now {SERVICE_NAME}\n"
     "    loginctl enable-linger    # also while you are not logged in",
-    "launchd": f"Save this as ~/Library/LaunchAgents/{NAME}.plist, then run:\n"
-    f"    launchctl bootstrap gui/$UID ~/Library/LaunchAgents/{NAME}.plist",
-    "windows": f"Save this as {NAME}.xml, then run:\n"
-    f"    schtasks /Create /TN {NAME} /XML {NAME}.xml\n"
-    f"    schtasks /Run /TN {NAME}",
+    "launchd": f"Save this as ~/Library/LaunchAgents/{SERVICE_NAME}.plist, then run:\n"
+    f"    launchctl bootstrap gui/$UID ~/Library/LaunchAgents/{SERVICE_NAME}.plist",
+    "windows": f"Save this as {SERVICE_NAME}.xml, then run:\n"
+    f"    schtasks /Create /TN {SERVICE_NAME} /XML {SERVICE_NAME}.xml\n"
+    f"    schtasks /Run /TN {SERVICE_NAME}",
 }
 
 
@@ -104,7 +104,7 @@ def _quoted(word: str) -> str:
 
 def _plist(command: list[str]) -> str:
     job = {
-        "Label": NAME,
+        "Label": SERVICE_NAME,
         "ProgramArguments": command,
         "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False},

@@ -35,7 +35,7 @@ _SOURCES = "p2pnet.sources"  # in a context's `meta`
 def config_option(command: F) -> F:
     """Adds --config and --forget to a `ConfigurableCommand`."""
     command = cli_option(
-        "--forget", type=click.Choice([saved_flags.ALL, *saved_flags.KEYS]), multiple=True,
+        "--forget", type=click.Choice([saved_flags.ALL, *saved_flags.SAVED_KEYS]), multiple=True,
         metavar="FLAG|all", advanced=True, expose_value=False,
         help="Drop a flag that is remembered from the last run, such as service. Repeatable.",
     )(command)  # fmt: skip
@@ -75,7 +75,9 @@ class ConfigurableCommand(click.Command):
         sources = ctx.meta[_SOURCES] = self._read_sources(given)
         options = _options(self)
         values = {
-            str(options[key].name): _as_given(Path(saved_flags.NAME), key, value, options[key])
+            str(options[key].name): _as_given(
+                Path(saved_flags.FLAGS_FILE), key, value, options[key]
+            )
             for key, value in sources.last_run.items()
             if key in options
         }

@@ -92,10 +92,10 @@ for a member, with a null name until it has found the charter.
 
 
 def _parse_name(text: str) -> str:
-    from p2pnet.gossip.statements import NAME_CHARS_MAX
+    from p2pnet.gossip.statements import NODE_NAME_CHARS_MAX
 
-    if len(text) > NAME_CHARS_MAX or not text.isprintable():
-        raise UsageError(f"a name has at most {NAME_CHARS_MAX} printable characters")
+    if len(text) > NODE_NAME_CHARS_MAX or not text.isprintable():
+        raise UsageError(f"a name has at most {NODE_NAME_CHARS_MAX} printable characters")
     return text.strip()
 
 

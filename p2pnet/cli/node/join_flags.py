@@ -139,7 +139,7 @@ class JoinFlags:
         flags = {
             key: self._durable(setting, service_id)
             for key, setting in self._settings.items()
-            if key in saved_flags.KEYS and setting.source in (FLAG, ENVIRONMENT, REMEMBERED)
+            if key in saved_flags.SAVED_KEYS and setting.source in (FLAG, ENVIRONMENT, REMEMBERED)
         }
         # wherever it came from, so that an edited file cannot open a member to anybody's networks
         flags["community"] = link and str(link)

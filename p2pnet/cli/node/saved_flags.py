@@ -16,11 +16,11 @@ from p2pnet.errors import NewerError, ResourceError
 from p2pnet.platforms.permissions import why_inaccessible
 from p2pnet.platforms.terminal import command_line
 
-NAME = "join.json"
+FLAGS_FILE = "join.json"
 LEFT = "left_community"  # an empty file: the community in the flags has been left
-BYTES_MAX = 1 << 20
+FLAGS_BYTES_MAX = 1 << 20
 ALL = "all"
-KEYS = (
+SAVED_KEYS = (
     "config", "bootstrap", "kad-protocol", "listen", "announce", "grpc-port", "no-lan",
     "no-port-mapping", "service", "members", "credential", "state", "memory", "cpus", "threads",
     "disk", "bandwidth-up", "bandwidth-down", "relay", "hours", "device", "name",
@@ -36,14 +36,14 @@ def read(data_dir: Path) -> Flags:
     Raises:
         ResourceError: they are unreadable. A node must not start without its restrictions.
     """
-    path = data_dir / NAME
+    path = data_dir / FLAGS_FILE
     try:
         if not path.is_file():
             return {}
     except OSError:  # the data dir is unusable, which the node reports
         return {}
     try:
-        data = read_whole(path, BYTES_MAX) or b""
+        data = read_whole(path, FLAGS_BYTES_MAX) or b""
     except ResourceError as error:
         raise ResourceError(why_inaccessible(data_dir) or str(error)) from None
     if is_newer(data):
@@ -53,7 +53,7 @@ def read(data_dir: Path) -> Flags:
     except (ValueError, RecursionError):
         flags = None
     if not isinstance(flags, dict) or not all(
-        key in KEYS and _is_value(flags[key]) for key in flags
+        key in SAVED_KEYS and _is_value(flags[key]) for key in flags
     ):
         raise ResourceError(
             f"{path}, with the flags of the last run, is damaged or of a newer p2pnet: give them "
@@ -64,8 +64,8 @@ def read(data_dir: Path) -> Flags:
 
 def write(data_dir: Path, flags: Flags) -> None:
     """Replaces the saved flags; raises ResourceError."""
-    path, data = data_dir / NAME, json.dumps(flags, indent=2).encode() + b"\n"
-    if (flags or path.exists()) and read_whole(path, BYTES_MAX) != data:
+    path, data = data_dir / FLAGS_FILE, json.dumps(flags, indent=2).encode() + b"\n"
+    if (flags or path.exists()) and read_whole(path, FLAGS_BYTES_MAX) != data:
         write_whole(path, data)
 
 

@@ -16,7 +16,7 @@ from p2pnet import __version__
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import short
 from p2pnet.base.text import counted
-from p2pnet.base.units import AUTO, format_size
+from p2pnet.base.units import AUTO_DEVICE, format_size
 from p2pnet.bootstrap.probe import probe
 from p2pnet.bootstrap.sources import read_all
 from p2pnet.client.inspection.node_health import RESTART, why_restart
@@ -35,7 +35,7 @@ from p2pnet.platforms.routes import default_route
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
 
 DISK_BYTES_MIN = 1 << 30
-MEMORY_BYTES_MIN = 256 << 20
+USEFUL_BYTES_MIN = 256 << 20
 PROBES_AT_ONCE = 16
 PLAUSIBLE_MS_MIN = 1_766_000_000_000  # December 2025: any earlier time is certainly wrong
 
@@ -130,7 +130,7 @@ def _disk(path: Path) -> Finding:
 def _memory() -> Iterable[Finding]:
     found, limits = local_capabilities(), own_limits()
     offered = found.memory_bytes
-    advice = "" if offered >= MEMORY_BYTES_MIN else "close other programs, or raise --memory"
+    advice = "" if offered >= USEFUL_BYTES_MIN else "close other programs, or raise --memory"
     detail = f"can contribute {format_size(offered)} and {found.cpus:g} CPUs, all used by default"
     yield Finding("memory", detail, advice)
     if limits.cpus is not None or limits.memory_bytes is not None:
@@ -182,7 +182,7 @@ def _undetected() -> Iterator[Finding]:
 
 def _device() -> Finding:
     try:
-        device = trio.run(choose_device, AUTO, local_capabilities().devices)
+        device = trio.run(choose_device, AUTO_DEVICE, local_capabilities().devices)
     except ResourceError as error:
         return Finding("device", str(error), "compute on the CPU: --device cpu")
     return Finding("device", f"computes on {device.title}")

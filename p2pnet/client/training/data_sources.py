@@ -20,7 +20,7 @@ from p2pnet.client.training.batches import as_array, table_of
 from p2pnet.client.training.language_data import Records, language_data, records_in
 from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
-from p2pnet.data.column_selection import ALL, ColumnsError
+from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
 from p2pnet.data.corpora import TEXT_PREFIX, is_text
 from p2pnet.data.corpus_files import Corpus, TextInMemory, corpus_of, names_text_column, open_corpus
 from p2pnet.data.datasets import JSON_SUFFIXES, is_local, read_reference
@@ -125,7 +125,7 @@ class TrainingData:
             self._open(ref)
         elif hub.is_name(self.ref):
             self._may_be_on_hub = True
-        elif (parsed := parse_reference(ref)).choice != ALL:
+        elif (parsed := parse_reference(ref)).choice != ALL_COLUMNS:
             raise UsageError(
                 f"{parsed.place} is not a file, so its columns are already chosen: leave out "
                 "--label and --columns, and select another file's columns after its name: "
@@ -548,9 +548,9 @@ def _raw(named: Reference, *, needs_labels: bool) -> Records | ImageFolder | Cor
         return ImageFolder(named.place, needs_labels=needs_labels)
     if names_text_column(named):
         return corpus_of(named)
-    if named.choice != ALL and plain_suffix(Path(named.place)) in JSON_SUFFIXES:
+    if named.choice != ALL_COLUMNS and plain_suffix(Path(named.place)) in JSON_SUFFIXES:
         raise UsageError(f"{named.place} is not a table: leave out --label and --columns")
-    if named.choice != ALL or not wiring.has("language data"):
+    if named.choice != ALL_COLUMNS or not wiring.has("language data"):
         return None
     return language_data().open_records(named)
 

@@ -49,7 +49,7 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 GRADIENTS_S = 5.0  # to fetch gradients after a step; after that, their host has probably failed
-STOP_S = 8.0  # to stop a job after Ctrl-C, which the blocking API awaits for `CANCEL_S`
+STOP_JOB_S = 8.0  # to stop a job after Ctrl-C, which the blocking API awaits for `CANCEL_S`
 
 
 class NetworkTrainer(NetworkBase):
@@ -177,7 +177,7 @@ class NetworkTrainer(NetworkBase):
             raise
         finally:
             try:
-                async with asyncio.timeout(STOP_S if is_interrupted else None):
+                async with asyncio.timeout(STOP_JOB_S if is_interrupted else None):
                     await self.stop_job()
             except asyncio.CancelledError:  # by a second Ctrl-C
                 notify(left_running)

@@ -135,7 +135,7 @@ STRAGGLER_PATIENCE = (
     1.0  # scales the wait for stragglers: their share of the work, times the time so far
 )
 ROUND_GRACE_S = 5.0
-STALL_S = 600.0  # without a micro-batch, or an answer
+ROUND_STALL_S = 600.0  # without a micro-batch, or an answer
 RESTARTS_MAX = 8  # of a peer in a round; otherwise it could pretend to make progress for ever
 NO_MAJORITY = "no majority of the peers has the same result"
 INVALID = "its update is invalid"
@@ -266,7 +266,7 @@ class Round:
         verified: while `me` is present, wait for its result instead of accepting a majority.
         patience: scales the wait for stragglers before `WrapUp`; None if they cannot end early.
         head_start_s: how long before `began` the peers may have started.
-        slow_s: what a slow machine needs for a micro-batch, which is added to `STALL_S`.
+        slow_s: what a slow machine needs for a micro-batch, which is added to `ROUND_STALL_S`.
     """
 
     shares: Mapping[str, int]
@@ -360,7 +360,7 @@ class Round:
         self._until = now + wait_s + ROUND_GRACE_S
 
     def _stalls_at(self, part: Contribution) -> float:
-        return part.progress_at + STALL_S + self.slow_s
+        return part.progress_at + ROUND_STALL_S + self.slow_s
 
     def _working(self) -> list[Contribution]:
         if self.phase is not Phase.TRAINING:
@@ -389,7 +389,7 @@ class Round:
         return [WrapUp(tuple(peer for peer, part in self.parts.items() if not part.update))]
 
     def _request_outer_step(self, peers: tuple[str, ...], now: float) -> list[Effect]:
-        self.phase, self.counted, self._until = Phase.OUTER_STEP, peers, now + STALL_S
+        self.phase, self.counted, self._until = Phase.OUTER_STEP, peers, now + ROUND_STALL_S
         self.began, self._wrap_up_at = now, math.inf
         self._votes.clear()
         return [RequestOuterStep(peers)]

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from p2pnet.features.hivemind.gateway_process import GatewayInfo
 
 # hivemind's names, without the 8-bit types that need an extra package.
-COMPRESSIONS = ("NONE", "FLOAT16", "MEANSTD_16BIT", "QUANTILE_8BIT", "UNIFORM_8BIT")
+COMPRESSION_NAMES = ("NONE", "FLOAT16", "MEANSTD_16BIT", "QUANTILE_8BIT", "UNIFORM_8BIT")
 
 
 @click.group(cls=CommandGroup)
@@ -50,7 +50,7 @@ def gateway() -> None:
 )  # fmt: skip
 @option("--nat", is_flag=True, help="Let hivemind probe for NAT, map ports and use relays.")
 @option(
-    "--compression", type=click.Choice(COMPRESSIONS, case_sensitive=False), default="NONE",
+    "--compression", type=click.Choice(COMPRESSION_NAMES, case_sensitive=False), default="NONE",
     show_default=True, help="Lossy tensor compression requested from clients, for slow links.",
 )  # fmt: skip
 @option(

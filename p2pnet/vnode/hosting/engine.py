@@ -11,7 +11,7 @@ from functools import partial
 
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph, GraphPart, allows
-from p2pnet.graph.draft import FORWARD, GRADIENTS, TRAIN
+from p2pnet.graph.draft import FORWARD_ONLY, GRADIENTS, TRAIN
 from p2pnet.graph.packed import training_graph
 from p2pnet.hops.frames import Request
 from p2pnet.hops.refusals import NOT_GRANTED, bad_request, raise_refusal
@@ -44,7 +44,7 @@ async def answer_part(
     """
     graph = hosted.net.graph
     part = graph.parts[request.part]
-    use = GRADIENTS if request.backward else FORWARD
+    use = GRADIENTS if request.backward else FORWARD_ONLY
     _check_part(graph, part, use, request.tensors)
     tensors = decode_all(request.tensors, payload)
     runner = await hosted.ready()
@@ -109,7 +109,7 @@ def _check_part(
     graph: CompiledGraph, part: GraphPart, use: str, tensors: Sequence[common_pb2.Tensor]
 ) -> None:
     _check_granted(graph, use)
-    refs = part.taken(backward=use != FORWARD)
+    refs = part.taken(backward=use != FORWARD_ONLY)
     if len(tensors) != len(refs):
         wanted = f"{len(refs)} tensors ({', '.join(refs[:16])})"
         raise bad_request(f"{part.name} takes {wanted}, not {len(tensors)}")

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from p2pnet import wiring
-from p2pnet.base.units import AUTO, CPU
+from p2pnet.base.units import AUTO_DEVICE, CPU
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.hops.peers import Peers
 from p2pnet.log.role import LogRole
@@ -54,7 +54,7 @@ class HostRole(Host, Role, LocalHost):
             release_file=node.directory / "release",
         )
         node.cleanup.callback(self.compute.close)
-        self.compute.compares_devices, self._node = config.device == AUTO, node
+        self.compute.compares_devices, self._node = config.device == AUTO_DEVICE, node
 
     def _gpu_dropped(self) -> None:
         async def announce() -> None:

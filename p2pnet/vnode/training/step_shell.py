@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-SETTLE_S = 3.0  # how long an inference request waits for a step
+STEP_END_S = 3.0  # how long an inference request waits for a step
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +196,7 @@ class TrainingVNodes(LoadedVNodes):
     async def settled(self, step: int) -> bool:
         core = self._core
         try:
-            async with asyncio.timeout(SETTLE_S):
+            async with asyncio.timeout(STEP_END_S):
                 while core.applied_step < max(core.decided_step, step):
                     if core.failed or self._closed:
                         break

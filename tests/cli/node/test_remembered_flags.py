@@ -98,7 +98,7 @@ def test_every_flag_is_either_remembered_or_for_one_run() -> None:
         for param in join_module.join.params
         if isinstance(param, click.Option) and not param.hidden
     }
-    assert keys - FOR_ONE_RUN == set(saved_flags.KEYS)
+    assert keys - FOR_ONE_RUN == set(saved_flags.SAVED_KEYS)
 
 
 def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path:
     assert f"--service {SERVICE}" in printed
     assert shown()["memory"] == ("1GiB", "remembered")
     (tmp_path / "identity").write_bytes(bytes(32))
-    assert tmp_path / saved_flags.NAME in find_owned_files(tmp_path), "`purge` deletes it"
+    assert tmp_path / saved_flags.FLAGS_FILE in find_owned_files(tmp_path), "`purge` deletes it"
 
 
 def test_flags_replace_remembered_ones_and_forget_drops_them(join: Join) -> None:
@@ -178,7 +178,7 @@ def test_peers_read_from_a_pipe_are_remembered_instead_of_the_pipe(join: Join) -
 def test_a_node_does_not_start_if_its_saved_restrictions_are_unreadable(
     join: Join, tmp_path: Path, content: str
 ) -> None:
-    (tmp_path / saved_flags.NAME).write_text(content)
+    (tmp_path / saved_flags.FLAGS_FILE).write_text(content)
     with pytest.raises(P2PNetError, match="together with --forget all"):
         join()
     join("--forget", "all")

@@ -29,7 +29,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array, Buffer, encode, encode_all
 from p2pnet.v1 import common_pb2, control_pb2, vnode_pb2
 from p2pnet.vnode.layers.components import init_seed
-from p2pnet.vnode.training.step_shell import SETTLE_S
+from p2pnet.vnode.training.step_shell import STEP_END_S
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -490,7 +490,7 @@ async def test_slow_step_never_exposes_older_weights(
 
     async def slowly(self: InlineCompute, fn: Callable[..., Any], *args: Any) -> Any:
         if getattr(fn, "__name__", "") == "do_apply":
-            await asyncio.sleep(2 * SETTLE_S)
+            await asyncio.sleep(2 * STEP_END_S)
         return await real(self, fn, *args)
 
     monkeypatch.setattr(InlineCompute, "run", slowly)

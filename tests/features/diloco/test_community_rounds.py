@@ -26,7 +26,7 @@ from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.features.demo.faults import Faults
 from p2pnet.features.diloco.community import coordinator, notices, timed_round, verification_queue
 from p2pnet.features.diloco.community.polls import Polls
-from p2pnet.features.diloco.rounds import STALL_S
+from p2pnet.features.diloco.rounds import ROUND_STALL_S
 from p2pnet.features.diloco.timings import POLL_LEASE_S
 from p2pnet.features.diloco.worker import DilocoWorker
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY
@@ -352,7 +352,7 @@ async def test_a_majority_that_does_not_deliver_stops_nothing(
     async with community(tmp_path, "a", "xy") as swarm:
         for node in (swarm["x"], swarm["y"]):
             tamper(monkeypatch, node, lambda *call, node=node: fault(node, *call))
-        async with asyncio.timeout(STALL_S / 3):
+        async with asyncio.timeout(ROUND_STALL_S / 3):
             await assert_job_succeeds(swarm, await start_job(swarm))
         assert set(counted(swarm)) == {"a"}
         assert all(why in event["reason"] for event in swarm.emitted("left_out"))

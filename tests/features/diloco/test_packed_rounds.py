@@ -126,7 +126,7 @@ async def test_64_peers_train_a_batch_each(tmp_path: Path, committed: Rounds) ->
 async def test_slow_peer_contributes_the_steps_that_it_has_done(
     tmp_path: Path, committed: Rounds, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rounds, "STALL_S", 16.0)
+    monkeypatch.setattr(rounds, "ROUND_STALL_S", 16.0)
     async with FedSwarm(tmp_path, "ab") as swarm:
         await emulate_rounding(swarm)
         slow = swarm["b"].peer_id

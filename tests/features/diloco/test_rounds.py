@@ -13,7 +13,7 @@ from p2pnet.base.core import Tick
 from p2pnet.features.diloco.rounds import (
     NO_MAJORITY,
     ROUND_GRACE_S,
-    STALL_S,
+    ROUND_STALL_S,
     Commit,
     Effect,
     Failed,
@@ -114,13 +114,13 @@ def test_peer_that_returns_in_time_counts() -> None:
 
 def test_stalled_peer_is_left_out() -> None:
     core = three()
-    assert core.deadline() == STALL_S
+    assert core.deadline() == ROUND_STALL_S
     assert feed(core, 5, InnerProgress("a", 1), InnerProgress("b", 1)) == []
-    assert feed(core, STALL_S + 5, Tick()) == [GiveUp("has stalled")]
+    assert feed(core, ROUND_STALL_S + 5, Tick()) == [GiveUp("has stalled")]
 
 
 def test_slow_machine_gets_time_for_a_micro_batch() -> None:
-    assert Round({"a": 4}, 0.0, slow_s=900.0).deadline() == STALL_S + 900
+    assert Round({"a": 4}, 0.0, slow_s=900.0).deadline() == ROUND_STALL_S + 900
 
 
 def test_peer_cannot_pretend_progress_for_ever() -> None:
@@ -207,7 +207,7 @@ def test_a_tie_or_silence_commits_nothing() -> None:
         effects = feed(
             core, 11, OuterStepDone("x", b"false"), OuterStepDone("y", b"false"), *others
         )
-        effects += feed(core, 10 + STALL_S, Tick())
+        effects += feed(core, 10 + ROUND_STALL_S, Tick())
         assert effects == [GiveUp(NO_MAJORITY)]
 
 

@@ -316,7 +316,7 @@ class CommunityTraining(RoundStrategy):
         elif now >= current.due:
             self._give_up(current, "its outer step was not stored on another trusted node in time")
         else:
-            current.due = min(current.due, now + rounds.STALL_S + clock.slack_s)
+            current.due = min(current.due, now + rounds.ROUND_STALL_S + clock.slack_s)
 
     def _commit(self, current: OpenRound, reply: RoundReply) -> None:
         self._ended(current.clock, current.after)

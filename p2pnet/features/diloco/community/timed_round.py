@@ -10,7 +10,7 @@ import math
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 
-from p2pnet.features.diloco.rounds import ROUND_GRACE_S, STALL_S, Contribution
+from p2pnet.features.diloco.rounds import ROUND_GRACE_S, ROUND_STALL_S, Contribution
 
 SLOWDOWN_MAX = 16.0  # the most by which volunteers' usual time may exceed a trusted node's
 WRAP_UP, CLOSE, REPLAY = 1.25, 2.0, 3.0  # deadlines, as multiples of the usual time
@@ -31,7 +31,7 @@ class TimedRound:
         shares: each peer's samples per step.
         expected_s: the median peer's time, according to earlier rounds; 0 if unknown.
         slack_s: the time for one transfer of states or of an update.
-        slow_s: what a slow machine needs for a micro-batch, which is added to `STALL_S`.
+        slow_s: what a slow machine needs for a micro-batch, which is added to `ROUND_STALL_S`.
         trusted_s: what a trusted node would need for the median share, if none trains.
         planned_s: the time that the shares are sized for, if stragglers need not be waited for.
 
@@ -129,7 +129,7 @@ class TimedRound:
         return [] if is_set else [peer for peer in self.working if peer in self.trusted]
 
     def _stalls_at(self, peer: str) -> float:
-        return self.parts[peer].progress_at + STALL_S + self.slow_s
+        return self.parts[peer].progress_at + ROUND_STALL_S + self.slow_s
 
     def _set_clock(self, now: float) -> None:
         if self.usual_s == math.inf:

@@ -82,7 +82,7 @@ class CommunityVerification:
     def __init__(
         self, network: ControllerState, verifier: NodeVerifier, roster: Roster, rng: random.Random
     ) -> None:
-        referee_s = rounds.STALL_S + mode_of(network.graph).slow_step_s()
+        referee_s = rounds.ROUND_STALL_S + mode_of(network.graph).slow_step_s()
         self.queue = VerificationQueue(
             roster.trusted, rng, referee_s, roster.pool, self._replay_s, self._agrees
         )
@@ -305,7 +305,7 @@ class CommunityVerification:
             if not self.queue.is_busy(peer):
                 task = Task(updates[0], after, patience_s, is_trial=True, is_control=True)
                 task.verifiers = (peer,)
-                task.due[peer] = self._network.now + patience_s + rounds.STALL_S
+                task.due[peer] = self._network.now + patience_s + rounds.ROUND_STALL_S
                 self.queue.open(task)
 
     def penalize(self, ruling: Ruling) -> None:

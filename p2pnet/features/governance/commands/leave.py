@@ -15,9 +15,9 @@ from p2pnet.cli.node.leave import confirm, warn, yes_option
 from p2pnet.cli.options import data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError, ResourceError, UsageError
+from p2pnet.node.timings import DRAIN_WAIT_S
 from p2pnet.platforms.permissions import why_inaccessible
 
-STOP_S = 60.0  # a leaving node moves its VNodes away for up to 30 s
 EXIT_POLL_S = 0.2
 
 
@@ -73,7 +73,7 @@ def _stop_node(data_dir: Path) -> None:
     from p2pnet.base.waits import waiting
     from p2pnet.v1 import control_pb2
 
-    deadline, is_asked = time.monotonic() + STOP_S, False
+    deadline, is_asked = time.monotonic() + DRAIN_WAIT_S, False
     with waiting("the node to stop"):
         while _is_locked(data_dir):
             if time.monotonic() > deadline:
@@ -84,7 +84,7 @@ def _stop_node(data_dir: Path) -> None:
             if not is_asked:
                 # A node that is starting or stopping has no control socket.
                 with suppress(P2PNetError), query(data_dir) as client:
-                    client.run(client.session.ask_node(control_pb2.LeaveRequest()), STOP_S)
+                    client.run(client.session.ask_node(control_pb2.LeaveRequest()), DRAIN_WAIT_S)
                     is_asked = True
             time.sleep(EXIT_POLL_S)
 

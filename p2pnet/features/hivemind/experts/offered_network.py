@@ -26,7 +26,7 @@ from p2pnet.features.hivemind.experts.batching import BATCHES_MAX, BatchQueue
 from p2pnet.features.hivemind.experts.batching_shell import Batcher, Work
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot, experts_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import FORWARD, TRAIN
+from p2pnet.graph.draft import FORWARD_ONLY, TRAIN
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import common_pb2
 
@@ -231,7 +231,7 @@ class OfferedNetwork:
         Args:
             tensors: the inputs, then the gradients of the outputs.
         """
-        if expert.backward == FORWARD:
+        if expert.backward == FORWARD_ONLY:
             raise CallError(expert.refusal)
         _check_numbers(expert, expert.slots(backward=True), tensors)
         # Different experts may be the same part with another order of inputs.

@@ -35,7 +35,7 @@ from p2pnet.features.hivemind.experts.incoming_calls import (
 )
 from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot
-from p2pnet.graph.draft import DTYPE, FORWARD
+from p2pnet.graph.draft import DTYPE, FORWARD_ONLY
 from p2pnet.hops.tensors import Array
 
 logger = logging.getLogger(__name__)
@@ -189,7 +189,7 @@ class ConnectionHandler:
             more = ", …" if len(self.experts) > UIDS_LISTED else ""
             raise CallError(f"this gateway has no expert {uid[:200]!r}, only {some}{more}")
         network, expert = self.experts[uid]
-        if backward and expert.backward == FORWARD:
+        if backward and expert.backward == FORWARD_ONLY:
             raise CallError(expert.refusal)
         return network, expert
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from p2pnet.graph.adapters import ADAPTER_BATCH_MAX
 from p2pnet.graph.catalogue.components import HIVEMIND, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph, allows, is_whole, learns
-from p2pnet.graph.draft import FORWARD, GRADIENTS, NO_CALLS, TRAIN, TensorSpec
+from p2pnet.graph.draft import FORWARD_ONLY, GRADIENTS, NO_CALLS, TRAIN, TensorSpec
 
 # Expert uids
 #
@@ -83,7 +83,7 @@ class Expert:
     inputs: tuple[Slot, ...]
     outputs: tuple[Slot, ...]
     samples_max: int  # per call
-    backward: str  # TRAIN, GRADIENTS, or FORWARD if there is no backward
+    backward: str  # TRAIN, GRADIENTS, or FORWARD_ONLY if there is no backward
     refusal: str = ""  # the answer to a backward call if there is none
 
     def slots(self, backward: bool) -> tuple[Slot, ...]:
@@ -133,13 +133,13 @@ def _backward(graph: CompiledGraph, *, trainable: bool, part: bool) -> tuple[str
         return TRAIN, ""
     if part and allows(graph, GRADIENTS):
         return GRADIENTS, ""
-    if graph.experts == FORWARD:
-        return FORWARD, (
+    if graph.experts == FORWARD_ONLY:
+        return FORWARD_ONLY, (
             f"network {graph.name} allows only forward calls (`experts: forward`): call it under "
             "torch.no_grad(), or ask its owner to submit it with `experts: gradients` or "
             "`experts: train`"
         )
-    return FORWARD, (
+    return FORWARD_ONLY, (
         f"network {graph.name} gives gradients only for its parts (`experts: {graph.experts}`): "
         "call these one after the other, or ask its owner to submit it with `experts: train`"
     )

@@ -30,11 +30,11 @@ from p2pnet.platforms.processes import kill_group
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
-START_TIMEOUT_S = 30.0
+P2PD_START_S = 30.0
 ATTACH_TIMEOUT_S = 10.0
-STOP_TIMEOUT_S = 3.0
+P2PD_STOP_S = 3.0
 DEATH_S = 0.2  # between a lost connection and the exit of the process
-IDLE_S = 10  # p2pd exits when no gateway is attached for this long
+DETACHED_S = 10  # p2pd exits when no gateway is attached for this long
 LINES_KEPT = 20
 UNARY_BYTES_MAX = 4 << 20  # hivemind's own limit; larger calls are streamed
 
@@ -43,7 +43,7 @@ _FLAGS = (
     "-b=0",  # the gateway connects to the initial peers itself, to get the errors
     "-connManager=1",
     "-tls=1",
-    f"-idleTimeout={IDLE_S}s",
+    f"-idleTimeout={DETACHED_S}s",
     f"-persistentConnMaxMsgSize={UNARY_BYTES_MAX}",
 )
 # $0 is the folder of sockets. The exit code is p2pd's.
@@ -132,13 +132,13 @@ class GoDaemon:
         """Stops it within seconds, and removes its sockets."""
         if self.p2p is not None:
             await self.p2p.shutdown()  # disconnects, upon which p2pd exits
-            await asyncio.wait({self.ended}, timeout=STOP_TIMEOUT_S)
+            await asyncio.wait({self.ended}, timeout=P2PD_STOP_S)
         code = self._process.returncode
         if code is None or code < 0:  # p2pd hangs, or the `sh` was killed
             with contextlib.suppress(ProcessLookupError):
                 kill_group(self._process.pid)
         await self.ended
-        await asyncio.wait({self._reading}, timeout=STOP_TIMEOUT_S)
+        await asyncio.wait({self._reading}, timeout=P2PD_STOP_S)
         self._reading.cancel()
         shutil.rmtree(self._run_dir, ignore_errors=True)
 
@@ -146,7 +146,7 @@ class GoDaemon:
         ready = asyncio.create_task(self._ready.wait())
         try:
             await asyncio.wait(
-                {ready, self.ended}, timeout=START_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
+                {ready, self.ended}, timeout=P2PD_START_S, return_when=asyncio.FIRST_COMPLETED
             )
         finally:
             ready.cancel()
@@ -154,7 +154,7 @@ class GoDaemon:
             await self._reading
             raise DaemonError(daemon_errors.ended(self._lines, self.ended.result(), str(identity)))
         if not self._ready.is_set():
-            raise DaemonError(daemon_errors.silent(self._lines, START_TIMEOUT_S))
+            raise DaemonError(daemon_errors.silent(self._lines, P2PD_START_S))
         # By default hivemind's sockets are in /tmp, where a killed process would leave them.
         ours: Any = type("P2P", (P2P,), {"_UNIX_SOCKET_PREFIX": f"/unix{self._run_dir}/hivemind-"})
         try:

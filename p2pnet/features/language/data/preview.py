@@ -17,7 +17,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
 from p2pnet.data import hub as dataset_hub
 from p2pnet.data.arrays import Array
-from p2pnet.data.column_selection import ALL
+from p2pnet.data.column_selection import ALL_COLUMNS
 from p2pnet.data.corpora import TEXT_PREFIX, is_text
 from p2pnet.data.corpus_files import Corpus, corpus_of, names_text_column, open_corpus
 from p2pnet.data.datasets import is_local
@@ -118,7 +118,7 @@ def _open_files(ref: str) -> RecordSource | Corpus | None:
     named = with_files(parse_reference(ref))
     if names_text_column(named):
         return corpus_of(named)
-    if named.choice != ALL:
+    if named.choice != ALL_COLUMNS:
         raise UsageError(f"{ref}: choose one column, which has texts; for conversations, none")
     return open_records(named)
 

@@ -25,7 +25,7 @@ from p2pnet.features.language.import_export import files_of, prepare_files
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph, Optimizer
 from p2pnet.graph.compiler import changed, draft_of, from_json
-from p2pnet.graph.draft import FORWARD, TRAIN, Settings, least_version
+from p2pnet.graph.draft import FORWARD_ONLY, TRAIN, Settings, least_version
 from p2pnet.graph.spec import with_access
 from p2pnet.log.frozen import Pin, States, states_digest
 from p2pnet.records.access import ANYONE
@@ -67,7 +67,7 @@ def _optimizer(graph: CompiledGraph) -> Optimizer:
 
 
 def _settings(graph: CompiledGraph) -> Settings:
-    experts = FORWARD if graph.experts == TRAIN else graph.experts
+    experts = FORWARD_ONLY if graph.experts == TRAIN else graph.experts
     kept = {name: getattr(graph, name) for name in _KEPT}
     return Settings(trainable=False, experts=experts, **kept)
 

@@ -15,9 +15,9 @@ from p2pnet.base.backoff import Backoff
 from p2pnet.platforms.clocks import CPU_TIME_STEP_S
 
 # Of launches, between decisions: several of the scheduler's time slices, and of the clock's steps.
-WINDOW_S = max(0.06, 16 * CPU_TIME_STEP_S)
+MEASURE_WINDOW_S = max(0.06, 16 * CPU_TIME_STEP_S)
 RUNNING_MIN = 0.7  # the share of that time for which the caller must have a CPU
-RETRY_S, RETRY_MAX_S = 0.12, 2.0  # of launches, until more threads are tried again
+THREADS_RETRY_S, THREADS_RETRY_MAX_S = 0.12, 2.0  # of launches, until more threads are tried again
 
 
 class ThreadGovernor:
@@ -30,7 +30,7 @@ class ThreadGovernor:
     def __init__(self) -> None:
         self._halvings = 0
         self._wall_s = self._cpu_s = self._retry_in_s = 0.0
-        self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
+        self._backoff = Backoff(THREADS_RETRY_S, THREADS_RETRY_MAX_S)
 
     def threads(self, cores: int) -> int:
         """How many threads the next launch should use."""
@@ -40,7 +40,7 @@ class ThreadGovernor:
         """Records a launch's duration, and its caller's CPU time."""
         self._wall_s += wall_s
         self._cpu_s += cpu_s
-        if self._wall_s < WINDOW_S:
+        if self._wall_s < MEASURE_WINDOW_S:
             return
         self._retry_in_s -= self._wall_s
         if self._cpu_s < RUNNING_MIN * self._wall_s:
@@ -48,7 +48,7 @@ class ThreadGovernor:
                 self._halvings += 1
                 self._retry_in_s = self._backoff.failed()
         elif not self._halvings:
-            self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
+            self._backoff = Backoff(THREADS_RETRY_S, THREADS_RETRY_MAX_S)
         elif self._retry_in_s <= 0:
             self._halvings -= 1
         self._wall_s = self._cpu_s = 0.0

@@ -35,7 +35,7 @@ def test_threads_give_way_to_load_and_return_after_it(cores: int, free: int, wan
     assert set(launches(governor, cores, cores, 1)) == {cores}
     loaded = launches(governor, cores, free, 30)
     assert loaded[wanted] > 0.94 * loaded.total()
-    launches(governor, cores, cores, threads.RETRY_MAX_S + 0.5)
+    launches(governor, cores, cores, threads.THREADS_RETRY_MAX_S + 0.5)
     assert set(launches(governor, cores, cores, 1)) == {cores}
 
 
