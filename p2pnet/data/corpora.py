@@ -17,7 +17,7 @@ from p2pnet.errors import UsageError
 
 Array = np.ndarray[Any, np.dtype[Any]]
 
-TOKENS = 256
+BYTE_TOKENS = 256
 SORTED_MAX = 1024  # tokens
 _COLD = 1e-30  # lower temperatures count as 0
 LOGIT_GAP = 60.0  # tokens this far below the top logit have negligible probability

@@ -23,7 +23,7 @@ from p2pnet.v1 import gossip_pb2 as pb
 
 AXES = 4
 ROUND_TRIP_S_MAX = 10.0
-ERROR_MAX = 1.5
+UNCERTAINTY_MAX = 1.5
 _HEIGHT_MIN_S = 1e-5
 _ERROR_SHARE = 0.25  # c_e in the paper: the gain of the error estimate
 _MOVE_SHARE = 0.25  # c_c in the paper: the gain of the position update
@@ -46,7 +46,7 @@ class Coordinate:
 
     axes: tuple[float, ...] = (0.0,) * AXES
     height: float = _HEIGHT_MIN_S
-    error: float = ERROR_MAX
+    error: float = UNCERTAINTY_MAX
     hidden: int = 0
     relayed: int = 0
 
@@ -67,7 +67,7 @@ def read_coordinate(message: pb.Coordinate) -> Coordinate:
     within = all(abs(axis) <= ROUND_TRIP_S_MAX for axis in axes)  # False for NaN
     if len(axes) != AXES or not within:
         raise MalformedError("a coordinate has the wrong number of axes, or one out of range")
-    if not 0 <= message.height <= ROUND_TRIP_S_MAX or not 0 <= message.error <= ERROR_MAX:
+    if not 0 <= message.height <= ROUND_TRIP_S_MAX or not 0 <= message.error <= UNCERTAINTY_MAX:
         raise MalformedError("a coordinate's height or error is out of range")
     return Coordinate(axes, message.height, message.error)
 
@@ -112,7 +112,7 @@ class Coordinates:
         predicted_s = here.round_trip_s(there)
         sample_error = abs(predicted_s - round_trip_s) / round_trip_s
         share = _ERROR_SHARE * weight
-        error = min(ERROR_MAX, sample_error * share + here.error * (1 - share))
+        error = min(UNCERTAINTY_MAX, sample_error * share + here.error * (1 - share))
         force_s = _MOVE_SHARE * weight * (round_trip_s - predicted_s)
         force_s = max(-_MOVE_S_MAX, min(_MOVE_S_MAX, force_s))
         height, unit = here.height, self._away_from(there)

@@ -365,11 +365,11 @@ def recent(
 def context_of(graph: CompiledGraph) -> int:
     """A language model's context length in tokens; raises UsageError for other networks."""
     output = graph.tensor(graph.output).shape
-    known = output[-1:] == (corpora.TOKENS,) or graph.tokenizer
+    known = output[-1:] == (corpora.BYTE_TOKENS,) or graph.tokenizer
     if not reads_tokens(graph) or len(output) != 2 or output[0] != graph.part_tokens or not known:
         raise UsageError(
             f"network {graph.name} is not a language model over bytes: one has a single input of "
-            f"tokens, int64[context], and returns logits, float32[context, {corpora.TOKENS}]; "
+            f"tokens, int64[context], and returns logits, float32[context, {corpora.BYTE_TOKENS}]; "
             "others come from `p2pnet import`, to which --from-scratch gives random weights"
         )
     try:

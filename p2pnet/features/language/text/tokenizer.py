@@ -64,7 +64,7 @@ class Tokenizer(ABC):
     @cached_property
     def size(self) -> int:
         """The size of the vocabulary: the highest token id, plus 1."""
-        return corpora.TOKENS
+        return corpora.BYTE_TOKENS
 
     @cached_property
     def vocabulary_id(self) -> str:
@@ -190,7 +190,7 @@ class ByteTokenizer(Tokenizer):
         return bytes([token])
 
     def words(self) -> list[bytes]:
-        return [bytes([token]) for token in range(corpora.TOKENS)]
+        return [bytes([token]) for token in range(corpora.BYTE_TOKENS)]
 
     def decoder(self, *, begins: bool = False) -> Decoder:
         return corpora.Decoder()
