@@ -10,6 +10,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+)
 from job_swarm import FedSwarm, data, ended
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
@@ -128,6 +135,23 @@ async def test_a_release_is_signed_exported_and_verified(tmp_path: Path) -> None
         write_weights(file, weights)
         with pytest.raises(UsageError, match=f"is not the release small-7: .* {signed} was signed"):
             await club.eve.verify_release(file, club.charter)
+
+
+async def test_export_signs_with_the_release_key(tmp_path: Path) -> None:
+    key, file = ec.derive_private_key(7, ec.SECP256R1()), tmp_path / "model.safetensors"
+    private, public = tmp_path / "private.pem", tmp_path / "public.pem"
+    private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    half = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    public.write_bytes(half)
+    async with founded(tmp_path, threshold=1) as club:
+        await club.train()
+        await club.ann.propose(release=STEP, of="small", release_key=public)
+        release = await club.bob.network(club.charter)
+        with pytest.raises(UsageError, match="has no private key"):
+            await release.export(file, sign=public)
+        assert not file.exists()
+        await release.export(file, sign=private)
+    assert "dsseEnvelope" in (tmp_path / "model.safetensors.sig").read_text()
 
 
 async def test_governor_does_not_sign_a_misdescribed_release(tmp_path: Path) -> None:
