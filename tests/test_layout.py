@@ -30,6 +30,10 @@ def test_every_wired_implementation_exists(kind: str) -> None:
     assert None not in slot.values()
 
 
+def test_every_hook_exists() -> None:
+    assert all(wiring.has(hook) and wiring.load(hook) for hook in wiring.HOOKS)
+
+
 def test_missing_feature_is_left_out_and_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     row = {"here": "p2pnet.errors:UsageError", "gone": "p2pnet.features.deleted.module:Thing"}
     monkeypatch.setattr(wiring, "TABLE", {"example": row})
