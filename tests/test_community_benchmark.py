@@ -53,3 +53,22 @@ def test_simulated_volunteers_shorten_a_job() -> None:
     span = simulate(setup, rounds=4)
     speedup = span.steps * setup.batch * costs.sample_s / span.seconds
     assert 2 < speedup <= (setup.machines + 1) / 2
+
+
+@pytest.mark.parametrize(
+    "rounds",
+    [pytest.param(12, marks=pytest.mark.more), pytest.param(60, marks=pytest.mark.release)],
+)
+def test_twenty_cpus_do_not_slow_three_gpus_down(rounds: int) -> None:
+    from benchmarks.community.costs import Costs
+    from benchmarks.community.simulated import simulate
+    from benchmarks.community.swarm import Setup
+    from benchmarks.community.workload import llama
+
+    def speed(machines: int) -> float:
+        given = llama(16, 16, 1, 1), 8000, 4, Costs(0.0, 3.0, defaultdict(float), 0.0), 1
+        span = simulate(Setup(machines, *given, has_standing=True, speedups=[30] * 3), rounds, 6)
+        return span.steps / span.seconds
+
+    # Verifiers are drawn at random, so each run may be a round ahead or behind.
+    assert speed(23) >= speed(3) * (1 - 2 / rounds)

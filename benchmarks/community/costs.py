@@ -136,18 +136,20 @@ class Cpu:
 
     Args:
         cores: how many it has, or its share of one.
+        speedup: of inner steps, by a GPU.
 
     Attributes:
         busy_s: by kind of work, how long it would have occupied all cores.
     """
 
-    def __init__(self, world: World, cores: float) -> None:
+    def __init__(self, world: World, cores: float, speedup: float = 1.0) -> None:
         self.busy_s: Counter[str] = Counter()
-        self._world, self._cores = world, cores
+        self._world, self._cores, self.speedup = world, cores, speedup
         self._queue = SharedLink(world, _NS)
 
     def work(self, kind: str, seconds: float, done: Callable[[], None] = lambda: None) -> None:
         """Calls `done` after some work; see `Costs`."""
+        seconds /= self.speedup if kind == TRAINING else 1.0
         all_cores_s = seconds / (min(1.0, self._cores) if kind == TRAINING else self._cores)
         self.busy_s[kind] += all_cores_s  # type: ignore[assignment]
         ends_at = self._world.now + seconds

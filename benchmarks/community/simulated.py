@@ -36,10 +36,11 @@ class Span:
     events: Sequence[dict[str, Any]]
 
 
-def simulate(setup: Setup, rounds: int | None = None) -> Span:
+def simulate(setup: Setup, rounds: int | None = None, warmup: int = 0) -> Span:
     """Measures the whole job, or some rounds after the first commit of volunteers' updates.
 
-    From then on, commits lag equally far behind their rounds. Raises `processes.Failed`.
+    From then on, commits lag equally far behind their rounds. At least `warmup` rounds are skipped.
+    Raises `processes.Failed`.
     """
     swarm, began = Swarm(setup), time.process_time()
 
@@ -52,7 +53,8 @@ def simulate(setup: Setup, rounds: int | None = None) -> Span:
         return [len(counted) for counted in ended if counted][: max(0, len(commits()) - 1)]
 
     def is_warm() -> bool:
-        return bool(commits()) if rounds is None else max(updates(), default=0) > 1
+        has_volunteers = rounds is None or max(updates(), default=0) > 1
+        return has_volunteers and len(commits()) > warmup
 
     def is_over() -> bool:
         found = commits()

@@ -94,6 +94,7 @@ class Setup:
         is_scaled: a tiny model stands for that of `config`.
         has_standing: the first volunteers need not earn it.
         leaving: the share of the volunteers that are killed and replaced each hour.
+        speedups: of the first machines, which have GPUs. The very first is the trusted node.
     """
 
     machines: int
@@ -106,6 +107,7 @@ class Setup:
     has_standing: bool = False
     leaving: float = 0.0
     training_version: int | None = None
+    speedups: Sequence[float] = ()
 
 
 class Swarm:
@@ -252,9 +254,10 @@ class Swarm:
 
     def _add(self, machine: Machine) -> _Node:
         machine.limit_bandwidth(_UP, _DOWN)
-        cpu = self.meter.cpus[machine.peer_id] = Cpu(self.world, self.setup.cores)
+        speedup = next(iter(self.setup.speedups[len(self.nodes) :]), 1.0)
+        cpu = self.meter.cpus[machine.peer_id] = Cpu(self.world, self.setup.cores, speedup)
         node = _Node(machine, self, cpu)
-        flops = 6 * costs.parameters_of(self._graph) * self._graph.max_length  # of a sample
+        flops = speedup * 6 * costs.parameters_of(self._graph) * self._graph.max_length
         capabilities = Capabilities(
             cpus=1.0,
             memory_bytes=MEMORY_BYTES,

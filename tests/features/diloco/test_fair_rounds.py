@@ -30,7 +30,13 @@ from test_community_rounds import (
 from test_packed_rounds import data as tokens
 from test_packed_rounds import packed, slow_down
 
-from p2pnet.features.diloco.community import benches, notices, roster, verification_queue
+from p2pnet.features.diloco.community import (
+    benches,
+    notices,
+    roster,
+    trainer_slots,
+    verification_queue,
+)
 from p2pnet.features.diloco.community.benches import Benches
 from p2pnet.features.diloco.community.compatibility import Compatibility
 from p2pnet.features.diloco.community.referees import LIFTED_WITHIN_S, Penalty, Referees
@@ -279,6 +285,32 @@ def test_a_member_that_never_gets_ready_leaves_the_pool_if_most_are(
     assert core.pool() == [*"Txyz"]
     network.now = roster.LOADING_S
     assert core.pool() == [*pool]
+    core.fast = "Tx"
+    assert core.pool() == [*"Tx"]
+    core.by_peer["T"].ready = False  # fast volunteers must not be left to verify each other
+    assert "y" in core.pool()
+
+
+@pytest.mark.parametrize(
+    ("observed", "advertised", "cpus", "trainers", "verifiers"),
+    [
+        pytest.param((30, 30, 20), (30, 30, 30), 20, "Txy", "Txy", id="three GPUs"),
+        pytest.param((30, 1, 1), (30, 1, 1), 20, "T", "T", id="one GPU"),
+        pytest.param((30, 30, 1), (30, 1, 900), 20, "Txy", "Tx", id="claims make no verifier"),
+        pytest.param((1, 30, 30), (1, 30, 30), 20, "", "", id="no fast trusted node"),
+        pytest.param((0, 30, 30), (30, 30, 30), 20, "", "", id="it is not observed yet"),
+        pytest.param((30, 30, 30), (30, 30, 30), 100, "", "", id="enough CPUs"),
+        pytest.param((30, 1, 1), (1, 1, 1), 20, "", "", id="slow links"),
+    ],
+)
+def test_fast_machines_work_alone_if_one_is_trusted(
+    observed: Any, advertised: Any, cpus: int, trainers: str, verifiers: str
+) -> None:
+    others = dict.fromkeys(map(str, range(cpus)), 1.0)
+    speeds = (dict(zip("Txy", each, strict=True)) | others for each in (observed, advertised))
+    assert trainer_slots.fast_machines(next(speeds), next(speeds), "T", 1.0) == (
+        [*trainers], [*verifiers]
+    )  # fmt: skip
 
 
 async def job_on(

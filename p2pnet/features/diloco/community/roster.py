@@ -30,6 +30,7 @@ class Roster(Participants):
         rejected: why a peer's last update did not count.
         round: the number of the current round.
         bases: the newest start whose weights each peer says that it has.
+        fast: the only peers that verify, while a trusted one is ready; see `fast_machines`.
     """
 
     def __init__(self, network: ControllerState, standings: Standings) -> None:
@@ -39,6 +40,7 @@ class Roster(Participants):
         self.rejected: dict[str, str] = {}
         self.round = 0
         self.bases: dict[str, bytes] = {}
+        self.fast: Container[str] = ()
         self.builds = Compatibility(network.graph)
         self.referees = Referees()
         self._standings = standings
@@ -162,6 +164,8 @@ class Roster(Participants):
             for peer, each in workers.items()
             if not each.why and self.status(peer) in (TRUSTED, STANDING) and not self.rests(peer)
         ]
+        if any(peer in self.fast for peer in self.ready(self.trusted)):
+            pool = [peer for peer in pool if peer in self.fast]
         if 2 * sum(workers[peer].ready for peer in pool) <= len(pool):
             return pool
         return [peer for peer in pool if workers[peer].ready or self._ready_at[peer] > since]

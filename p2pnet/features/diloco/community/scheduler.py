@@ -25,6 +25,9 @@ UNSTABLE_JOB = (
     "trusted node train; stop it, and use a lower --lr"
 )
 RESERVE = "it waits for its turn, since more machines would not shorten the job"
+OUTPACED = (
+    "a few much faster machines end the job sooner alone, and only they can verify each other"
+)
 
 
 class Scheduler:
@@ -50,6 +53,7 @@ class Scheduler:
         )
         self._followers_max = 2 * TRAINERS_MAX
         self._rejected = 0.0
+        self._outpaced: frozenset[str] = frozenset()
 
     @property
     def overlaps(self) -> bool:
@@ -63,6 +67,7 @@ class Scheduler:
     def offer(self, peer: str) -> None:
         """Makes a peer a follower, if it can train and there is room."""
         has_room = len(self.followers) < self._followers_max or peer in self._roster.trusted
+        has_room &= peer not in self._outpaced or peer in self._roster.trusted
         if has_room and self._network.graph.training_version > 1 and self._can_train(peer):
             self.followers[peer] = None
 
@@ -70,6 +75,8 @@ class Scheduler:
         """Why a peer with standing is not asked to train; may be empty."""
         if self._verification.is_unstable and not self._rounds_alike(peer):
             return UNSTABLE_JOB
+        if peer in self._outpaced:
+            return OUTPACED
         is_full = len(self.followers) >= self._followers_max
         return RESERVE if is_full and peer not in self.followers else ""
 
@@ -105,13 +112,11 @@ class Scheduler:
             recent: a trainer must have one of these starts.
             round_s: how long the last round's inner loops were to take.
         """
-        roster, verification = self._roster, self._verification
-        able = [peer for peer in roster.by_peer if self._can_train(peer)]
+        roster = self._roster
+        able = self._without_outpaced([peer for peer in roster.by_peer if self._can_train(peer)])
         trusted = [peer for peer in able if peer in roster.trusted]
         volunteers = [peer for peer in able if peer not in roster.trusted]
-        replays = verification.terms[1] * statistics.fmean(
-            map(verification.rate, volunteers or [""])
-        )
+        replays = self._replays(volunteers)
         trainers = trainer_slots.average_trainers(len(trusted), len(volunteers), replays)
         link = [self._network.hosts.members.get(aggregator)]
         planner.adapt(times.conditions(len(able), trainers, link, has_aggregator=True))
@@ -133,7 +138,8 @@ class Scheduler:
         before = [peer for peer in self.followers if peer not in drawn]
         others = [peer for peer in volunteers if peer not in drawn]
         spare = trainer_slots.draw_followers(before, others, max(0, count - len(drawn)), self._rng)
-        self.followers, self._followers_max = dict.fromkeys((*trusted, *drawn, *spare)), count
+        self.followers = dict.fromkeys((*roster.ready(roster.trusted), *drawn, *spare))
+        self._followers_max = count
         speeds = trainer_slots.capped({peer: roster.speeds.get(peer, 0.0) for peer in drawn}, ())
         # A trainer that must first finish a replay does fewer steps, since smaller batches would
         # distort its speed. Only a round that waits for all steps gives it a smaller share.
@@ -142,6 +148,22 @@ class Scheduler:
             return plan
         shares = trainer_slots.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
         return self._planned(planner, after, shares, math.floor(trainers))
+
+    def _replays(self, volunteers: list[str]) -> float:
+        """How often one of their updates is replayed, on average."""
+        rates = map(self._verification.rate, volunteers or [""])
+        return self._verification.terms[1] * statistics.fmean(rates)
+
+    def _without_outpaced(self, able: list[str]) -> list[str]:
+        """Leaves out the slow machines, as trainers and as verifiers, if that gains much."""
+        roster, members = self._roster, self._network.hosts.members
+        observed = {peer: roster.speeds.get(peer, 0.0) for peer in able}
+        advertised = {p: m.gflops * m.workers if (m := members.get(p)) else 0.0 for p in able}
+        replays = self._replays([peer for peer in able if peer not in roster.trusted])
+        trainers, fast = trainer_slots.fast_machines(observed, advertised, roster.trusted, replays)
+        roster.fast = frozenset(fast)
+        self._outpaced = frozenset(able).difference(trainers or able)
+        return [peer for peer in able if peer not in self._outpaced]
 
     @property
     def trusted_speed(self) -> float:
@@ -155,9 +177,9 @@ class Scheduler:
         plan = planner.begin(after, speeds)
         if not (self.trusted_speed or any(peer in self._roster.trusted for peer in plan)):
             plan = planner.begin(after, {next(iter(speeds)): 1.0})  # to learn its speed
-        planner.note = (
-            UNSTABLE_JOB if self._verification.is_unstable else planner.note_for(candidates)
-        )
+        note = f"slow machines stay idle: {OUTPACED}" if self._outpaced else ""
+        note = UNSTABLE_JOB if self._verification.is_unstable else note
+        planner.note = note or planner.note_for(candidates)
         return plan
 
     def _free(self, peers: list[str], round_s: float) -> dict[str, float]:

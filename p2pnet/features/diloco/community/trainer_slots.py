@@ -7,10 +7,14 @@ import random
 import statistics
 from collections.abc import Container, Mapping, Sequence
 
+from p2pnet.features.diloco.assignments import TRAINERS_MAX
+
 NEWCOMERS_PER_TRUSTED = 2  # in one round
 NEWCOMER_SHARE = 0.5  # of the median, so that a trusted node repeats at most one share in all
 SHARE_MAX = 2.0  # times the median
 ROTATED = 1 / 8  # of the followers, in each round
+FAST_SHARE = 1 / 4  # of the fastest trusted node's speed, from which a machine counts as fast
+FAST_GAIN_MIN = 1.25  # for which it is worth drawing verifiers among fewer machines
 
 
 def draw_trainers(
@@ -52,6 +56,40 @@ def average_trainers(trusted: int, volunteers: int, replays: float) -> float:
     replays = min(replays, others) / others  # for each of them
     training = volunteers / (1 + replays * max(0, volunteers - 1))
     return training + trusted * max(0.0, 1 - replays * training)
+
+
+def throughput(speeds: Mapping[str, float], trusted: Container[str], replays: float) -> float:
+    """The samples per second that these machines train together; see `average_trainers`."""
+    count = sum(peer in trusted for peer in speeds)
+    trainers = min(TRAINERS_MAX, average_trainers(count, len(speeds) - count, replays))
+    return trainers * statistics.fmean(capped(speeds, ()).values())
+
+
+def fast_machines(
+    observed: Mapping[str, float],
+    advertised: Mapping[str, float],
+    trusted: Container[str],
+    replays: float,
+) -> tuple[list[str], list[str]]:
+    """The trainers and the verifiers, if a few fast machines outrun all together; else empty.
+
+    Among slow machines, a fast one's share is `capped`, or they could not verify it in time. Fast
+    is measured against a trusted node, so one is always among the verifiers. What a machine
+    advertises only lets it train, and so be observed.
+    """
+    leader = max(observed, key=lambda peer: observed[peer] * (peer in trusted), default="")
+    if leader not in trusted or not observed[leader]:
+        return [], []
+    fast, hopeful = (
+        [peer for peer in observed if speeds[peer] >= FAST_SHARE * speeds[leader]]
+        for speeds in (observed, advertised)
+    )
+    if 2 * len(hopeful) > len(observed):
+        return [], []  # most have similar processors, and differ by their links
+    alone = throughput({peer: observed[peer] for peer in fast}, trusted, replays)
+    if alone < FAST_GAIN_MIN * throughput(observed, trusted, replays):
+        return [], []
+    return list(dict.fromkeys((*fast, *hopeful))), fast
 
 
 def newcomers_max(trusted: int) -> int:
