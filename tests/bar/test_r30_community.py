@@ -96,6 +96,13 @@ def accepted_among_slow_machines(slow: float) -> tuple[float, float]:
     return counts.accepted / counts.false, bound + 3 * math.sqrt(bound * (1 - bound) / counts.false)
 
 
+@pytest.mark.parametrize(("has_fast_pool", "share"), [(True, 4 / 9), (False, 1.0)])
+def test_r30_accomplices_cannot_outrun_a_fast_pool(has_fast_pool: bool, share: float) -> None:
+    """Five of ten collude, and are far faster than the five trusted nodes."""
+    counts = Rounds(random.Random(SEED), 10, 1 / 2, ALL, 1, 1 / 2, has_fast_pool).attack(500)
+    assert counts.accepted / counts.false == pytest.approx(share, abs=0.07)  # 3 sigma
+
+
 @pytest.mark.more
 @pytest.mark.parametrize("slow", [0.18, 0.33])  # just few enough for two substitutes, and for three
 def test_r30_fast_accomplices_among_slow_machines(slow: float, figure: Figure) -> None:

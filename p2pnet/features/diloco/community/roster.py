@@ -30,7 +30,7 @@ class Roster(Participants):
         rejected: why a peer's last update did not count.
         round: the number of the current round.
         bases: the newest start whose weights each peer says that it has.
-        fast: the only peers that verify, while a trusted one is ready; see `fast_machines`.
+        fast: the verifiers of `fast_machines`.
     """
 
     def __init__(self, network: ControllerState, standings: Standings) -> None:
@@ -57,6 +57,11 @@ class Roster(Participants):
     def has_trials(self) -> bool:
         """Whether newcomers gain standing by trials, and not by updates that count."""
         return self._network.graph.training_version > 1
+
+    @property
+    def has_fast_pool(self) -> bool:
+        """Whether only `fast` peers verify, which needs a trusted one among them."""
+        return any(peer in self.fast for peer in self.ready(self.trusted))
 
     def restore_quarantines(self) -> None:
         """Adopts the log's verdicts, in case all trusted nodes that knew of them are gone."""
@@ -164,7 +169,7 @@ class Roster(Participants):
             for peer, each in workers.items()
             if not each.why and self.status(peer) in (TRUSTED, STANDING) and not self.rests(peer)
         ]
-        if any(peer in self.fast for peer in self.ready(self.trusted)):
+        if self.has_fast_pool:
             pool = [peer for peer in pool if peer in self.fast]
         if 2 * sum(workers[peer].ready for peer in pool) <= len(pool):
             return pool

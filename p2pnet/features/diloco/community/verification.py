@@ -131,9 +131,9 @@ class CommunityVerification:
         """
         roster, sampled, self._reproduced = self._roster, [], []
         overlaps = self._network.graph.training_version > 1
-        limit_s = (
-            OVERLAPPED_REPLAY_LIMIT if overlaps else REPLAY_LIMIT
-        ) * round_s + rounds.ROUND_GRACE_S
+        limit = OVERLAPPED_REPLAY_LIMIT if overlaps else REPLAY_LIMIT
+        # In a fast pool nobody is too slow, or still faster accomplices would replace the others.
+        limit_s = math.inf if roster.has_fast_pool else limit * round_s + rounds.ROUND_GRACE_S
         for update in updates:
             if update.peer in roster.trusted:
                 continue

@@ -74,7 +74,7 @@ class Rounds:
     """Rounds among `peers` with standing, of which five are trusted and a `share` collude.
 
     A share `slow` is honest but too slow to verify, which then includes the trusted nodes. Nobody
-    is silenced in that case.
+    is silenced in that case. For `has_fast_pool`, see `Roster`.
     """
 
     def __init__(
@@ -85,6 +85,7 @@ class Rounds:
         check: str,
         verifiers: int,
         slow: float = 0.0,
+        has_fast_pool: bool = False,
     ) -> None:
         self.counts = Counts()
         self._rng, self._all = rng, [str(number) for number in range(peers)]
@@ -106,6 +107,7 @@ class Rounds:
         roster = SimpleNamespace(
             trusted=self._trusted,
             pool=lambda: list(self._all),
+            has_fast_pool=has_fast_pool,
             ready=lambda _: ready,
             speeds=self._slow,
             groups={},
