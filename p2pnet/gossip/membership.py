@@ -137,7 +137,6 @@ class Membership:
         return effects
 
     def deadline(self) -> float:
-        """When the next `Tick` is due."""
         return self._due
 
     def check(self, *, full: bool = False) -> None:

@@ -85,7 +85,6 @@ class CommunityDatasets(DatasetService):
         self._were_trusted: set[tuple[str, str]] = set()  # (community, node), since the start
 
     def services(self) -> dict[str, Mapping[str, Method]]:
-        """The gRPC methods."""
         put = served(self._put_shard, timeout_s=transfer_s(PART_BYTES_MAX))
         return {"Data": {**super().services()["Data"], **put}}
 

@@ -54,7 +54,6 @@ class TraceRole(Role):
         self._bus = node.events
 
     def services(self) -> Services:
-        """The methods for the gRPC server."""
         return {"PNode": served(self._events), "Control": served(self._trace)}
 
     async def _trace(

@@ -55,7 +55,6 @@ class DilocoTraining(RoundStrategy):
         self._ahead_since = math.inf  # when peers were told to start the next round
 
     def round_status(self) -> orchestrator_pb2.RoundStatus | None:
-        """The current or last round; None if there was none."""
         if self._round is None:
             return None
         return round_status(self._round, self._plan, self._after, self._planner)
@@ -75,7 +74,6 @@ class DilocoTraining(RoundStrategy):
         return round_detail(self._open, self._planner)
 
     def deadline(self) -> float | None:
-        """When `tick` must be called next, while the network is ready."""
         now, retry_at = self._network.now, self.commits.retry_at
         times = [] if retry_at is None else [retry_at]
         if not self._wanted:
@@ -93,7 +91,6 @@ class DilocoTraining(RoundStrategy):
         return min(times, default=None)
 
     def tick(self) -> None:
-        """Does what is due; the network is ready."""
         self.commits.tick()
         network = self._network
         if network.job is None and self._job and self._planner.wraps_up and not self.commits.busy:

@@ -84,7 +84,6 @@ class DilocoWorker(RoundWorker):
         self._notice, self._noticed_at = common_pb2.Notice(), -math.inf
 
     async def close(self) -> None:
-        """Stops training."""
         self._alarm.stop()
         ended = list(self._communities.values())
         self.end_all()
@@ -103,7 +102,6 @@ class DilocoWorker(RoundWorker):
         return notice
 
     def end_all(self) -> None:
-        """Cancels all work in progress. Later requests start it again."""
         for network_id in list(self._networks):
             self._end(network_id)
 

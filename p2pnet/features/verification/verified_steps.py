@@ -50,14 +50,12 @@ class VerifiedSteps(StepVerifier):
         return self._core.disputed
 
     def begin_term(self) -> None:
-        """Resets to the last commit."""
         self._to_compare = None
         self._core.begin_term(self._network.committed_step)
 
     def reported(
         self, host: str, vnodes: tuple[str, ...], report: orchestrator_pb2.ReportRequest
     ) -> Reported | None:
-        """Reads the signed statement in a host's report; None if it is stale or invalid."""
         network, assignment, step = self._network, self._network.assignment, int(report.id.step)
         if report.id.attempt != assignment.number:
             return None
@@ -90,7 +88,6 @@ class VerifiedSteps(StepVerifier):
     def complete(
         self, step: int, saved: int, *, is_last: bool
     ) -> Approved | ReplicaAssignment | None:
-        """Approves a step that all hosts have reported, or starts its verification."""
         network = self._network
         match self._core.complete(self._point(step), saved, is_last=is_last):
             case Approve() as found:
@@ -154,7 +151,6 @@ class VerifiedSteps(StepVerifier):
             network.out.append(m.CallHost(verifier, request, timeout_s))
 
     def compared(self, event: m.HostReplied | m.HostFailed) -> Approved | None:
-        """Takes a verifier's reply; approves the step once all replies agree."""
         request: vnode_pb2.CompareRequest = event.call.request
         network, by, step = self._network, event.call.host, int(request.step)
         if not network.ready or request.epoch != network.term:
@@ -175,14 +171,12 @@ class VerifiedSteps(StepVerifier):
     # Disputes
 
     def states_agree(self, snapshot: StoredSnapshot) -> None:
-        """Records that all replicas stored the same states."""
         point, replicas = self._point(snapshot.step), self._network.assignment.replicas
         self._apply_verdicts(
             snapshot.step, self._core.states_agree(point, snapshot.states, replicas)
         )
 
     def states_differ(self, step: int, states: StatesDiffer) -> None:
-        """Handles two replicas that stored different states after a step."""
         verdicts = self._core.states_differ(self._point(step), states.vnode, states.digests)
         self._dispute(step, verdicts, tuple(states.digests))
 

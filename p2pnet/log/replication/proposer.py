@@ -170,7 +170,6 @@ class Proposer:
         return None if self._done else self._deadline
 
     def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
         assert all(replica in self._replicas for replica in (*self._yes, *self._no))
         assert not any(replica in self._no for replica in self._yes)
         assert self._rounds <= self._rounds_max

@@ -157,7 +157,6 @@ class LogReader:
         return self._round_ends if self._grace is None else min(self._grace, self._round_ends)
 
     def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
         assert self._rounds_left >= 0
         assert not any(replica in self._complete for replica in self._asked)
 

@@ -153,7 +153,6 @@ class LogReplica:
         return None
 
     def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
         for log in self._logs.values():
             assert (log.accepted is None) == (log.entry is None)
             if log.accepted is not None:

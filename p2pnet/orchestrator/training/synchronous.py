@@ -43,7 +43,6 @@ class SynchronousTraining(TrainingStrategy):
 
     @property
     def step(self) -> int:
-        """The last decided step."""
         return self._ledger.decided
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
@@ -87,18 +86,15 @@ class SynchronousTraining(TrainingStrategy):
             network.send_to_feeder(orchestrator_pb2.TrainEvent(working=orchestrator_pb2.Working()))
 
     def deadline(self) -> float | None:
-        """When `tick` must be called next."""
         times = self._ledger.deadline(), self.commits.retry_at, self._snapshot_again_at
         return min((at for at in times if at is not None), default=None)
 
     def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
         super().check()
         self._ledger.check()
         assert not self._network.ready or self._ledger.term == self._network.term
 
     def begin_term(self) -> None:
-        """Starts from the last commit."""
         self._rolls_back, self._snapshot_again_at = False, None
         self._balance = ShardBalance(self._network.assignment)
         if self._verifier is not None:

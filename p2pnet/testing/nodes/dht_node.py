@@ -93,7 +93,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
     # Events
 
     def feed(self, event: ev.Event) -> Sequence[ev.Effect]:
-        """Passes an event to the core and performs the resulting effects."""
         match event:
             case ev.RequestArrived(_, peer_id, message):
                 return self.handle_event(event, 12, peer_id.encode() + _digest(message))

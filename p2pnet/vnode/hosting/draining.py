@@ -88,7 +88,6 @@ class Draining(Drainer):
         return replace(drained, left=max(0, hosted - drained.moved))
 
     async def resume(self) -> None:
-        """Accepts VNodes and networks again."""
         async with self._one_at_a_time:
             self.host.accept_again()
             self.orchestrator.accept_again()

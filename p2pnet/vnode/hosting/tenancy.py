@@ -116,7 +116,6 @@ class Tenancy:
         return min((*times, *(at for at in waits if at is not None)), default=None)
 
     def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
         tenants = self.tenants()
         assert len(tenants) <= NETWORKS_MAX
         self.memory.check()

@@ -170,7 +170,6 @@ class BatchScheduler:
         return min([oldest.since + WAIT_MAX_S, *held])
 
     def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
         assert self._size_bytes == sum(one.size_bytes for one in self._waiting.values())
         assert len(self._waiting) <= REQUESTS_MAX
         assert self._size_bytes <= INPUT_BYTES_MAX or len(self._waiting) == 1

@@ -75,7 +75,6 @@ class CommunityTraining(RoundStrategy):
     # Status
 
     def round_status(self) -> orchestrator_pb2.RoundStatus | None:
-        """The current or last round; None if there was none."""
         last = self._chain.last
         return (
             None if last is None else round_status(last.clock, last.plan, last.after, last.planner)
@@ -123,7 +122,6 @@ class CommunityTraining(RoundStrategy):
         super().begin_term()
 
     def deadline(self) -> float | None:
-        """When `tick` must be called next, while the network is ready."""
         network, now = self._network, self._network.now
         times = [math.inf if self.commits.retry_at is None else self.commits.retry_at]
         if network.job is not None:
@@ -136,7 +134,6 @@ class CommunityTraining(RoundStrategy):
         return None if min(times) == math.inf else min(times)
 
     def tick(self) -> None:
-        """Does what is due; the network is ready."""
         self.commits.tick()
         self._roster.log_lifts()
         if self._network.job is None and self._job and not self.commits.busy:

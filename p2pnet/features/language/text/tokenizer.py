@@ -281,7 +281,6 @@ class PretrainedTokenizer(Tokenizer):
 
     @cached_property
     def size(self) -> int:
-        """The size of the vocabulary: the highest token id, plus 1."""
         return int(max(self._model.get_vocab().values(), default=-1)) + 1
 
     @cached_property
