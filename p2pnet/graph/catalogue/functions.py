@@ -17,6 +17,7 @@ import math
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.shapes import (
@@ -202,9 +203,14 @@ def unpack_constant(data: str, values: int) -> bytes:
     return found
 
 
+@lru_cache(maxsize=256)
+def _check_constant(data: str, values: int) -> None:
+    unpack_constant(data, values)
+
+
 def constant_shape(config: Config, inputs: Shapes) -> Shape:
     shape = as_shape(config["shape"])
     if 4 * math.prod(shape) > CONSTANT_BYTES_MAX:
         raise ShapeError(f"a constant of at most {CONSTANT_BYTES_MAX >> 20} MiB: make it an input")
-    unpack_constant(str(config["data"]), math.prod(shape))  # raises if it is invalid
+    _check_constant(str(config["data"]), math.prod(shape))
     return shape
