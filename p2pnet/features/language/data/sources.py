@@ -39,6 +39,7 @@ from p2pnet.data.stored_records import SAMPLE_BYTES, records_info, records_sourc
 from p2pnet.data.token_cache import file_identity
 from p2pnet.errors import ForgedError, ResourceError, UsageError
 from p2pnet.features.language.data.messages import SkippedError
+from p2pnet.features.language.data.prompts import parse_prompt
 from p2pnet.features.language.data.records import CONTEXT_KEYS, NEEDED_KEYS, parse_record
 from p2pnet.features.language.data.report import Place
 from p2pnet.features.language.data.rows import (
@@ -111,7 +112,11 @@ def _check(row: Row, ignored: Collection[str] = ()) -> None:
         with suppress(SkippedError):
             parse_record(row.text, ignored)
     except UsageError as error:
-        raise UsageError(f"{row.place}: {error}") from None
+        try:
+            with suppress(SkippedError):
+                parse_prompt(row.text)  # for a reward, the answer may be a number or absent
+        except UsageError:
+            raise UsageError(f"{row.place}: {error}") from None
 
 
 def _write(file: IO[bytes], value: Any) -> None:

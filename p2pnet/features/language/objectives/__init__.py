@@ -1,0 +1,1 @@
+"""Objectives other than next-token prediction: DPO, and GRPO with its rewards."""
