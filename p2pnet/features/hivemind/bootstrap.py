@@ -19,6 +19,7 @@ from p2pnet.base import clock
 from p2pnet.bootstrap.introduction import OpenIntroduction, choose, key_of
 from p2pnet.bootstrap.sources import HivemindSource
 from p2pnet.errors import UnreachableError
+from p2pnet.platforms.processes import OWN_GROUP
 
 SWARM_LOOKUP_S = 60.0  # mostly for loading hivemind from a slow disk
 SAID = "p2pnet: "  # begins the process's error message
@@ -57,7 +58,7 @@ async def _ask(way: HivemindSource) -> list[bytes]:
                 capture_stdout=True,
                 capture_stderr=True,
                 check=False,
-                start_new_session=True,  # Ctrl-C must reach only the node, which ends this process
+                **OWN_GROUP,  # Ctrl-C must reach only the node, which ends this process
             )
     except trio.TooSlowError:
         raise UnreachableError(
