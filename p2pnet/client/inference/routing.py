@@ -197,6 +197,7 @@ class InferenceRouter:
         self._moved: dict[str, Place] = {}  # from redirects, which may be newer than the DHT
         self._served: list[_Route] = []  # one for each peer that serves the whole network
         self._looked_at = -math.inf  # when `_served` was last refreshed
+        self._after_step = 0
         self._chooser = LoadBalancer(os.urandom(1)[0])
         self._long = asyncio.Semaphore(LONG_AT_ONCE)
         self._slow_s = max(OUTPUT_TIMEOUT_S, graph.slow_step_s)
@@ -206,6 +207,10 @@ class InferenceRouter:
             for node, slot in graph.consumers(name)
             if not graph.takes_target(node)
         )
+
+    def require_step(self, step: int) -> None:
+        """Makes `step` the least `after_step` of all later requests."""
+        self._after_step = step
 
     async def try_once(
         self, inputs: Mapping[str, Array], part: TokenChunk | None = None, *, after_step: int = 0
@@ -221,6 +226,7 @@ class InferenceRouter:
             RefusedError: a host refused the inputs permanently.
             UsageError: the local node has stopped.
         """
+        after_step = max(after_step, self._after_step)
         try:
             routes = self._only or await self._allowed_routes()
             if part is not None:

@@ -1,0 +1,84 @@
+"""Scores a model's greedy replies with a reward, for `evaluate --reward` and for validation."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import NamedTuple
+
+from p2pnet.base.tasks import all_of
+from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.client.session import Session
+from p2pnet.data.arrays import Array
+from p2pnet.errors import UsageError
+from p2pnet.features.language.data.prompts import prompts_of
+from p2pnet.features.language.generation.generator import LENGTH, TextGenerator
+from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.import_export import tokenizer_of
+from p2pnet.features.language.objectives.rewards import parse_reward
+from p2pnet.v1 import log_pb2
+
+
+class RewardScore(NamedTuple):
+    """The result of `score_replies`.
+
+    Attributes:
+        score: `loss` is 1 less the mean reward, and `correct` counts the replies with reward 1.
+        reward, reply_length: means.
+        cut_off: the share of replies that reached the limit.
+    """
+
+    score: log_pb2.JobScore
+    reward: float
+    reply_length: float
+    cut_off: float
+
+
+async def score_replies(
+    session: Session,
+    terms: log_pb2.Objective,
+    router: InferenceRouter,
+    x: Array,
+    y: Array,
+    step: int,
+    progress: Callable[[int, int], object] = lambda done, total: None,
+) -> RewardScore:
+    """Has the hosts reply to the samples of a `PromptEncoder`, with the weights after `step`.
+
+    Raises:
+        UsageError: there are no samples, or they do not fit the network or the reward.
+        RemoteError: the hosts do not answer.
+    """
+    if not (count := len(y)):
+        raise UsageError("there is no data to evaluate on")
+    reward, sampling = (
+        parse_reward(terms.reward),
+        Sampling(tokens=terms.reply_tokens, temperature=0),
+    )
+    tokenizer = await tokenizer_of(session, router.graph)
+    generator = TextGenerator(router, tokenizer, together=True)
+    router.require_step(step)
+    rows, results = iter(range(count)), list[tuple[float, int, bool]]()
+
+    async def answer_rows() -> None:
+        for row in rows:
+            ((prompt, answer),) = prompts_of(x[row : row + 1], y[row : row + 1])
+            if needed := reward.unmet_need(answer):
+                raise UsageError(
+                    f"the data was tokenized for another reward, and an answer is not {needed}: "
+                    "name its source instead"
+                )
+            pieces = [piece async for piece in generator.write(prompt, sampling)]
+            earned = await asyncio.to_thread(reward, "".join(each.text for each in pieces), answer)
+            results.append((earned, pieces[-1].tokens, pieces[-1].end == LENGTH))
+            progress(len(results), count)
+
+    progress(0, count)
+    await all_of(answer_rows() for _ in range(TEXTS_MAX))
+    # An exact sum does not depend on the order in which the replies ended.
+    mean, length, cut_off = (math.fsum(column) / count for column in zip(*results, strict=True))
+    correct = sum(earned == 1 for earned, _, _ in results)
+    score = log_pb2.JobScore(step=step, loss=1 - mean, correct=correct, answers=count)
+    return RewardScore(score, mean, length, cut_off)
