@@ -248,6 +248,13 @@ class CompiledGraph(Settings):
         """The context length: the longest sequence, whether in chunks or at once."""
         return self.context or self.part_tokens
 
+    @cached_property
+    def is_frozen_sequence_model(self) -> bool:
+        """Whether it has a context, and no weights that are trained except those of adapters."""
+        trained = (node for node in self.nodes if node.param_shapes and not node.tied)
+        types = {node.type for node in trained if not self.is_frozen(node.id)}
+        return self.context > 0 and (not self.trainable or types == {ADAPTER})
+
     def to_json(self) -> bytes:
         """The canonical form: sorted keys, no spaces, ASCII."""
         return self._json

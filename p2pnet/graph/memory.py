@@ -83,7 +83,7 @@ def lendable_bytes(graph: CompiledGraph, vnodes: Collection[str]) -> int:
 def uses_kernels(graph: CompiledGraph) -> bool:
     """Whether a CPU host with enough memory runs the network with JIT-compiled kernels."""
     is_quantized = graph.weights != "float32" and mode_of(graph).keeps_quantized
-    return is_quantized or (graph.context > 0 and not graph.trainable)
+    return is_quantized or graph.is_frozen_sequence_model
 
 
 def headroom_bytes(graph: CompiledGraph) -> int:

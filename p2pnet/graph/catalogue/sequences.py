@@ -117,6 +117,7 @@ def product_saved(config: Config, inputs: Shapes) -> int:
 
 
 BLOCK = 64  # keys that kernels process together; KV caches are a multiple of this
+HEAD_SIZE_MAX = 512  # the largest head that kernels compute, in registers
 GATE_LIMIT, GATE_STEEP = 7.0, 1.702  # of gpt-oss's activation, "clamped"
 DELTA_TOKENS = 64  # the chunk size of a GatedDeltaNet
 DELTA_EPS = 1e-6  # the epsilon in its L2 normalization of keys

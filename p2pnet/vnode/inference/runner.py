@@ -45,13 +45,14 @@ class InferenceRunner:
         self.vnodes = tuple(vnode for vnode in graph.vnodes() if vnode in vnodes)
         self.stages = stages_of(graph, self.vnodes)
         self.device = device
+        self.step = 0  # the step of the current states
         self._components: dict[str, Component] = {}
         self._made = StagePlanner(graph)
         self._runs = tuple(map(self._made.of_stage, self.stages))
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
         # Created here, as the gRPC thread and a compute worker would otherwise race to do so.
-        frozen_sequences = graph.context and not graph.trainable and wiring.has("decoder")
+        frozen_sequences = graph.is_frozen_sequence_model and wiring.has("decoder")
         self._fast_decoder = self.decoder if frozen_sequences else None
         self.kernels = True
         self.cores = 1
@@ -112,7 +113,8 @@ class InferenceRunner:
     ) -> list[Array]:
         """Like `do_infer`, calling `compute` for each node with its inputs."""
         values = {self._op_of[node].sources[slot]: array for (node, slot), array in inputs.items()}
-        done = {} if self.graph.trainable else self._last_uses(nodes, outputs)
+        keeps_all = self.graph.trainable and not self._fast_decoder
+        done = {} if keeps_all else self._last_uses(nodes, outputs)
         for node in nodes:
             op = self._op_of[node]
             values[node] = compute(op, [values[source] for source in op.sources])

@@ -25,7 +25,10 @@ from p2pnet.features.language.generation.sampling import Sampler
 from p2pnet.features.language.inference import graph_capture
 from p2pnet.features.language.inference.graph_capture import Caches, CapturedGraph, Dispatch
 from p2pnet.features.language.kernels.threads import on_cores
+from p2pnet.graph.adapters import adapters_of
+from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.shapes import matrices
 from p2pnet.graph.compiled import BY_TOKEN
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array
@@ -65,17 +68,43 @@ class LanguageDecoder(Decoder):
         self._runner: InferenceRunner = weakref.proxy(runner)
         self._graph = runner.graph
         self._kernel_forwards: dict[str, KernelForward | None] = {}
+        self._adapters = _local_adapters(runner)
+        self._adapter_nodes = frozenset(self._adapters.values())
+        self._compiled_step: int | None = None  # whose adapter weights the kernels have copied
         # By query and input shapes: the captured graph, or else the bytes it needs (0: unknown).
         self._captured: dict[object, CapturedGraph | int] = {}
 
     def do_compile(self, vnode: str) -> None:
+        self._compiled_step = None
+        if not self._compiles_late:
+            self._compile(vnode)
+
+    @property
+    def _compiles_late(self) -> bool:
+        """Adapters change with each step, and training alone needs no kernels."""
+        return self._graph.is_frozen_sequence_model and bool(
+            self._graph.trainable or self._adapters
+        )
+
+    def _compile_current_step(self) -> None:
+        if self._compiles_late and self._compiled_step != (step := self._runner.step):
+            self.drop_captured()
+            for vnode in self._runner.vnodes:
+                self._compile(vnode)
+            self._compiled_step = step
+
+    def _compile(self, vnode: str) -> None:
         from p2pnet.features.language.layers.quantized_kernels import has_kernels
 
         component = self._runner.component(vnode)
         if component.kernels and has_kernels():
-            from p2pnet.features.language.inference.kernel_layers import kernel_forward
+            from p2pnet.features.language.inference.kernel_layers import kernel_forward, lora_pairs
 
-            self._kernel_forwards[vnode] = kernel_forward(component.module)
+            lora = []
+            if adapter := self._adapters.get(vnode):
+                sizes = list(matrices(self._graph.node(vnode).param_shapes).values())
+                lora = lora_pairs(self._runner.component(adapter).module, sizes)
+            self._kernel_forwards[vnode] = kernel_forward(component.module, lora)
 
     def parse_generation(self, request: vnode_pb2.ForwardRequest, tokens: int) -> HostGeneration:
         graph, params = self._graph, request.writing
@@ -217,8 +246,10 @@ class LanguageDecoder(Decoder):
 
         query = _Query(tuple(nodes), tuple(inputs), tuple(outputs), last, hidden)
         arrays = [np.require(array, requirements="W") for array in inputs.values()]
+        graph = self._graph
         with torch.no_grad(), np.errstate(all="ignore"), on_cores(self._runner.cores):
-            captures = self._runner.device == CPU and not self._graph.trainable
+            self._compile_current_step()
+            captures = self._runner.device == CPU and (self._compiles_late or not graph.trainable)
             if caches is not None and captures and arrays[0].shape[1:2] == (1,):
                 return self._decode(query, arrays, caches)
             return self._forward(graph_capture.run_eagerly, query, arrays, caches or {})
@@ -248,6 +279,8 @@ class LanguageDecoder(Decoder):
         self, do: Dispatch, query: _Query, inputs: Sequence[Array], caches: Caches
     ) -> list[Array]:
         def compute(op: Operation, inputs: list[Array]) -> Array:
+            if op.node in self._adapter_nodes and op.node not in query.outputs:
+                return inputs[0]  # a placeholder, which `_forward_node` drops
             is_end = op.node in (self._graph.head, self._graph.output)
             if is_end and query.last and self._graph.node(op.node).type in BY_TOKEN:
                 inputs = [_last_token(do, array) for array in inputs]
@@ -267,15 +300,32 @@ class LanguageDecoder(Decoder):
     ) -> Array:
         """Uses the kernels if they support these inputs, and else torch."""
         component = self._runner.component(op.vnode)
+        if adapter := self._adapters.get(op.node):
+            inputs = inputs[:-1]  # the kernels have its weights already
         if (forward := self._kernel_forwards.get(op.vnode)) is not None:
             tensors = [*map(to_tensor, inputs)]
             component.validator.check(tensors, entry=op.entry)
             with component.translating_errors(tensors):
                 if (output := forward(do, inputs, caches)) is not None:
                     return output
+        if adapter:
+            inputs.append(do(partial(self._runner.component(adapter).infer_arrays, 0), inputs[0]))
         if caches is None:
             return do(partial(component.infer_arrays, op.entry), *inputs)
         return do(partial(_infer_cached, component), *inputs, caches=caches)
+
+
+def _local_adapters(runner: InferenceRunner) -> dict[str, str]:
+    """The adapters whose weights go to the kernels instead of along an edge, by adapted node."""
+    graph, here = runner.graph, set(runner.vnodes)
+    return {
+        node: adapter.id
+        for node, adapter in adapters_of(graph).items()
+        if {node, adapter.id} <= here
+        and graph.consumers(adapter.id) == ((node, len(graph.node(node).inputs) - 1),)
+        and COMPONENTS[graph.node(node).type].adapted
+        and not runner.operation(adapter.id).codec
+    }
 
 
 def _infer_cached(component: InferenceComponent, *inputs: Array, caches: KVCacheBatch) -> Array:

@@ -15,10 +15,11 @@ import torch
 from torch import Tensor, nn
 
 from p2pnet.features.language.inference.graph_capture import Call, Dispatch, run_eagerly
-from p2pnet.features.language.kernels.attention import CACHE_FIELDS, HEAD_SIZE_MAX, Attention, Heads
+from p2pnet.features.language.kernels.attention import CACHE_FIELDS, Attention, Heads
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Elementwise, Gate, Norm, activation
-from p2pnet.features.language.kernels.launch import Plan, floats
+from p2pnet.features.language.kernels.launch import Operation, Plan, floats
+from p2pnet.features.language.kernels.lora import LoraProduct
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.features.language.layers.attention import Rope, RotaryAttention, frequencies
 from p2pnet.features.language.layers.feedforward import Experts, GatedMLP, Router
@@ -27,32 +28,43 @@ from p2pnet.features.language.layers.gated_delta_net import GatedDeltaNet
 from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.features.language.layers.quantized_kernels import KernelEmbedding, KernelLinear
 from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
+from p2pnet.graph.catalogue.sequences import HEAD_SIZE_MAX
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.attention import MultiheadAttention
+from p2pnet.vnode.layers.lora import Pair, Sizes, pairs
 from p2pnet.vnode.layers.modules import Add, Embedding, SoftCap
 
 # Computes a component from its inputs and caches, or returns None to fall back to torch. Which
 # calls it makes depends only on the inputs' shapes and dtypes.
 KernelForward = Callable[[Dispatch, Sequence[Array], KVCacheBatch | None], Array | None]
+Lora = Sequence[Pair]  # for each of some linear layers; empty without an adapter
 
 
-def kernel_forward(module: nn.Module) -> KernelForward | None:
-    """The kernel forward pass of a frozen module on the CPU; None if there is none."""
+def lora_pairs(adapter: nn.Module, sizes: Sizes) -> list[Pair]:
+    """The current matrices of an `Adapter`, for layers of these sizes."""
+    return [pair for pair in pairs(adapter(torch.empty(1)).detach().cpu(), sizes) if pair]
+
+
+def kernel_forward(module: nn.Module, lora: Lora = ()) -> KernelForward | None:
+    """The kernel forward pass of a frozen module on the CPU; None if there is none.
+
+    It copies `lora`. An adapter that comes as a further input instead needs torch.
+    """
     if isinstance(module, Add):
         return partial(_added, Elementwise(operator.add, 2))
     if isinstance(module, RotaryAttention | MultiheadAttention):
-        return _attention(module) if module.head_dim <= HEAD_SIZE_MAX else None
+        return _attention(module, lora) if module.head_dim <= HEAD_SIZE_MAX else None
     if isinstance(module, SharedKVAttention):
-        return _shared_attention(module) if module.head_dim <= HEAD_SIZE_MAX else None
+        return _shared_attention(module, lora) if module.head_dim <= HEAD_SIZE_MAX else None
     if isinstance(module, GatedDeltaNet) and max(module.sizes) <= HEAD_SIZE_MAX:
-        recur = _DeltaNet(module)
+        recur = _DeltaNet(module, lora)
         return _with_cache(1, lambda do, caches, x: do(recur, x, caches=caches))
     if isinstance(module, Experts):
         each = partial(_experts, {int(number): _calls(expert) for number, expert in module.items()})
         return lambda do, inputs, caches: do(each, *inputs)
     if isinstance(module, Embedding | KernelEmbedding):
         return partial(_logits, module)
-    if calls := _calls(module):  # a second input is an adapter, which needs torch
+    if calls := _calls(module, lora):
         return lambda do, inputs, caches: None if inputs[1:] else _run_chain(do, calls, inputs[0])
     return None
 
@@ -93,13 +105,13 @@ def _experts(experts: dict[int, list[Call]], x: Array, shares: Array) -> Array:
     return found
 
 
-def _calls(module: nn.Module) -> list[Call]:
+def _calls(module: nn.Module, lora: Lora = ()) -> list[Call]:
     """The chain of calls that computes a module; empty if it has no kernels."""
     match module:
         case Router():
             return [_linear(module), partial(_shares, module)]
         case KernelLinear() | nn.Linear():
-            return [_linear(module)]
+            return [_linear(module, lora)]
         case nn.RMSNorm(normalized_shape=[_], weight=Tensor() as weight, eps=float(eps)):
             return [Norm(eps, weight.numpy())]
         case nn.LayerNorm(normalized_shape=[_], weight=Tensor() as weight, bias=Tensor() as bias):
@@ -110,11 +122,11 @@ def _calls(module: nn.Module) -> list[Call]:
             return [activation("gelu_tanh" if module.approximate == "tanh" else "gelu")]
         case GatedMLP():
             gate = Gate(module.activation, module.hidden)
-            return [_fused(module), gate, _linear(module.down_proj)]
+            return [_fused(module, lora[:-1]), gate, _linear(module.down_proj, lora[-1:])]
         case KVProjection():
             keys = Norm(module.eps, module.k_norm.weight.numpy())
             values = Norm(module.eps, np.ones(module.head_dim, np.float32))
-            return [_fused(module), partial(_keys_and_values, module, keys, values)]
+            return [_fused(module, lora), partial(_keys_and_values, module, keys, values)]
         case SoftCap():
             return [partial(_capped, module.cap)]
     return []
@@ -138,30 +150,40 @@ def _shares(router: Router, scores: Array) -> Array:
     return router.shares(torch.from_numpy(scores).double()).float().numpy()  # see `_rope_table`
 
 
-def _linear(layer: nn.Module) -> Call:
+def _linear(layer: nn.Module, lora: Lora = ()) -> Call:
     if isinstance(layer, KernelLinear | KernelEmbedding):
-        return layer.on_arrays
+        # In float32, an adapter of rank 8 can have an eighth of the bytes that a decode step reads.
+        return _adapted(layer.on_arrays, [(a.half(), b.half()) for a, b in lora])
     assert isinstance(layer, nn.Linear)
-    return _plain(layer.weight, layer.bias)
+    return _plain(layer.weight, layer.bias, lora)
 
 
-def _plain(weight: Tensor, bias: Tensor | None) -> Call:
-    return PlainProduct(weight.numpy(), None if bias is None else bias.numpy())
+def _plain(weight: Tensor, bias: Tensor | None, lora: Lora = ()) -> Call:
+    return _adapted(PlainProduct(weight.numpy(), None if bias is None else bias.numpy()), lora)
 
 
-def _fused(module: Fusable) -> Call:
+def _adapted(base: Operation, lora: Lora) -> Call:
+    return LoraProduct(base, [(a.numpy(), b.numpy()) for a, b in lora]) if lora else base
+
+
+def _linears(layers: Sequence[nn.Module], lora: Lora) -> list[Call]:
+    return [_linear(layer, lora[at : at + 1]) for at, layer in enumerate(layers)]
+
+
+def _fused(module: Fusable, lora: Lora) -> Call:
     """The concatenated outputs of a module's fusable layers."""
     if module.joined is not None:
-        return _linear(module.joined)
-    each = [_linear(getattr(module, name)) for name in module.beside]
+        return _linear(module.joined, lora)
+    each = _linears([getattr(module, name) for name in module.beside], lora)
     return lambda x: np.concatenate([layer(x) for layer in each], axis=-1)
 
 
-def _attention(module: RotaryAttention | MultiheadAttention) -> KernelForward:
+def _attention(module: RotaryAttention | MultiheadAttention, lora: Lora) -> KernelForward:
     if isinstance(module, MultiheadAttention):
         heads = Heads(module.num_heads, module.num_heads, module.head_dim)
         attend = _CachedAttention(Attention(heads), None)
-        into, out = _plain(module.in_proj_weight, module.in_proj_bias), _linear(module.out_proj)
+        into = _plain(module.in_proj_weight, module.in_proj_bias, lora[:-1])
+        out = _linear(module.out_proj, lora[-1:])
     else:
         norms = [norm for norm in (module.q_norm, module.k_norm) if norm is not None]
         turned, eps = module.rope[0] if module.rope else 0, norms[0].eps if norms else None
@@ -170,12 +192,12 @@ def _attention(module: RotaryAttention | MultiheadAttention) -> KernelForward:
         attend = _CachedAttention(
             Attention(heads, [norm.weight.numpy() for norm in norms], sinks), module.rope
         )
-        into, out = _fused(module), _linear(module.o_proj)
+        into, out = _fused(module, lora[:-1]), _linear(module.o_proj, lora[-1:])
     return _with_cache(1, lambda do, caches, x: do(out, do(attend, do(into, x), caches=caches)))
 
 
-def _shared_attention(module: SharedKVAttention) -> KernelForward:
-    size, into, out = module.head_dim, _linear(module.q_proj), _linear(module.o_proj)
+def _shared_attention(module: SharedKVAttention, lora: Lora) -> KernelForward:
+    size, (into, out) = module.head_dim, _linears([module.q_proj, module.o_proj], lora)
     heads = Heads(*module.heads, size, module.window, size if module.rope else 0)
     attend = _CachedAttention(Attention(heads), module.rope)
     norm = Norm(module.eps, module.q_norm.weight.numpy() * size**0.5)  # undoes the kernel's scaling
@@ -235,9 +257,9 @@ _frequencies = lru_cache(maxsize=8)(partial(frequencies, nearest=True))
 class _DeltaNet:
     """The kernel forward pass of `GatedDeltaNet`, with the same cache layout."""
 
-    def __init__(self, module: GatedDeltaNet) -> None:
-        self._module, self._out = module, _linear(module.out_proj)
-        self._into = [_linear(layer) for layer in module.into]
+    def __init__(self, module: GatedDeltaNet, lora: Lora) -> None:
+        self._module = module
+        *self._into, self._out = _linears([*module.into, module.out_proj], lora)
         self._taps = np.ascontiguousarray(module.conv1d.weight.numpy()[:, 0].T)
         self._rule, self._silu = DeltaRule(*module.heads, *module.sizes), activation("silu")
         (self._norm,) = _calls(module.norm)

@@ -28,7 +28,6 @@ from p2pnet.features.language.kernels.launch import Plan, with_columns
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.hops.tensors import Array
 
-HEAD_SIZE_MAX = 512  # the largest head size; a head is computed in registers
 CACHE_FIELDS = 5  # the integers that describe a sequence's cache, see `Attention.plan`
 _QUERIES = 6  # computed at once
 _KEYS_ASSUMED = 256  # the keys per query that `Plan.work` assumes

@@ -130,6 +130,8 @@ class Value:
     def to(self, kind: Kind) -> Value:
         """Converts a signed integer to another width, or any value to F32."""
         builder = self.code.builder
+        if self.kind == kind:
+            return self
         if self.kind == F16 and self.code.cpu.is_old:
             bits = self.bits_as(I16).to(I32)  # sign-extended
             found = (bits << 13 & ~0x70000000).bits_as(F32) * 2.0**112

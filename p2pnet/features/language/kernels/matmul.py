@@ -28,6 +28,7 @@ from p2pnet.features.language.kernels.codegen import (
     I32,
     I64,
     Code,
+    Kind,
     Memory,
     Value,
     Variable,
@@ -362,13 +363,14 @@ def _words(layout: _Layout, weights: Memory, rows: int) -> Iterator[Value]:
 
 
 class PlainProduct(Operation):
-    """Multiplies by a float32 matrix [outputs, columns] without copying it, and adds a bias."""
+    """Multiplies by a float32 or float16 matrix [outputs, columns], uncopied, and adds a bias."""
 
     def __init__(self, matrix: Array, bias: Array | None = None) -> None:
-        self._outputs, self._columns = floats(matrix)
+        is_half = matrix.dtype == np.float16
+        self._outputs, self._columns = matrix.shape if is_half else floats(matrix)
         self._weights = np.ascontiguousarray(matrix), np.zeros(self._outputs, np.float32)
         self._weights[1][...] = 0 if bias is None else bias
-        self._kernel = compiled(_multiply_plain)
+        self._kernel = compiled(_multiply_plain, F16 if is_half else F32)
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         sizes = found.size // self._outputs, self._columns, self._outputs
@@ -376,16 +378,17 @@ class PlainProduct(Operation):
         return Plan(((self._kernel, (found, *inputs, *self._weights, *sizes)),), work)
 
 
-def _multiply_plain(code: Code) -> None:
+def _multiply_plain(code: Code, kind: Kind) -> None:
     """Here the lanes are columns. An incomplete tile repeats its last output."""
-    found, x, matrix, bias = code.arrays(F32, F32, F32, F32)
+    found, x, matrix, bias = code.arrays(F32, F32, kind, F32)
     rows, columns, outputs = code.arguments(3)
     width, sizes = (4, range(6, 0, -1)) if code.cpu.lanes == 16 else (2, range(2, 0, -1))
     for tile, row, size in _blocks(code, (outputs + (width - 1)) // width, rows, sizes):
         own = [(tile * width + offset).at_most(outputs - 1) for offset in range(width)]
         sums = [[Variable(code.value(0, F32).spread(LANES)) for _ in own] for _ in range(size)]
         for at, only in code.across(columns, LANES):
-            weights = [(matrix + (output * columns + at)).load(LANES, only) for output in own]
+            places = (matrix + (output * columns + at) for output in own)
+            weights = [place.load(LANES, only).to(F32) for place in places]
             following = matrix + ((tile + 1) * columns + at) * width
             for line in range(width):
                 (following + line * LANES).prefetch(far=True)
