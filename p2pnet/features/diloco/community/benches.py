@@ -27,7 +27,7 @@ class Bench:
     is_for_fault: bool = False
 
     def forgive(self, halvings: float) -> None:
-        """Lowers both counts."""
+        """Lowers the counts of faults and of interruptions."""
         self.faults *= 0.5**halvings
         self.interruptions *= 0.5**halvings
 
@@ -39,7 +39,7 @@ class Benches:
         self._by_group: dict[str, Bench] = {}
 
     def current(self, group: str, round_number: int) -> Bench | None:
-        """A group's bench, if it sits out this round."""
+        """A group's failures, if it must sit out this round for them."""
         bench = self._by_group.get(group)
         return bench if bench is not None and round_number <= bench.until_round else None
 

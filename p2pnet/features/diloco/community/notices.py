@@ -123,7 +123,7 @@ class Notices:
         return notice
 
     def rows(self) -> list[VolunteerStatus]:
-        """Every live peer's standing, the useful ones first, and the absent ones in quarantine."""
+        """The status of live peers, trainers first, and then of absent ones in quarantine."""
         rows = [self._row(peer, self._roster.status(peer)) for peer in self._roster.by_peer]
         order = TRUSTED, STANDING, NEWCOMER, QUARANTINED, SUSPENDED, NO_STANDING
         rows.sort(key=lambda row: (order.index(row.standing), row.peer_id))

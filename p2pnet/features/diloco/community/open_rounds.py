@@ -97,7 +97,7 @@ class OpenRound:
     # Collecting the updates
 
     def reported(self, peer: str, signed: common_pb2.Signed, unit: Unit, now: float) -> float:
-        """Takes a trainer's valid unit, and returns how long it took. Raises MalformedError."""
+        """Takes a trainer's valid update, and returns how long it took. Raises MalformedError."""
         update = result_of(signed, unit, peer, self.roster.groups.get(peer, ""))
         self.verification.check_build(update)
         self.updates[peer] = update
@@ -106,7 +106,7 @@ class OpenRound:
         return self._timed(peer, now)
 
     def inspected(self, signed: common_pb2.Signed, now: float, *, is_held: bool) -> None:
-        """Takes the aggregator's word on whether it has an update."""
+        """Handles the aggregator's report of whether it could download an update."""
         for peer in self.clock.unsure:
             if self.is_collecting and self.updates[peer].signed == signed:
                 self.clock.parts[peer].unsure = False

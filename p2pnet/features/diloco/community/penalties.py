@@ -111,7 +111,7 @@ class Penalties:
             self._network.quarantine(verdict)
 
     def _not_reproduced(self, result: Result, task: Task) -> None:
-        """Only a result that could have counted must cost the standing at once."""
+        """Penalizes an unreproduced result. Only one that could have counted costs the standing."""
         group = result.group
         self._verifier.reputation.doubt(result.peer)
         could_count = result is task.update or group in self._warned
@@ -123,7 +123,7 @@ class Penalties:
         keep_latest(self._warned, group, None, GROUPS_MAX)
 
     def _lift(self, penalties: Sequence[Penalty]) -> list[str]:
-        """Undoes penalties, and returns whose they were."""
+        """Lifts penalties, and returns the peers that had them."""
         for each in penalties:
             if self._standings.lift(each.peer) and each.had_standing:
                 self._standings.grant(each.peer, each.group)
@@ -140,6 +140,6 @@ class Penalties:
         return self.is_unstable and (result is not task.update or task in self._excused)
 
     def _is_committed(self, task: Task) -> bool:
-        """Whether a task's start is. Otherwise a false update may have made it unstable."""
+        """Whether a task's start is committed; if not, a false update may cause instability."""
         history, base = self._network.history, Unit.FromString(task.update.signed.payload).base
         return any(rounds.base_in(history, each) == base for each in history.commits.commits)

@@ -104,7 +104,7 @@ class Roster(Participants):
         self._follow_builds()
 
     def declares(self, peer: str, software: str) -> None:
-        """Takes the software of a peer that is ready."""
+        """Records the build that a ready peer declares."""
         kind = self.by_peer[peer].kind
         self.builds.declared[peer] = self.builds.build(software[:FINGERPRINT_CHARS_MAX], kind)
         if peer in self.trusted:
@@ -176,7 +176,7 @@ class Roster(Participants):
         return [peer for peer in pool if workers[peer].ready or self._ready_at[peer] > since]
 
     def bench(self, peer: str) -> Bench | None:
-        """A peer's bench, if it sits out the current round because its group has not delivered."""
+        """The failures of a peer's group, if it must sit out the current round for them."""
         return self._benches.current(self.groups.get(peer, ""), self.round)
 
     def rests(self, peer: str) -> bool:

@@ -150,7 +150,7 @@ class Scheduler:
         return self._planned(planner, after, shares, math.floor(trainers))
 
     def _replays(self, volunteers: list[str]) -> float:
-        """How often one of their updates is replayed, on average."""
+        """The average number of replays for an update of these peers."""
         rates = map(self._verification.rate, volunteers or [""])
         return self._verification.terms[1] * statistics.fmean(rates)
 
