@@ -91,6 +91,30 @@ def training_options(
 )  # fmt: skip
 @click.option("--name", "adapter_name", default="", metavar="NEW", help="The adapter's name.")
 @click.option(
+    "--objective", type=click.Choice(["dpo", "grpo"]),
+    help="Train an adapter in rounds on pairs of chosen and rejected answers (dpo), or on the "
+    "rewards of its own replies to prompts (grpo). Default: the data's next token.",
+)  # fmt: skip
+@click.option(
+    "--beta", type=FiniteFloat(0), show_default="0.1",
+    help="For dpo: a higher value keeps the model closer to the job's start.",
+)  # fmt: skip
+@click.option(
+    "--reward", multiple=True,
+    help="For grpo: how replies are scored, as in `number`; docs/objectives.md has all rewards.",
+)  # fmt: skip
+@click.option(
+    "--group-size", type=Integer(2), metavar="N", show_default="8",
+    help="For grpo: the replies to each prompt.",
+)  # fmt: skip
+@click.option(
+    "--temperature", type=FiniteFloat(0), show_default="1", help="For grpo: of the replies."
+)
+@click.option(
+    "--reply-length", type=Integer(1), metavar="TOKENS", show_default="256",
+    help="For grpo: the most tokens in a reply.",
+)  # fmt: skip
+@click.option(
     "--detach", is_flag=True,
     help="Run as a job that needs no client; `p2pnet jobs` shows its progress.",
 )  # fmt: skip
@@ -165,6 +189,7 @@ def train(
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.client.training.jobs import terms_of
     from p2pnet.graph.adapters import parse_adaptation
+    from p2pnet.graph.draft import PLANNED
 
     if validation_refs:
         options["validation"] = TrainingData(validation_refs, max_length=max_length, held_out=True)
@@ -197,6 +222,9 @@ def train(
         else:
             network = client.network(name)
         if adaptation is not None:
+            needs_rounds = options.get("objective") and adaptation.rounds is None
+            if needs_rounds and not client.run(client.session.policy()).community_id:
+                adaptation = replace(adaptation, rounds=PLANNED)  # which a community presets
             network = network.adapter(**asdict(adaptation))
             name = network.name
         if detach:

@@ -48,7 +48,7 @@ class TokenInfo:
     """What a dataset's description says about its tokens.
 
     Attributes:
-        tokenizer: identifies the vocabulary.
+        tokenizer: identifies the vocabulary. `_KIND` follows if they are an objective's samples.
         top: no token is greater.
         source: where the data came from.
     """

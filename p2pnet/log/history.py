@@ -62,7 +62,7 @@ from p2pnet.log.entries import (
 )
 from p2pnet.log.frozen import States, frozen_states, matches_pin, with_frozen
 from p2pnet.log.governed import why_not_closed, why_void
-from p2pnet.log.jobs import BY_PROGRAM, NO_TERMS, Job, open_job, void_job
+from p2pnet.log.jobs import BY_PROGRAM, DPO, NO_TERMS, Job, open_job, void_job
 from p2pnet.log.retained_commits import RetainedCommits, retention_of
 from p2pnet.log.trusted_nodes import why_untrusted
 from p2pnet.log.verdicts import last_unexpired_ms, unexpired
@@ -274,7 +274,9 @@ class History:
             signer, job = open_job(entry.job.terms, self.network_id)
             self.terms = self.terms.after(entry.job.terms)
             if job.HasField("begin"):
-                self.job = Job(signer, entry.job.terms, job.begin)
+                is_dpo = job.begin.objective.kind == DPO
+                reference = self.restorable.get(job.begin.after_step) if is_dpo else None
+                self.job = Job(signer, entry.job.terms, job.begin, reference=reference)
             elif job.run.steps:
                 end = log_pb2.JobEnd(state=BY_PROGRAM)
                 self.job = Job(signer, entry.job.terms, job.run, end)

@@ -18,10 +18,11 @@ from p2pnet.errors import ForgedError, MalformedError, NewerError, SpecError
 from p2pnet.graph.lr_schedule import Schedule
 from p2pnet.records.datasets import open_dataset
 from p2pnet.records.manifest import check_network_id
-from p2pnet.v1 import common_pb2, log_pb2
+from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
 JOB_ENDS = DONE, STOPPED, FAILED = ("done", "stopped", "failed")
 BY_PROGRAM = "fed by a program"  # placeholder end state of an open run: no node feeds it
+DPO, GRPO = OBJECTIVES = ("dpo", "grpo")  # the kinds of `Objective`
 STEPS_MAX = 2**53
 RETAINED_MAX = 16  # commits that a job may retain
 SCORES_KEPT = 1000
@@ -38,6 +39,7 @@ class Job:
         end: None while nodes are running it.
         scores: the most recent validation scores.
         best, last: the retained commits: the one with the best score, and the latest ones.
+        reference: the commit at its start, which DPO retains.
     """
 
     signer: str
@@ -47,6 +49,7 @@ class Job:
     scores: tuple[log_pb2.JobScore, ...] = ()
     best: tuple[float, log_pb2.Commit] | None = None
     last: tuple[log_pb2.Commit, ...] = ()
+    reference: log_pb2.Commit | None = None
 
     def scored(self, score: log_pb2.JobScore, commit: log_pb2.Commit | None) -> Job:
         """A copy with a new validation score for `commit`."""
@@ -58,6 +61,8 @@ class Job:
 
     def committed(self, commit: log_pb2.Commit) -> Job:
         """A copy with a new commit."""
+        if self.begin.objective.kind == DPO and commit.step == self.begin.after_step:
+            return replace(self, reference=commit)  # a network's first job may precede its commit
         is_over = not (self.end is None or self.is_run) or commit.step > self.last_step
         if not self.begin.keep_last or is_over:
             return self
@@ -66,7 +71,9 @@ class Job:
     def back_to(self, step: int) -> Job:
         """A copy without the commits after `step`, which were undone."""
         best = self.best if self.best is None or self.best[1].step <= step else None
-        return replace(self, best=best, last=tuple(c for c in self.last if c.step <= step))
+        last = tuple(commit for commit in self.last if commit.step <= step)
+        reference = self.reference if self.begin.after_step <= step else None
+        return replace(self, best=best, last=last, reference=reference)
 
     def follows_from(self, signed: common_pb2.Signed) -> bool:
         """Whether a statement started or ended this job, or is a score that it still records."""
@@ -87,7 +94,8 @@ class Job:
     def kept(self) -> tuple[log_pb2.Commit, ...]:
         """The commits that this job retains, the earliest first."""
         best = [self.best[1]] if self.best else []
-        found = {commit.step: commit for commit in (*self.last, *best)}
+        reference = [] if self.reference is None else [self.reference]
+        found = {commit.step: commit for commit in (*reference, *self.last, *best)}
         return tuple(found[step] for step in sorted(found))
 
     @property
@@ -98,6 +106,12 @@ class Job:
 def begun(terms: log_pb2.JobTerms) -> log_pb2.JobBegin:
     """The parameters of the job or run that a statement starts."""
     return terms.begin if terms.HasField("begin") else terms.run
+
+
+def add_rollouts(totals: pnode_pb2.RolloutTotals, part: pnode_pb2.RolloutTotals) -> None:
+    """Adds to the totals. Counts saturate, since a peer may have stated any."""
+    for field, value in part.ListFields():
+        setattr(totals, field.name, min(getattr(totals, field.name) + value, STEPS_MAX))
 
 
 def schedule_of(begin: log_pb2.JobBegin) -> Schedule:
@@ -243,6 +257,8 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
     is_validated = is_run or bool(begin.validation) == bool(begin.validate_every)
     if not is_validated or begin.keep_last > RETAINED_MAX:
         raise MalformedError("a job has invalid validation settings, or retains too many commits")
+    if begin.HasField("objective") and begin.objective.kind not in OBJECTIVES:
+        raise NewerError("a job's objective")
 
 
 def sign_job(

@@ -58,6 +58,7 @@ from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.v1 import log_pb2
 
 log = logging.getLogger(__name__)
 
@@ -107,6 +108,7 @@ class TrainingData:
         self.names = NAMELESS
         self.unread: ColumnsError | None = None
         self.files: tuple[str, ...] = ()
+        self._objective = log_pb2.Objective()
         self._title = self._given  # for messages
         self._held_out, self._may_be_on_hub = held_out, False
         self._raw: Records | _Mixture | ImageFolder | Corpus | None = None
@@ -160,6 +162,13 @@ class TrainingData:
             self._given, self.ref = hub.PREFIX + self._given, hub.PREFIX + self.ref
             self._is_stored = False
         self._may_be_on_hub = False
+
+    def read_for(self, objective: log_pb2.Objective) -> None:
+        """Makes its records the samples of this objective, from now on."""
+        if objective != self._objective:
+            self._objective, self._whole = objective, {}
+        for part, _ in self._parts or ():
+            part.read_for(objective)
 
     @property
     def parts(self) -> Sequence[tuple[TrainingData, float]]:
@@ -247,13 +256,21 @@ class TrainingData:
         if source is None:
             stored = await self._stored(session, graph)
             source = (await datasets.download(session, *stored))[:2]
+        is_tokenized = self._is_stored and isinstance(source, tuple) and samples_of(*source)
+        if (kind := self._objective.kind) and not (
+            is_tokenized or isinstance(source, Records | _Mixture)
+        ):
+            raise UsageError(
+                f"{self._title or 'the data'} has texts or arrays, but {kind} needs records: give "
+                "a .jsonl file or a list of dicts"
+            )
         if isinstance(source, tuple) and holds_text(str(source[0].dtype), source[0].shape[1:]):
             source = TextInMemory(self.ref, source[0], source[1][-1:])
         if isinstance(source, Corpus):
             tokens = await language_data().tokenize_corpus(session, graph, source, length)
             source = tokens.x, tokens.y
         elif not isinstance(source, tuple):
-            source = await source.samples(session, graph, length)
+            source = await source.samples(session, graph, length, self._objective)
         x, y = source[:2]
         by_share = self._share and slice(*(int(share * len(y)) for share in self._share))
         x, y = self._select(x, y, by_share or self._rows or slice(None))
@@ -276,7 +293,7 @@ class TrainingData:
         dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
         if holds_tokens(dataset.about):
             info = token_info(dataset.about)
-            await language_data().check_stored(session, graph, self.ref, info)
+            await language_data().check_stored(session, graph, self.ref, info, self._objective.kind)
             check_max_length(self.ref, info.totals.longest, self.max_length)
         return dataset, holders
 
@@ -351,7 +368,7 @@ class TrainingData:
         elif raw is not None:
             if graph is None:
                 raise _network_needed_error(self.ref)
-            self._use(await raw.samples(session, graph, 0))
+            self._use(await raw.samples(session, graph, 0, self._objective))
 
     def _use(self, samples: Samples) -> None:
         self.arrays, self.names, self._raw = (samples.x, samples.y), samples.names, None
@@ -425,6 +442,7 @@ class TrainingData:
             tokenizer = ""
             if samples_of(x, y) is not None:
                 tokenizer = await language_data().vocabulary_id(session, graph)
+                tokenizer += self._objective.kind and f"_{self._objective.kind}"
             return await datasets.register(
                 session, owner, name, x, y, self.ref, tokenizer=tokenizer
             )
@@ -491,8 +509,8 @@ class _Mixture:
             for ref, w in parts
         ]
 
-    async def samples(self, session: Session, graph: CompiledGraph, max_length: int) -> Samples:
-        """Like `Records.samples`."""
+    async def samples(self, session: Session, graph: CompiledGraph, *rules: object) -> Samples:
+        """Like `Records.samples`, but the parts know their own length and objective."""
         if not reads_tokens(graph):
             raise UsageError(
                 f"only a language model's data can be mixed or weighted, and {graph.name} is "

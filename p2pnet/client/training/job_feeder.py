@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from p2pnet import wiring
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import TaskSet
@@ -136,7 +137,8 @@ async def _feed(network: NetworkHandle, opened: OpenJob) -> log_pb2.JobEnd:
     driver = await strategy_of(await network.graph()).job_driver(network, terms)
     validate = None
     if terms.validation:
-        validate = partial(_validate, network, await fetch_job_data(network, terms.validation))
+        held_out = await fetch_job_data(network, terms.validation)
+        validate = partial(_validate, network, held_out, terms.objective)
     opened.waits("")
     losses = {int(score.step): score.loss for score in opened.job.scores}
     progress = RunProgress(terms, losses=losses)
@@ -155,7 +157,9 @@ async def _feed(network: NetworkHandle, opened: OpenJob) -> log_pb2.JobEnd:
     return log_pb2.JobEnd(state=STOPPED, detail=progress.stop_reason, model_digest=digest)
 
 
-async def _validate(network: NetworkHandle, data: Samples, step: int) -> log_pb2.JobScore:
+async def _validate(
+    network: NetworkHandle, data: Samples, objective: log_pb2.Objective, step: int
+) -> log_pb2.JobScore:
     """Scores a step. Raises BatchError if the hosts or the loss keep rejecting the data."""
     graph = await network.graph()
     router = InferenceRouter(network.session, network.info, graph)
@@ -166,9 +170,12 @@ async def _validate(network: NetworkHandle, data: Samples, step: int) -> log_pb2
             raise BatchError(str(error)) from None
     else:
         x, y = fit_job_data(graph, data, graph.micro_batches)
+    score: Callable[..., Awaitable[log_pb2.JobScore]] = evaluate
+    if objective.kind:
+        score = partial(wiring.load("objective validation"), network.session, objective)
     for _ in range(JOB_TRIES):
         try:
-            return await evaluate(router, x, y, step)
+            return await score(router, x, y, step)
         except (MalformedError, RefusedError) as error:
             reason = str(error)
     raise BatchError(f"every retry of the validation fails: {reason}")

@@ -9,10 +9,12 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, TypedDict, Unpack
 
+from p2pnet import wiring
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
+from p2pnet.client.connection import CALL_TIMEOUT_S
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of, describe
 from p2pnet.client.session import NetworkInfo, Session
@@ -30,7 +32,16 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
 from p2pnet.graph.training_mode import mode_of
-from p2pnet.log.jobs import BY_PROGRAM, RETAINED_MAX, STEPS_MAX, STOPPED, begun, sign_end, sign_job
+from p2pnet.log.jobs import (
+    BY_PROGRAM,
+    DPO,
+    RETAINED_MAX,
+    STEPS_MAX,
+    STOPPED,
+    begun,
+    sign_end,
+    sign_job,
+)
 from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_metrics import seconds_left
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
@@ -58,7 +69,18 @@ def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
     return steps_of(samples, batch_size, least)
 
 
-class TrainingOptions(TypedDict, total=False):
+class ObjectiveOptions(TypedDict, total=False):
+    """The keyword arguments that choose a language model's objective."""
+
+    objective: str | None
+    beta: float | None
+    reward: str | Sequence[str] | None
+    group_size: int | None
+    temperature: float | None
+    reply_length: int | None
+
+
+class TrainingOptions(ObjectiveOptions, total=False):
     """The keyword arguments that `AsyncNetwork.train` and `begin_job` share."""
 
     batch_size: int | None
@@ -118,7 +140,15 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
         )
     if (terms.validate_every or terms.stop_after) and not has_validation:
         raise UsageError("validate_every and stop_after need validation data")
+    given = {name: options.get(name) for name in ObjectiveOptions.__annotations__}
+    if given := {name: value for name, value in given.items() if value not in (None, ())}:
+        terms.objective.CopyFrom(wiring.load("objective terms")(given))
     return terms
+
+
+def begin_timeout_s(terms: log_pb2.JobBegin) -> float:
+    """How long `begin` may take. Scoring a reference has a deadline for each sample."""
+    return math.inf if terms.objective.kind == DPO and terms.validation else CALL_TIMEOUT_S
 
 
 async def begin(
@@ -146,9 +176,11 @@ async def begin(
         terms.batch_size = min(terms.batch_size, samples)
     if terms.validation and not terms.validate_every:
         terms.validate_every = in_epoch
+    if terms.objective.kind == DPO:
+        await wiring.load("objective reference")(session, network, status, terms)
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
     await warn_of_outdated_trainers(session, graph)
-    if access.in_community:
+    if access.in_community and not terms.HasField("objective"):
         warn_if_small(graph, terms, is_first=not status.HasField("job"))
     return int(terms.steps)
 

@@ -20,6 +20,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.v1 import log_pb2
 
 Fields = list[tuple[str, str]]
 """A sample for people to read: pairs of a label, such as a message's role, and a text."""
@@ -29,7 +30,9 @@ class Records(ABC):
     """Conversations and texts, which become samples only for a given model."""
 
     @abstractmethod
-    async def samples(self, session: Session, graph: CompiledGraph, max_length: int) -> Samples:
+    async def samples(
+        self, session: Session, graph: CompiledGraph, max_length: int, objective: log_pb2.Objective
+    ) -> Samples:
         """Returns whole samples of up to `max_length` tokens; for 0, windows of the input's length.
 
         Logs a warning with the totals, and with whatever was skipped or shortened.
@@ -76,10 +79,16 @@ class LanguageData(ABC):
         """Identifies what the network's tokens mean."""
 
     async def check_stored(
-        self, session: Session, graph: CompiledGraph, name: str, info: TokenInfo
+        self, session: Session, graph: CompiledGraph, name: str, info: TokenInfo, objective: str
     ) -> None:
         """Raises UsageError unless a network can take the tokens of the stored dataset `name`."""
-        if info.tokenizer != await self.vocabulary_id(session, graph):
+        tokenizer, _, made_for = info.tokenizer.partition("_")
+        if made_for != objective:
+            raise UsageError(
+                f"{name} was tokenized for {made_for or 'next-token prediction'}, not for "
+                f"{objective or 'next-token prediction'}: name its source instead"
+            )
+        if tokenizer != await self.vocabulary_id(session, graph):
             raise UsageError(
                 f"{name} was made by another tokenizer than that of {graph.name}: register its "
                 f"source again, with --model {graph.name}"

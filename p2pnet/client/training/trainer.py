@@ -38,10 +38,12 @@ from p2pnet.client.training.overlap import overlap_message, overlap_warning
 from p2pnet.client.training.runs import AttachedRun, ResumeFile, begin_or_resume_job, how_to_resume
 from p2pnet.client.training.step_queue import QueuedBatch
 from p2pnet.client.training.strategy import strategy_of
+from p2pnet.client.training_version import check_trusted_nodes
 from p2pnet.errors import CancelledByUs, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
+from p2pnet.log.jobs import GRPO
 from p2pnet.v1 import log_pb2
 
 T = TypeVar("T")
@@ -111,7 +113,7 @@ class NetworkTrainer(NetworkBase):
         graph = await self.graph()
         if batches is None:
             batches = await mix_references(self._network.session)
-        needs_job = strategy_of(graph).hosts_read_data
+        needs_job = strategy_of(graph).hosts_read_data or terms.HasField("objective")
         if needs_job or access_of(await self.status(), graph).restricts_data:
             callbacks = all_callbacks(callbacks, log, progress)
             return await self._train_by_job(batches, callbacks, terms, options, resume=resume)
@@ -155,7 +157,8 @@ class NetworkTrainer(NetworkBase):
         advice = how_to_resume(await network.graph(), terms, resume=resume)
         left_running = f"its job may still be running: `p2pnet stop {network.name}` ends it"
         try:
-            done = await with_timeout(begin_or_resume_job(network, terms, samples, notify))
+            begin = begin_or_resume_job(network, terms, samples, notify)
+            done = await with_timeout(begin, jobs.begin_timeout_s(terms))
         except asyncio.CancelledError:
             notify(left_running)
             raise
@@ -168,7 +171,7 @@ class NetworkTrainer(NetworkBase):
                 callbacks,
                 notify,
                 epochs_before=done,
-                sample_tokens=tokens,
+                sample_tokens=0.0 if terms.objective.kind == GRPO else tokens,
             )
         except asyncio.CancelledError:
             is_interrupted = True
@@ -195,12 +198,17 @@ class NetworkTrainer(NetworkBase):
     ) -> int:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
         await self._steps.finish()
+        if terms.HasField("objective"):
+            wiring.load("objective check")(await self.graph(), terms.objective)
+            await check_trusted_nodes(self._network.session, await self.graph())
         if batch_size is None:
             terms.batch_size = mode_of(await self.graph()).default_batch_size
         data = await self._data.open(data)
+        data.read_for(terms.objective)
         terms.dataset, samples = await self._data.upload(data)
         if validation is not None:
             validation = await self._data.open(validation, held_out=True)
+            validation.read_for(terms.objective)
             terms.validation, count = await self._data.upload(validation, held_out=True)
             if terms.validation == terms.dataset:
                 logger.warning(overlap_message(count, count))
@@ -230,6 +238,11 @@ class NetworkTrainer(NetworkBase):
             validate_every: the number of steps between validations; by default one epoch.
             keep: `best` (by validation loss) or `last:N`: commits that `weights(step)` can read.
             stop_after: early stopping, after this many validations without a lower loss.
+            objective: `dpo` or `grpo`, for a language model's adapter that trains in rounds.
+            beta: for DPO, how close the model stays to the job's start; by default 0.1.
+            reward: for GRPO, as for `p2pnet train --reward`; a list for a weighted sum.
+            group_size, temperature, reply_length: for GRPO, how many replies are sampled for each
+                prompt, at which temperature, and their most tokens; by default 8, 1 and 256.
 
         Raises:
             SpecError: the schedule is invalid.
@@ -243,7 +256,7 @@ class NetworkTrainer(NetworkBase):
         samples = await self._upload(terms, data, validation, options.get("batch_size"))
         ResumeFile(network).delete()
         begin = jobs.begin(network.session, network.info, network.owner(), terms, samples)
-        return await with_timeout(begin)
+        return await with_timeout(begin, jobs.begin_timeout_s(terms))
 
     async def job(self) -> dict[str, Any] | None:
         """Returns the last training job as `p2pnet jobs --json` prints it, or None."""

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 
+from p2pnet import wiring
 from p2pnet.base.keys import sha256, short
 from p2pnet.client import datasets
 from p2pnet.client.inspection.explain import entries_of
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import job_data
-from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.errors import ForgedError, NotFoundError, UsageError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assigned_samples import AssignedSamples
 from p2pnet.features.diloco.assignments import Assignment, assignment_of, samples_of
@@ -28,8 +29,9 @@ from p2pnet.features.diloco.shard_data import (
 )
 from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
-from p2pnet.log.jobs import TrainingTerms
+from p2pnet.log.jobs import Job, TrainingTerms
 from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2
+from p2pnet.vnode.training.objective import Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 OTHER_DATA = "no pseudo-gradient follows from this data, so the network was trained on other data"
@@ -41,7 +43,7 @@ class RoundReplayer(Replayer):
     async def read_commits(self) -> list[Commit]:
         commits: list[Commit] = []
         # By step, then by `rounds.base_in`: the terms and the job of a round after that step.
-        self._bases: dict[int, dict[bytes, tuple[TrainingTerms, log_pb2.JobBegin]]] = {}
+        self._bases: dict[int, dict[bytes, tuple[TrainingTerms, Job]]] = {}
         history = History(self.network.network_id)
         for signed in await entries_of(self.session, self.network):
             history.add(signed)
@@ -54,11 +56,12 @@ class RoundReplayer(Replayer):
                 self._bases[step] = {}
             if history.job is not None:
                 base = rounds.base_in(history, last)
-                self._bases[step][base] = history.terms, history.job.begin
+                self._bases[step][base] = history.terms, history.job
         return commits
 
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
-        self._data = await self.run.data.samples(await job_data(self.run.data, self.run.batches))
+        self._source = await self.run.data.open(await job_data(self.run.data, self.run.batches))
+        self._job: Job | None = None  # of the last round that was replayed
         self._inner_loop = InnerLoop(self.compute)
 
         async def load(runner: StageRunner, vnodes: Sequence[str]) -> None:
@@ -81,9 +84,13 @@ class RoundReplayer(Replayer):
                 self._skipped[peer] = None
                 continue
             terms, job = bases[unit.base]
-            start = RoundStart(self.graph, before.step, states, terms)
+            if self._job is None or self._job.signed != job.signed:
+                self._source.read_for(job.begin.objective)
+                self._data = await self.run.data.samples(self._source)
+                self._job, self._objective = job, await self._objective_of(job)
+            start = RoundStart(self.graph, before.step, states, terms, self._objective)
             assignment, progress = assignment_of(unit), Progress(steps_max=unit.steps)
-            data = await self._data_of(job, peer, assignment)
+            data = await self._data_of(job.begin, peer, assignment)
             update, _ = await self._inner_loop.train(start, peer, data, assignment, progress)
             updates[peer] = samples_of(unit), update
         wrong = [peer for peer in updates if sha256(updates[peer][1]) != units[peer].update.digest]
@@ -106,6 +113,23 @@ class RoundReplayer(Replayer):
         peers = " and ".join(map(short, self._skipped))
         why = peers and f"{peers} round differently than this machine"
         return Audit(first.step, last.step, {}, is_clear=not peers, why=why)
+
+    async def _objective_of(self, job: Job) -> Objective | None:
+        async def tokenizer(bytes_max: int) -> bytes:
+            dataset, holders = await datasets.existing(self.session, self.graph.tokenizer)
+            if dataset.about.size_bytes > bytes_max:
+                raise ForgedError(f"the tokenizer of {self.network.name} is too large")
+            return (await datasets.download(self.session, dataset, holders)).x.tobytes()
+
+        if not job.begin.HasField("objective"):
+            return None
+        reference = job.reference and await self.all_states(
+            Commit(job.reference.step, job.reference.states), outer_step.trained(self.graph)
+        )
+        load = wiring.load("objective")
+        objective: Objective = await load(self.graph, job.begin.objective, reference, tokenizer)
+        await self._inner_loop.check(objective)
+        return objective
 
     async def _signed_updates(
         self, commit: Commit, bases: Mapping[bytes, object]

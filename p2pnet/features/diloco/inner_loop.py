@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -28,13 +28,17 @@ from p2pnet.graph.draft import TARGET, usual_warmup
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.hops.tensors import Array
-from p2pnet.log.jobs import NO_TERMS, TrainingTerms
+from p2pnet.log.jobs import NO_TERMS, TrainingTerms, add_rollouts
 from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
 from p2pnet.vnode.state import OPTIMIZER, decode_state, encode_state
+from p2pnet.vnode.training.objective import Objective, WeightedBatch
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
+
+if TYPE_CHECKING:
+    from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 INFERENCE_GAP_S = 0.25  # the longest pause between two batches that still holds training back
 
@@ -44,12 +48,18 @@ class RoundStart:
     """The commit that a round starts from, and its training terms.
 
     `states` may lack frozen VNodes after `InnerLoop.load_frozen`.
+
+    Attributes:
+        objective: None: the network's own loss.
+        unperturbed: in a stability test, the real `states`. Rollouts are sampled from them.
     """
 
     graph: CompiledGraph
     step: int
     states: Mapping[str, bytes]
     terms: TrainingTerms = NO_TERMS
+    objective: Objective | None = None
+    unperturbed: Mapping[str, bytes] | None = None
 
 
 @dataclass(slots=True)
@@ -103,6 +113,11 @@ class InnerLoop:
                 await load(runner, [vnode for vnode in graph.vnodes() if graph.is_frozen(vnode)])
                 self._frozen = runner
 
+    async def check(self, objective: Objective) -> None:
+        """Raises UsageError unless this machine can train an objective, after `load_frozen`."""
+        assert self._frozen is not None
+        await self._compute.run(objective.check_machine, self._frozen)
+
     async def train(
         self,
         start: RoundStart,
@@ -120,9 +135,7 @@ class InnerLoop:
         Raises:
             RefusedError: a step fails, or the weights are no longer finite (code BAD_REQUEST).
         """
-        from p2pnet.vnode.training.local_trainer import LocalTrainer  # torch
-
-        run, run_for, device = self._compute.run, self._compute.run_for, self._compute.device
+        run_for, objective = self._compute.run_for, start.objective
         start = replace(start, graph=_with_planned_warmup(start.graph, assignment.steps))
         graph, progress = (
             outer_step.local_graph(start.graph, peer, start.step),
@@ -130,20 +143,29 @@ class InnerLoop:
         )
         began = loop_time()
         batches = await asyncio.to_thread(_batches, graph, len(data[0]), assignment)
-        states = _without_optimizer(graph, start.states)
-        trainer = await run(
-            LocalTrainer, graph, states, start.step, device, self._make_runner, self._frozen
-        )
+        trainer = fixed = await self._trainer(graph, start.states, start.step)
+        if objective is not None:
+            states = objective.reference or start.unperturbed or start.states
+            fixed = await self._trainer(graph, states, start.step)
         done: list[Metrics] = []
+        rollouts = pnode_pb2.RolloutTotals()
         for number, rows in enumerate(batches):
             terms = _terms(start, assignment, number)
             lent = self._spare.lent_to(trainer.runner, len(rows)) if self._spare else nullcontext(1)
             with _refusing(), lent:
-                micro_batches = await run_for(self, _micro_batches, graph, data, rows)
-                passes = trainer.passes(micro_batches, terms)
-                if not await self._step(passes, len(micro_batches), progress):
+                if objective is None:
+                    batch = WeightedBatch(await run_for(self, _micro_batches, graph, data, rows))
+                else:
+                    fixed.runner.recomputation.use_workers_of(trainer.runner.recomputation)
+                    making = objective.batch(fixed, data, rows, f"{graph.seed} {number}")
+                    if (made := await self._make_batch(making, progress)) is None:
+                        break
+                    batch = made
+                passes = trainer.passes(batch.micro_batches, terms, batch.token_weights)
+                if not await self._step(passes, len(batch.micro_batches), progress):
                     break
-            done.append(trainer.metrics)
+            done.append(batch.metrics() if batch.metrics else trainer.metrics)
+            add_rollouts(rollouts, batch.rollouts)
             progress.steps, progress.seconds = len(done), loop_time() - began
         after = await run_for(self, trainer.states, outer_step.trained(graph))
         try:
@@ -161,10 +183,33 @@ class InnerLoop:
             answers=sum(each.samples for each in done),
             fingerprint=self._compute.fingerprint,
             assignment=assignment.to_proto(),
+            rollouts=rollouts if rollouts.groups else None,
         )
         if mode_of(graph).counts_tokens:  # its steps have different numbers of targets
             unit.loss = math.fsum(each.loss * each.samples for each in done) / max(1, unit.answers)
         return update, unit
+
+    async def _trainer(
+        self, graph: CompiledGraph, states: Mapping[str, bytes], step: int
+    ) -> LocalTrainer:
+        from p2pnet.vnode.training.local_trainer import LocalTrainer  # torch
+
+        weights, device = _without_optimizer(graph, states), self._compute.device
+        return await self._compute.run(
+            LocalTrainer, graph, weights, step, device, self._make_runner, self._frozen
+        )
+
+    async def _make_batch(
+        self, making: Generator[None, None, WeightedBatch], progress: Progress
+    ) -> WeightedBatch | None:
+        """Runs `Objective.batch`, unless the loop ends first. Other work may run in between."""
+        while not progress.is_over(0.0):
+            began, batches = loop_time(), self._compute.batches
+            if (batch := await self._compute.run_for(self, _advance, making)) is not None:
+                return batch
+            progress.micro_batches += 1
+            await self._yield_to_inference(batches, loop_time() - began)
+        return None
 
     async def _step(self, passes: Iterator[int], count: int, progress: Progress) -> bool:
         """Trains a step, unless the loop ends first. Other work may run between micro-batches."""
@@ -189,6 +234,14 @@ class InnerLoop:
         while batches != self._compute.batches and loop_time() < until:
             batches = self._compute.batches
             await asyncio.sleep(min(seconds / 4, INFERENCE_GAP_S))
+
+
+def _advance(making: Generator[None, None, WeightedBatch]) -> WeightedBatch | None:
+    try:
+        return next(making)
+    except StopIteration as end:
+        batch: WeightedBatch = end.value
+        return batch
 
 
 def _with_planned_warmup(graph: CompiledGraph, steps: int) -> CompiledGraph:

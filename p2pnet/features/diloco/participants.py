@@ -87,7 +87,10 @@ class Participants:
     def job_begins(self) -> None:
         """Polls all peers again, since earlier refusals and failures may not apply to this job."""
         self._failures.forget()
+        job = self._network.job
         for worker in self.by_peer.values():
+            if job is not None and job.begin.HasField("objective"):  # which it may have to refuse
+                worker.ready = False
             worker.at = worker.heard_at = self._network.now
             worker.why, worker.code, worker.has_failed = "", 0, False
 

@@ -42,16 +42,18 @@ def round_status(
     return status
 
 
-def mean_step(units: Sequence[pnode_pb2.Unit], after: int, step: int) -> Decide:
-    """The mean result of a round's steps."""
+def mean_steps(units: Sequence[pnode_pb2.Unit], after: int, step: int) -> list[Decide]:
+    """The results of a round's steps: its mean loss, and equal shares of its counts."""
     weights = [samples_of(unit) if unit.HasField("assignment") else unit.samples for unit in units]
     loss = math.fsum(unit.loss * weight for unit, weight in zip(units, weights, strict=True))
-    return Decide(
-        step,
-        loss / sum(weights),
-        sum(unit.correct for unit in units) // (step - after),
-        sum(unit.answers for unit in units) // (step - after),
-    )
+    correct, answers = sum(unit.correct for unit in units), sum(unit.answers for unit in units)
+    count = step - after
+    return [
+        Decide(
+            step - left, loss / sum(weights), (correct + left) // count, (answers + left) // count
+        )
+        for left in reversed(range(count))
+    ]
 
 
 def round_detail(current: RoundView, planner: RoundPlanner) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.features.diloco import rounds
@@ -17,7 +16,7 @@ from p2pnet.features.diloco.forecast import forecast
 from p2pnet.features.diloco.participants import Participant, Participants
 from p2pnet.features.diloco.planners import RoundPlanner, planner_for
 from p2pnet.features.diloco.round_commits import serve_commit
-from p2pnet.features.diloco.round_status import RoundView, mean_step, report_end
+from p2pnet.features.diloco.round_status import RoundView, mean_steps, report_end
 from p2pnet.features.diloco.round_times import RoundTimes
 from p2pnet.features.diloco.timings import BUSY_POLL_S, SILENT_PEER_S
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY
@@ -225,11 +224,12 @@ class RoundStrategy(TrainingStrategy):
     ) -> None:
         """Commits the stored states that the outer step has made of these units."""
         network = self._network
-        result = mean_step(opened(units), network.committed_step, step)
-        for earlier in range(network.committed_step + 1, step):
-            self._record(replace(result, step=earlier))
+        *earlier, result = mean_steps(parsed := opened(units), network.committed_step, step)
+        for each in earlier:
+            self._record(each)
         self._step = step
         self._decided(result)
+        self._metrics.sampled(step, [unit.rollouts for unit in parsed])
         if network.graph.is_packed:  # a round may have several epochs
             self._metrics.spread_time()
         self.commits.stored(result, states, units, contributions, planner.untrained)

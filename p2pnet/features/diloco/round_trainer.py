@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from functools import cache
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import cache, partial
 from importlib import metadata
 
+from p2pnet import wiring
 from p2pnet.base import keys, source_code
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step, rounds
@@ -20,6 +21,7 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, FAILED, NOT_GRANTED, clip, refused
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.log.history import History
+from p2pnet.log.jobs import Job
 from p2pnet.log.network_log import Log
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
@@ -27,6 +29,7 @@ from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import load_vnode, loading_order, reserve_kernels
 from p2pnet.vnode.hosting.reservations import Reservations
+from p2pnet.vnode.training.objective import Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 logger = logging.getLogger(__name__)
@@ -66,6 +69,7 @@ class RoundTrainer:
         self._swarm, self._blobs, self._compute, self._memory = swarm, blobs, compute, memory
         self._inner_loop, self._admit = inner_loop, admit
         self._data = WorkerData(swarm, blobs, trusted)
+        self._objective: tuple[bytes, Objective] | None = None  # with its job's statement
         self._lock = asyncio.Lock()  # there is only memory for one inner loop
 
     @property
@@ -118,22 +122,45 @@ class RoundTrainer:
         await self._data.prepare(net.graph, job)
         await self._compute.warm()
         await self._inner_loop.load_frozen(net.graph, load)
-        start = RoundStart(net.graph, int(commit.step), {}, history.terms)
+        objective = await self._objective_of(net, history.job)
+        start = RoundStart(net.graph, int(commit.step), {}, history.terms, objective)
         statements, digest = rounds.job_statements(history), rounds.base_in(history, commit)
         return RoundBase(net, start, job, dict(commit.states), statements, digest)
 
+    async def _objective_of(self, net: HostedNetwork, job: Job | None) -> Objective | None:
+        """Loads a job's objective, once. Raises UsageError if this machine cannot train it."""
+        if job is None or not job.begin.HasField("objective"):
+            self._objective = None
+            return None
+        if self._objective is None or self._objective[0] != job.signed.payload:
+            data = WorkerData(self._swarm, self._blobs, self.trusted)
+            reference = job.reference and await self._fetch_trained(net, job.reference.states)
+            loaded = await wiring.load("objective")(
+                net.graph,
+                job.begin.objective,
+                reference,
+                partial(data.content, net.graph.tokenizer),
+            )
+            await self._inner_loop.check(loaded)
+            self._objective = job.signed.payload, loaded
+        return self._objective[1]
+
     async def with_states(self, base: RoundBase) -> RoundBase:
         """Adds the trained states to a starting point, from this disk or from their holders."""
-        net, fetch_slots = base.net, asyncio.Semaphore(FETCHED_AT_ONCE)
+        return base.at(base.start.step, base.digest, await self._fetch_trained(base.net, base.refs))
+
+    async def _fetch_trained(
+        self, net: HostedNetwork, refs: Mapping[str, common_pb2.BlobRef]
+    ) -> dict[str, bytes]:
+        fetch_slots = asyncio.Semaphore(FETCHED_AT_ONCE)
 
         async def fetch(vnode: str) -> bytes:
             async with fetch_slots:
-                ref = base.refs[vnode]
+                ref = refs[vnode]
                 return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
 
         wanted = outer_step.trained(net.graph)
-        states = await asyncio.gather(*map(fetch, wanted))
-        return base.at(base.start.step, base.digest, dict(zip(wanted, states, strict=True)))
+        return dict(zip(wanted, await asyncio.gather(*map(fetch, wanted)), strict=True))
 
     async def train(
         self, base: RoundBase, peer: str, assignment: Assignment, progress: Progress

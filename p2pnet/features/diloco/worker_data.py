@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UnreachableError
 from p2pnet.features.diloco.assigned_samples import AssignedSamples
 from p2pnet.features.diloco.assignments import Assignment
@@ -55,6 +56,14 @@ class WorkerData:
         self._assigned = self._assigned or AssignedSamples(part_sizes(dataset))
         load = partial(load_part, graph, dataset, fetch=partial(self._fetch, dataset))
         return await self._assigned.load(job, assignment.positions, load)
+
+    async def content(self, dataset_id: str, bytes_max: int) -> bytes:
+        """Downloads a dataset of bytes, such as a tokenizer. Raises P2PNetError."""
+        dataset = await self._open(dataset_id)
+        if dataset.about.size_bytes > bytes_max:
+            raise ForgedError(f"the dataset {dataset_id} is too large")
+        parts, fetch = range(len(dataset.about.parts)), partial(self._fetch, dataset)
+        return (await assemble(dataset.about, parts, fetch)).x.tobytes()
 
     async def _shard_of(self, graph: CompiledGraph, dataset: OpenDataset, peer: str) -> Data:
         is_own = parts_of(dataset, peer) == parts_of(dataset, self._swarm.keypair.peer_id)

@@ -301,7 +301,11 @@ async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
     if graph.tokenizer in _local_files:
         return dict(_local_files[graph.tokenizer])
     what = f"the tokenizer of {graph.name}"
-    content = await download_bytes(session, graph.tokenizer, FILES_BYTES_MAX, what)
+    return parse_files(await download_bytes(session, graph.tokenizer, FILES_BYTES_MAX, what), what)
+
+
+def parse_files(content: bytes, what: str) -> dict[str, str]:
+    """Parses the stored text files of a checkpoint. Raises ForgedError."""
     try:
         files = json.loads(content)
     except (ValueError, RecursionError):

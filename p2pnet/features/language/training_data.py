@@ -35,6 +35,7 @@ from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.v1 import log_pb2
 
 log = logging.getLogger(__name__)
 
@@ -45,9 +46,12 @@ class _Records(Records):
     def __init__(self, source: RecordSource) -> None:
         self.source = source
 
-    async def samples(self, session: Session, graph: CompiledGraph, max_length: int) -> Samples:
+    async def samples(
+        self, session: Session, graph: CompiledGraph, max_length: int, objective: log_pb2.Objective
+    ) -> Samples:
         source, length = self.source, max_length or sequence_length(graph)
-        rules = Rules(await tokenizer_of(session, graph), length, windows=not max_length)
+        tokenizer = await tokenizer_of(session, graph)
+        rules = Rules(tokenizer, length, not max_length, objective.kind, objective.reward)
         if rules.windows:
             x, y, lines = await asyncio.to_thread(window_arrays, source, rules)
         else:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from p2pnet.log.jobs import Job, begun
+from p2pnet.log.jobs import Job, add_rollouts, begun
 from p2pnet.orchestrator.training.step_ledger import Decide
 from p2pnet.v1.log_pb2 import JobTerms
 from p2pnet.v1.orchestrator_pb2 import EpochFigures, StatusReply
+from p2pnet.v1.pnode_pb2 import RolloutTotals
 
 MEASURED_ENOUGH = 0.1  # the share of a job's steps after which their speed beats a forecast
+ROUNDS_KEPT = 200  # whose rollouts a status has
 
 
 @dataclass(slots=True)
@@ -23,13 +26,14 @@ class JobMetrics:
     _job: bytes = b""  # the payload of the job's statement
     _committed: dict[int, EpochFigures] = field(default_factory=dict)  # by epoch
     _uncommitted: dict[int, EpochFigures] = field(default_factory=dict)  # by step
+    _rollouts: list[RolloutTotals] = field(default_factory=list)  # by round
     _last_at: float | None = None
 
     def began(self, job: Job, now: float | None) -> None:
         """Resets the totals if the job is new; its first step is timed from `now`."""
         if job.signed.payload != self._job:
             self._job, self._last_at = job.signed.payload, now
-            self._committed, self._uncommitted = {}, {}
+            self._committed, self._uncommitted, self._rollouts = {}, {}, []
 
     def decided(self, job: Job, step: Decide, now: float) -> None:
         """Records a step's result."""
@@ -44,6 +48,20 @@ class JobMetrics:
             seconds=0.0 if self._last_at is None else now - self._last_at,
         )
         self._last_at = now
+
+    def sampled(self, step: int, parts: Iterable[RolloutTotals]) -> None:
+        """Records the rollouts of the round that ends with `step`, if it has any."""
+        totals = RolloutTotals()
+        for part in parts:
+            add_rollouts(totals, part)
+        if totals.groups and totals.replies:
+            totals.step = step
+            earlier = [each for each in self._rollouts if each.step < step]
+            self._rollouts = [*earlier, totals][-ROUNDS_KEPT:]
+
+    def rollouts(self, job: Job) -> list[RolloutTotals]:
+        """The totals of a job's last rounds, in order."""
+        return self._rollouts if job.signed.payload == self._job else []
 
     def spread_time(self) -> None:
         """Gives the uncommitted steps equal shares of their time, as they were trained together."""

@@ -171,6 +171,7 @@ class TrainingStrategy(ABC):
             begin=job.signed,
             end=job.end,
             epochs=self._metrics.rows(job),
+            rollouts=self._metrics.rollouts(job),
             scores=job.scores,
             kept=[int(commit.step) for commit in job.kept],
         )

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.vnode.layers.tiles import in_tiles, product, tiles
+from p2pnet.vnode.token_weights import TokenWeights
 
 _SLICE_VALUES = 1 << 20  # of a slice's logits, and of its weights
 _CHUNK_VALUES = 1 << 24  # of a chunk's logits; fewer tokens at a time make the products slower
@@ -53,19 +54,34 @@ class _DenseHead:
         return self.weight[which]
 
 
-def head_loss(module: nn.Module, hidden: Tensor, target: Tensor, cap: float) -> Tensor:
+class _TemperedHead:
+    """A head for inputs that were divided by a temperature."""
+
+    def __init__(self, head: Head, temperature: float) -> None:
+        self.vocabulary, self.rows = head.vocabulary, head.rows
+        self.bias = None if head.bias is None else head.bias / temperature
+
+
+def head_loss(
+    module: nn.Module,
+    hidden: Tensor,
+    target: Tensor,
+    cap: float,
+    weights: TokenWeights | None = None,
+) -> Tensor:
     """Returns [[the summed loss, the number of correct predictions]] for a pack.
 
     Args:
         module: a Linear, an Embedding or a `Head`.
         target: in the host's memory.
         cap: the soft cap of the logits; 0: none.
+        weights: they scale the gradient, but not the returned loss. The layer must be frozen.
 
     Raises:
         ValueError: the targets do not match the tokens or the vocabulary.
     """
     is_dense = isinstance(module, nn.Linear | nn.Embedding)
-    head = _DenseHead(cast(nn.Linear, module)) if is_dense else cast(Head, module)
+    head: Head = _DenseHead(cast(nn.Linear, module)) if is_dense else cast(Head, module)
     if target.dtype != torch.int64 or target.shape != hidden.shape[:2] or len(target) != 1:
         raise ValueError("each token must have a target")
     trained = target != IGNORED
@@ -77,6 +93,8 @@ def head_loss(module: nn.Module, hidden: Tensor, target: Tensor, cap: float) -> 
     else:  # one copy; with a mask, the host would wait for the number of rows
         places, wanted = torch.stack([trained.nonzero()[:, 1], wanted]).to(hidden.device)
         x = hidden[0].index_select(0, places)
+    if weights is not None and (temperature := weights.temperature) != 1:
+        head, x, cap = _TemperedHead(head, temperature), x / temperature, cap / temperature
     params = [param for param in module.parameters() if param.requires_grad]
     needs_gradients = torch.is_grad_enabled()
     with torch.no_grad():
@@ -86,7 +104,12 @@ def head_loss(module: nn.Module, hidden: Tensor, target: Tensor, cap: float) -> 
             found = _by_vocabulary(head, x, wanted, cap, x.requires_grad)
         right, top, best, total, *gradients = found
         correct = (best[:, 0] == wanted).sum().float()
-        sums = torch.stack([(top - right + total.log()).sum(), correct])[None]
+        losses = top - right + total.log()
+        sums = torch.stack([losses.sum(), correct])[None]
+        if weights is not None:
+            factors = x.new_tensor(weights.of(-losses[:, 0].cpu().numpy()))
+            for gradient in gradients:
+                gradient.mul_(factors[:, None])
     if not gradients:
         return sums
     loss: Tensor = _WithGradients.apply(sums, gradients, x, *params)  # type: ignore[no-untyped-call]

@@ -37,6 +37,7 @@ from p2pnet.vnode.layers.input_validation import dtype_and_shape
 from p2pnet.vnode.layers.modules import LocalHead
 from p2pnet.vnode.layers.packed import forward_packed, forward_tokens
 from p2pnet.vnode.state import OPTIMIZER, Expected, check_state
+from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.optimizers import Optimizer, clip_scale
 from p2pnet.vnode.training.step_events import Metrics
 
@@ -153,6 +154,7 @@ class Component(InferenceComponent):
         age: int = 0,
         extra: str = "",
         soft_cap: float = 0.0,
+        weights: TokenWeights | None = None,
     ) -> tuple[Tensor, Metrics | None]:
         """Computes the output in training mode, and the metrics if this is a loss.
 
@@ -165,6 +167,7 @@ class Component(InferenceComponent):
             draw: the seed for random numbers.
             age: use the weights from this many steps ago, at most `stash`.
             extra, soft_cap: for a pack; see `Operation`.
+            weights: for a pack; see `head_loss`.
 
         Raises:
             MalformedError: inputs that the component does not support.
@@ -206,7 +209,8 @@ class Component(InferenceComponent):
             elif extra == POSITIONS:
                 output, metrics = forward_packed(self.module, leaves[:-1], leaves[-1]), None
             elif extra:
-                output, metrics = head_loss(self.module, leaves[0], leaves[1], soft_cap), None
+                output = head_loss(self.module, leaves[0], leaves[1], soft_cap, weights)
+                metrics = None
             elif self._packed:
                 output, metrics = forward_tokens(self.module, leaves), None
             else:

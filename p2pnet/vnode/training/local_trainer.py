@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 
 from p2pnet.base.units import CPU
 from p2pnet.errors import UsageError
@@ -20,6 +20,7 @@ from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.parallel import in_parallel
+from p2pnet.vnode.token_weights import LogprobRecorder, TokenWeights
 from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -105,14 +106,17 @@ class LocalTrainer:
         return self.metrics.loss
 
     def passes(
-        self, micro_batches: Sequence[Mapping[str, Array]], terms: TrainingTerms = NO_TERMS
+        self,
+        micro_batches: Sequence[Mapping[str, Array]],
+        terms: TrainingTerms = NO_TERMS,
+        token_weights: Sequence[TokenWeights] = (),
     ) -> Iterator[int]:
         """Like `step`, but yields how many micro-batches are done, after one for each worker.
 
         Weights change only after the last micro-batch, which yields nothing.
         """
         runner, number = self._runner, self._runner.step + 1
-        runner.terms = terms
+        runner.terms, runner.token_weights = terms, token_weights
         runner.do_attest_all(number)
         sources = [edge.source for edge in runner.stages[0].inputs]
         samples = batch_samples(self._graph, micro_batches)
@@ -137,6 +141,22 @@ class LocalTrainer:
         self._record_numbers(number, shards)
         self.metrics = shards[0] if len(shards) == 1 else combined(shards)
         runner.do_apply(number, math.sqrt(math.fsum(runner.do_squared_norms(number))))
+
+    def logprobs(self, packs: Sequence[Mapping[str, Array]]) -> Generator[None, None, list[Array]]:
+        """Returns the log probabilities of each pack's targets, and yields after every few packs.
+
+        A trainer that does this cannot train.
+        """
+        runner, recorders = self._runner, [LogprobRecorder() for _ in packs]
+        runner.token_weights, done = recorders, 0
+
+        def score(index: int) -> None:
+            runner.do_score(index, [packs[index][edge.source] for edge in runner.stages[0].inputs])
+
+        while waiting := range(done, len(packs))[: runner.workers]:
+            done += len(in_parallel(score, waiting, len(waiting)))
+            yield
+        return [recorder.logprobs for recorder in recorders]
 
     def stop(self) -> None:
         """Makes a step in progress raise CancelledByUs soon. May be called from any thread."""

@@ -76,6 +76,10 @@ class Recomputation:
         self._packs: dict[tuple[str, int, int], _Pack] = {}  # by first node, step and micro-batch
         self._in_flight = Counter[str]()  # by first node: the most packs at a time so far
 
+    def use_workers_of(self, other: Recomputation) -> None:
+        """Uses the workers that another has memory for, while that one is idle."""
+        self.workers, self.helpers = other.workers, other.helpers
+
     def forward(
         self, run: StagePlan, step: int, micro_batch: int, outside: Outside, compute: Compute
     ) -> dict[str, Tensor]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Self
 
 import numpy as np
@@ -41,6 +42,7 @@ from p2pnet.vnode.state import (
     to_tensor,
     view_state,
 )
+from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.all_reduce import rounded
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.component_factory import make_component
@@ -91,6 +93,7 @@ class StageRunner(InferenceRunner):
         self.repeats = 0  # see `ReplicaAssignment`
         self.shards_separately = False  # pass `on_sums` a separate sum for each shard
         self.terms = NO_TERMS  # the learning rate and schedule
+        self.token_weights: Sequence[TokenWeights] = ()  # by pack, if an objective is trained
         self.stopped = False  # the term has ended: a pass in progress gives up
         self.recomputation = Recomputation(graph)
         self._summing = {vnode: threading.Lock() for vnode in self.vnodes}  # guards held gradients
@@ -225,6 +228,17 @@ class StageRunner(InferenceRunner):
             self._weights[stage, step, micro_batch] = samples / batch_samples
         return tuple(to_array(values[edge.node]) for edge in run.shape.outputs), metrics
 
+    def do_score(self, micro_batch: int, inputs: Sequence[Array]) -> None:
+        """Runs a pack through the whole network without gradients, for its `token_weights`.
+
+        A runner that does this cannot train: `recomputation` keeps one plan for a stage.
+        """
+        run = self._runs[0]
+        ops = tuple(replace(op, wants_gradient=(False,) * len(op.sources)) for op in run.ops)
+        plan = StagePlan(replace(run.shape, learns=False), ops)
+        with tiling(self.tile_workers):
+            self._forward(plan, self.step + 1, micro_batch, inputs, last=False)
+
     def _forward(
         self, run: StagePlan, step: int, micro_batch: int, inputs: Sequence[Array], *, last: bool
     ) -> tuple[dict[str, Tensor], Metrics | None]:
@@ -275,6 +289,7 @@ class StageRunner(InferenceRunner):
             age=age,
             extra=op.extra,
             soft_cap=op.soft_cap,
+            weights=self.token_weights[micro_batch] if self.token_weights else None,
         )
         if not (keep and op.is_reached):
             component.discard(key)

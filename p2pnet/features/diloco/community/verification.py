@@ -44,6 +44,7 @@ def result_of(signed: common_pb2.Signed, unit: pnode_pb2.Unit, peer: str, group:
         and max(len(unit.fingerprint), len(unit.software)) <= FINGERPRINT_CHARS_MAX
         and abs(unit.loss) <= METRIC_MAX
         and unit.correct <= unit.answers <= METRIC_MAX
+        and all(0 <= total <= METRIC_MAX for _, total in unit.rollouts.ListFields())
     )
     if not is_possible:
         raise MalformedError("its result states impossible metrics")
@@ -57,6 +58,7 @@ def result_of(signed: common_pb2.Signed, unit: pnode_pb2.Unit, peer: str, group:
         signed,
         unit.software,
         samples_of(unit),
+        unit.rollouts.SerializeToString(deterministic=True),
     )
 
 

@@ -51,14 +51,14 @@ class Result:
     signed: common_pb2.Signed = field(default_factory=common_pb2.Signed)
     software: str = ""
     samples: int = 0
+    rollouts: bytes = b""  # its `RolloutTotals`, which are the same on every machine
 
     def has_metrics_of(self, other: Result) -> bool:
         """Whether the stated metrics agree, which the update's digest does not cover."""
         is_near = math.isclose(self.loss, other.loss, rel_tol=LOSS_DISTANCE_MAX, abs_tol=LOSS_SLACK)
         most = CORRECT_NOISE + LOSS_DISTANCE_MAX * self.answers
-        return (
-            is_near and self.answers == other.answers and abs(self.correct - other.correct) <= most
-        )
+        is_equal = (self.answers, self.rollouts) == (other.answers, other.rollouts)
+        return is_near and is_equal and abs(self.correct - other.correct) <= most
 
 
 class Outcome(Enum):

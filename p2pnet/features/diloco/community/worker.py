@@ -308,7 +308,7 @@ class CommunityWorker:
         tests_stability, start = request.HasField("stability_test"), base.start
         if tests_stability:
             states = await asyncio.to_thread(outer_step.perturbed, start.states)
-            base = base.at(start.step, base.digest, states)
+            base = replace(base, start=replace(start, states=states, unperturbed=start.states))
         progress = Progress(steps_max=task.steps)
         update, unit = await self._trainer.train(base, task.trainer, assignment_of(task), progress)
         if tests_stability:

@@ -6,8 +6,10 @@ Keys are matched in any case, and a null counts as omitted.
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from p2pnet.errors import UsageError
@@ -74,7 +76,14 @@ class Conversation:
         return Pair("\n\n".join(before) + separator, answer)
 
 
-Record = Conversation | Pair | str
+class Preference(NamedTuple):
+    """Two answers to one prompt. In a conversation, the answer begins at `trained[0]`."""
+
+    chosen: Conversation | Pair
+    rejected: Conversation | Pair
+
+
+Record = Conversation | Pair | Preference | str
 
 
 def form_of(keys: Collection[str]) -> tuple[str, ...]:
@@ -98,11 +107,8 @@ def parse_record(text: str, ignored: Collection[str] = ()) -> tuple[Record, list
     row = {key.strip().lower(): value for key, value in items if not is_null(value)}
     form = form_of(row) or form_of([key.strip().lower() for key, _ in items])
     if form not in _CONVERSATIONS and "rejected" in row and "chosen" in row:
-        raise UsageError(
-            "it is a preference pair, which supervised training cannot use: to train on the "
-            "chosen answers, rename chosen to completion"
-        )
-    if not form or form == _PREFERENCE:
+        form = _PREFERENCE
+    if not form:
         has = ", ".join(list(row)[:8]) or ("nothing" if given == {} else type(given).__name__)
         raise UsageError(f"it has {has[:200]}, but needs {NEEDED_KEYS}; save a table as .csv")
     if missing := [key for key in form if key not in row]:
@@ -130,6 +136,13 @@ def fields_of(text: str) -> list[tuple[str, str]]:
         record, _ = parse_record(text)
     except (UsageError, SkippedError) as error:
         return [("invalid" if isinstance(error, UsageError) else "skipped", text)]
+    if isinstance(record, Preference):
+        sides = zip(_PREFERENCE, map(_fields, record), strict=True)
+        return [(f"{side} {label}", value) for side, fields in sides for label, value in fields]
+    return _fields(record)
+
+
+def _fields(record: Conversation | Pair | str) -> list[tuple[str, str]]:
     if isinstance(record, str):
         return [("text", record)]
     if isinstance(record, Pair):
@@ -155,6 +168,8 @@ def _record(form: tuple[str, ...], row: dict[str, Any]) -> Record:
         return _text(row, "text")
     if form in _CONVERSATIONS:
         return _conversation(row, [], decoded(row.pop(form[0])))
+    if form == _PREFERENCE:
+        return _preference(row)
     before, after = form
     row |= {key: messages_in(key, row[key], is_reply=key == after) for key in form}
     if isinstance(row[before], list) or isinstance(row[after], list):
@@ -167,6 +182,28 @@ def _record(form: tuple[str, ...], row: dict[str, Any]) -> Record:
     turns = [*_history(decoded(row.pop("history", []))), _message("user", question)]
     answer = [_message("assistant", _text(row, after))]
     return _conversation(row, [], turns + answer, is_instruction=True)
+
+
+def _preference(row: dict[str, Any]) -> Preference:
+    """As in TRL, a prompt that is not given is what the two answers have in common."""
+    key = next((key for key in ("prompt", "question", "instruction") if key in row), "")
+    row |= {
+        name: messages_in(name, row[name], is_reply=False) for name in (*_PREFERENCE, key) if name
+    }
+    is_plain = not any(isinstance(row.get(name), list) for name in (*_PREFERENCE, key))
+    if is_plain and key in ("", "prompt") and not row.get("system"):
+        prompt, texts = _text(row, key), [_text(row, name) for name in _PREFERENCE]
+        common = 0 if key else len(os.path.commonprefix(texts).removesuffix(" "))  # noqa: RUF071
+        return Preference(*(Pair(prompt + text[:common], text[common:]) for text in texts))
+    turns = _turns(row, key, "user") if key else []
+    answers = [_turns(row, name, "assistant") for name in _PREFERENCE]
+    shared = sum(1 for _ in takewhile(lambda two: two[0] == two[1], zip(*answers, strict=False)))
+    shared = max(0, min(shared, min(map(len, answers)) - 1))
+    if shared and len(turns) == 1:  # the answers repeat the prompt, as in UltraFeedback
+        turns = []
+    turns += answers[0][:shared]
+    chosen = _conversation(dict(row), turns, answers[0][shared:])
+    return Preference(chosen, _conversation(row, turns, answers[1][shared:]))
 
 
 def _conversation(

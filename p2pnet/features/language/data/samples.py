@@ -17,6 +17,7 @@ from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.token_cache import CacheWriter, cached
 from p2pnet.data.token_samples import IGNORED, TokenSamples, cut
 from p2pnet.errors import UsageError
+from p2pnet.features.language.data.preferences import PreferenceEncoder
 from p2pnet.features.language.data.report import SHORTENED, Place, Remark
 from p2pnet.features.language.data.rows import Row
 from p2pnet.features.language.data.sources import RecordSource
@@ -24,6 +25,7 @@ from p2pnet.features.language.data.whole_samples import RecordEncoder
 from p2pnet.features.language.data.windows import WindowEncoder
 from p2pnet.features.language.text import documents
 from p2pnet.features.language.text.tokenizer import Tokenizer
+from p2pnet.log.jobs import DPO
 
 log = logging.getLogger(__name__)
 
@@ -62,9 +64,13 @@ class Rules(NamedTuple):
     tokenizer: Tokenizer
     length: int
     windows: bool = False
+    objective: str = ""  # its kind
+    reward: str = ""
 
     def encoder(self, source: RecordSource) -> RecordEncoder:
         """A new encoder for these records."""
+        if self.objective == DPO:
+            return PreferenceEncoder(self.tokenizer, self.length, source.date)
         kind = WindowEncoder if self.windows else RecordEncoder
         return kind(self.tokenizer, self.length, source.date)
 

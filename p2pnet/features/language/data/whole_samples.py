@@ -8,7 +8,7 @@ from datetime import datetime
 
 from p2pnet.errors import TooLongError, UsageError
 from p2pnet.features.language.data.messages import SkippedError
-from p2pnet.features.language.data.records import Conversation, Pair, parse_record
+from p2pnet.features.language.data.records import Conversation, Pair, Preference, parse_record
 from p2pnet.features.language.data.replies import ReplyEncoder, Sample
 from p2pnet.features.language.data.report import CHANGED, SHORTENED, SKIPPED, Remark, Report
 from p2pnet.features.language.data.rows import Row
@@ -75,6 +75,11 @@ class RecordEncoder:
     def _row(self, text: str) -> list[Sample] | list[str]:
         record, unused = parse_record(text, self._ignored_keys)
         self.report.add_unused(unused)
+        if isinstance(record, Preference):
+            raise UsageError(
+                "it is a preference pair: train with --objective dpo, or rename chosen to "
+                "completion to train on the chosen answers alone"
+            )
         if isinstance(record, str):
             return self._text(record)
         return self._pair(record) if isinstance(record, Pair) else self._conversation(record)

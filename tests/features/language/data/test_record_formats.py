@@ -140,7 +140,6 @@ def test_keys_that_are_not_read_are_named() -> None:
             '{"messages": [{"from": "gpt", "tool_calls": [{"name": "f", "arguments": "{"}]}]}',
             "JSON",
         ),
-        ('{"prompt": "Q", "chosen": "A", "rejected": "B"}', "line 1: it is a preference pair"),
         ('[\n{"text": "a"},\n{"text" "b"}\n]', "line 3, is not JSON"),
         ('[\n{"text": "a"},\n', "ends before its closing"),
         ('[{"text": "a"}]\n[{"text": "b"}]', "line 2, comes after the closing"),

@@ -1,0 +1,96 @@
+"""Encodes preference pairs for DPO, with the tokens that TRL gives them. Sans-I/O.
+
+A sample is the prompt, the chosen answer, the prompt again, and the rejected answer. The answers
+are its targets. So a pair is stored, mixed and assigned like any sample, and fits one pack.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime
+from itertools import takewhile
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pnet.data.token_samples import IGNORED, Array
+from p2pnet.errors import TooLongError, UsageError
+from p2pnet.features.language.data.messages import SkippedError
+from p2pnet.features.language.data.records import Conversation, Pair, Preference, parse_record
+from p2pnet.features.language.data.replies import Sample
+from p2pnet.features.language.data.report import SKIPPED, Remark
+from p2pnet.features.language.data.whole_samples import RecordEncoder
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
+
+_EQUAL = Remark(SKIPPED, "chosen and rejected are equal")
+_NO_PROMPT = Remark(SKIPPED, "there is no prompt, and the answers begin differently")
+_NO_ANSWER = Remark(SKIPPED, "chosen or rejected has no reply")
+
+
+class Completion(NamedTuple):
+    """The tokens of a prompt, and of a reply to it."""
+
+    prompt: list[int]
+    reply: list[int]
+
+
+class PreferenceEncoder(RecordEncoder):
+    """Encodes each pair as one sample."""
+
+    def __init__(self, tokenizer: Tokenizer, length: int, date: datetime) -> None:
+        super().__init__(tokenizer, length, date)
+        self._clock = {"strftime_now": date.strftime}
+        why = f"both answers, each with the prompt, are longer than {length:,} tokens together"
+        self._too_long = Remark(SKIPPED, why)
+
+    def _row(self, text: str) -> list[Sample]:
+        record, unused = parse_record(text)
+        if not isinstance(record, Preference):
+            raise UsageError("dpo needs chosen and rejected: add them, or leave out --objective")
+        self.report.add_unused(unused)
+        try:
+            (prompt, chosen), (_, rejected) = map(self._tokens, record)
+        except TooLongError:
+            raise SkippedError(self._too_long) from None
+        if chosen == rejected:
+            raise SkippedError(_EQUAL)
+        # A token may span the end of the prompt.
+        columns = zip(prompt, chosen, rejected, strict=False)
+        shared = sum(1 for _ in takewhile(lambda tokens: len(set(tokens)) == 1, columns))
+        if not 0 < shared < min(len(chosen), len(rejected)):
+            raise SkippedError(_NO_ANSWER if shared else _NO_PROMPT)
+        sample = Sample().add(prompt[:shared], chosen[shared:])
+        if not self._fits(sample.add(prompt[:shared], rejected[shared:])):
+            raise SkippedError(self._too_long)
+        return [sample]
+
+    def _tokens(self, side: Conversation | Pair) -> tuple[list[int], list[int]]:
+        """The prompt's tokens, and those of the prompt with the answer."""
+        tokenizer, limit = self.tokenizer, self.length
+        if isinstance(side, Pair):
+            whole = tokenizer.encode(side.prompt + side.completion, limit)
+            eos = (
+                tokenizer.special_id("eos") if isinstance(tokenizer, PretrainedTokenizer) else None
+            )
+            end = sorted(tokenizer.ends)[:1] if eos is None else [eos]
+            return tokenizer.encode(side.prompt, limit), whole + end * (whole[-1:] != end)
+        if not side.trained:
+            raise SkippedError(_NO_ANSWER)
+        side = self._with_usable_replies(replace(side, trained=side.trained[:1]))
+        settings, before = {**side.settings, **self._clock}, side.messages[: side.trained[0]]
+        prompt = tokenizer.render(before, side.tools, settings)
+        text = tokenizer.render(side.messages, side.tools, settings, prompt=False)
+        return tokenizer.encode_rendered(prompt, limit), tokenizer.encode_rendered(text, limit)
+
+
+def pairs_of(x: Array, y: Array) -> list[tuple[Completion, Completion]]:
+    """The chosen and the rejected completion in each padded row. Raises UsageError for others."""
+    pairs = []
+    for inputs, targets in zip(x, y, strict=True):
+        edges = np.flatnonzero(np.diff(targets != IGNORED, prepend=False, append=False)).tolist()
+        if len(edges) != 4:
+            raise UsageError("the data has a sample that is no preference pair")
+        prompt = inputs[: edges[0] + 1].tolist()
+        chosen, rejected = (targets[edges[at] : edges[at + 1]].tolist() for at in (0, 2))
+        pairs.append((Completion(prompt, chosen), Completion(prompt, rejected)))
+    return pairs
