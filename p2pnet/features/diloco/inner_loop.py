@@ -147,6 +147,7 @@ class InnerLoop:
         if objective is not None:
             states = objective.reference or start.unperturbed or start.states
             fixed = await self._trainer(graph, states, start.step)
+            fixed.runner.cores = self._compute.cores
         done: list[Metrics] = []
         rollouts = pnode_pb2.RolloutTotals()
         for number, rows in enumerate(batches):

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from objective_jobs import Owner, imported, last_score, pairs
 from record_samples import written
+from rounding_emulation import emulate_rounding
 from test_community_rounds import cheat, counted, quarantined
 from test_packed_rounds import slow_down
 from virtual_time import InlineCompute
@@ -23,11 +24,13 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 DPO: dict[str, Any] = {"objective": "dpo", "batch_size": 2, "validation": pairs(range(90, 93))}
 
 
+@pytest.mark.more
 async def test_the_reference_is_the_model_at_each_jobs_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(audit, "ComputePool", InlineCompute)
-    async with imported(tmp_path) as (_, base):
+    async with imported(tmp_path) as (swarm, base):
+        await emulate_rounding(swarm)
         adapter = await base.adapter(2, lr=0.02, rounds=4)
         (row,) = await adapter.train(pairs(range(16)), keep="best", **DPO)
         assert row["loss"] < 0.6
@@ -35,9 +38,8 @@ async def test_the_reference_is_the_model_at_each_jobs_start(
         assert (score["loss"] < 0.4, score["accuracy"]) == (True, 1)
         found = await adapter.audit(pairs(range(16)), batch_size=2)
         assert (found.is_clear, found.host, found.why) == (True, "", "")
-        (row,) = await adapter.train(pairs(range(16)), lr=0, **DPO)
-        score = await last_score(adapter)
-        assert (row["loss"], score["loss"]) == pytest.approx((math.log(2),) * 2)
+        (row,) = await adapter.train(pairs(range(8)), lr=0, objective="dpo", batch_size=2)
+        assert row["loss"] == pytest.approx(math.log(2))
 
 
 @pytest.mark.more

@@ -17,6 +17,11 @@ from scripted_model import config, tokenizer_files
 
 from p2pnet import AsyncClient, AsyncNetwork
 
+# About one in five random replies begins with a letter.
+GRPO: dict[str, Any] = {
+    "objective": "grpo", "reward": "pattern:^[A-Za-z]", "reply_length": 2, "batch_size": 2
+}  # fmt: skip
+
 
 def write_model(path: Path) -> Path:
     """A Llama of one layer, with a byte-level tokenizer."""
@@ -43,6 +48,11 @@ def write_model(path: Path) -> Path:
 def pairs(numbers: range) -> list[dict[str, Any]]:
     """Preferences for "yes"."""
     return [{"prompt": f"{n}?", "chosen": " yes", "rejected": " no"} for n in numbers]
+
+
+def prompts(numbers: range) -> list[dict[str, Any]]:
+    """Rows for `GRPO`, whose reward reads no answer."""
+    return [{"prompt": f"{n}?", "answer": ""} for n in numbers]
 
 
 class Owner(AsyncClient):

@@ -33,6 +33,7 @@ _CONVERSATIONS = (("messages",), ("conversations",), ("conversation",))
 _INSTRUCTIONS = (
     ("prompt", "response"), ("instruction", "output"), ("instruction", "response"),
     ("question", "answer"), ("question", "response"), ("query", "response"),
+    ("prompt", "answer"), ("problem", "answer"),
 )  # fmt: skip
 _PREFERENCE = ("chosen", "rejected")
 _FORMS = (*_CONVERSATIONS, COMPLETION, *_INSTRUCTIONS, _PREFERENCE, TEXT)

@@ -18,6 +18,7 @@ from p2pnet.data.token_cache import CacheWriter, cached
 from p2pnet.data.token_samples import IGNORED, TokenSamples, cut
 from p2pnet.errors import UsageError
 from p2pnet.features.language.data.preferences import PreferenceEncoder
+from p2pnet.features.language.data.prompts import PromptEncoder
 from p2pnet.features.language.data.report import SHORTENED, Place, Remark
 from p2pnet.features.language.data.rows import Row
 from p2pnet.features.language.data.sources import RecordSource
@@ -25,7 +26,7 @@ from p2pnet.features.language.data.whole_samples import RecordEncoder
 from p2pnet.features.language.data.windows import WindowEncoder
 from p2pnet.features.language.text import documents
 from p2pnet.features.language.text.tokenizer import Tokenizer
-from p2pnet.log.jobs import DPO
+from p2pnet.log.jobs import DPO, GRPO
 
 log = logging.getLogger(__name__)
 
@@ -71,6 +72,8 @@ class Rules(NamedTuple):
         """A new encoder for these records."""
         if self.objective == DPO:
             return PreferenceEncoder(self.tokenizer, self.length, source.date)
+        if self.objective == GRPO:
+            return PromptEncoder(self.tokenizer, self.length, source.date, self.reward)
         kind = WindowEncoder if self.windows else RecordEncoder
         return kind(self.tokenizer, self.length, source.date)
 

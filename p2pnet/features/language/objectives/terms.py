@@ -1,4 +1,4 @@
-"""The settings of a job's objective, and which networks can train it. Sans-I/O."""
+"""The settings of a job's objective, and which networks can train it."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pnet.errors import UsageError
+from p2pnet.features.language.generation.rollouts import why_not_deterministic
+from p2pnet.features.language.objectives.rewards import CATALOGUE, reward_text
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import DPO, GRPO, OBJECTIVES
@@ -30,7 +32,10 @@ def objective_terms(options: Mapping[str, Any]) -> log_pb2.Objective:
             raise UsageError(f"--{unused[0].replace('_', '-')} needs --objective {owner}")
     settings = {**_DEFAULTS.get(kind, {}), **given}
     if kind == GRPO:
-        raise UsageError("grpo is not available yet")
+        if not settings["reward"]:
+            raise UsageError(f"grpo needs --reward: give {CATALOGUE}")
+        settings["reward"] = reward_text(settings["reward"])
+        settings["reply_tokens"] = settings.pop("reply_length")
     try:
         terms = log_pb2.Objective(kind=kind, **settings)
     except (TypeError, ValueError):  # from protobuf
@@ -69,3 +74,5 @@ def check_network(graph: CompiledGraph, terms: log_pb2.Objective) -> None:
             f"{kind} trains in rounds of training version 2, and {name} does not: run `p2pnet "
             f"merge {name} --name NEW`, and train NEW with --adapter r=8,rounds=auto"
         )
+    if kind == GRPO and (why := why_not_deterministic(graph)):
+        raise UsageError(f"replays of grpo could not sample the same replies from {name}: {why}")

@@ -15,8 +15,9 @@ from p2pnet.errors import BatchError, UsageError
 from p2pnet.features.language.data.preferences import Completion, pairs_of
 from p2pnet.features.language.objectives.dpo import metrics_of
 from p2pnet.features.language.objectives.packs import inputs_and_targets
+from p2pnet.features.language.objectives.reward_evaluation import score_replies
 from p2pnet.graph.compiler import from_json
-from p2pnet.log.jobs import begun
+from p2pnet.log.jobs import GRPO, begun
 from p2pnet.v1 import log_pb2, orchestrator_pb2
 
 logger = logging.getLogger(__name__)
@@ -33,6 +34,8 @@ async def validate(
     step: int,
 ) -> log_pb2.JobScore:
     """Like `evaluate`, by the objective."""
+    if terms.kind == GRPO:
+        return (await score_replies(session, terms, router, x, y, step)).score
     if len(terms.reference_log_odds) != len(y):
         raise BatchError("the job lacks the reference's scores of its validation pairs")
     gains = await _log_odds(router, x, y, step) - np.array(terms.reference_log_odds, np.float32)

@@ -1,0 +1,133 @@
+"""GRPO jobs in rounds: they learn and resume, and forged rewards or rollouts are caught."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from pathlib import Path
+from typing import Any
+
+import pytest
+from objective_jobs import GRPO, imported, last_score, prompts
+from test_community_rounds import counted, quarantined, resign, rows, tamper
+from test_packed_rounds import slow_down
+
+from p2pnet.errors import RemoteError, UsageError
+from p2pnet.features.diloco.inner_loop import InnerLoop
+from p2pnet.features.language.objectives import grpo
+
+pytestmark = pytest.mark.runs_on("virtual asyncio")
+
+
+@pytest.mark.more
+async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
+    options = {**GRPO, "validation": prompts(range(90, 98)), "keep": "best", "resume": True}
+    digests = []
+    for name in ("whole", "interrupted"):
+        async with imported(tmp_path / name) as (swarm, base):
+            adapter = await base.adapter(2, lr=0.02, rounds=4)
+            if name == "interrupted":
+                slow_down(swarm["a"], 1.0)
+                run = asyncio.create_task(adapter.train(prompts(range(40)), **options))
+                await swarm.until(lambda: swarm["a"].host.compute.steps == 10)
+                run.cancel()
+                await asyncio.gather(run, return_exceptions=True)
+                assert 0 < (await adapter.status()).committed_step < 20
+            await adapter.train(prompts(range(40)), **options, on_notice=lambda _: None)
+            assert (await last_score(adapter))["accuracy"] == 1
+            digests.append(await adapter.digest())
+            if name == "whole":
+                first, *_, last = rounds = (await adapter.status()).job.rollouts
+                assert [(r.step, r.groups, r.replies) for r in rounds] == [
+                    (step, 8, 64) for step in range(4, 21, 4)
+                ]
+                assert last.reward > 1.5 * first.reward
+    assert digests[0] == digests[1]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("forged", ["rewards", "rollouts", "totals"])
+async def test_a_forger_is_quarantined(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forged: str
+) -> None:
+    """Rewards in another order, and other tokens, leave the stated totals as they are."""
+    async with imported(tmp_path, "axz", trusted="a") as (swarm, base):
+        is_forging = contextvars.ContextVar("is_forging", default=False)
+        train, weighted = InnerLoop.train, grpo.Grpo.weighted
+
+        async def train_as(self: InnerLoop, *given: Any) -> Any:
+            is_trial = given[3].samples == 1 and given[3].span == 1
+            is_forging.set(self._compute is swarm["z"].host.compute and not is_trial)
+            return await train(self, *given)
+
+        def forge(self: grpo.Grpo, graph: Any, groups: list[grpo.Group]) -> Any:
+            if is_forging.get() and forged == "rewards":
+                groups = [each._replace(rewards=each.rewards[::-1]) for each in groups]
+            for group in groups if is_forging.get() and forged == "rollouts" else ():
+                group.replies[group.rewards.index(max(group.rewards))].tokens[0] = 7
+            return weighted(self, graph, groups)
+
+        def boast(unit: Any) -> None:
+            unit.rollouts.groups_without_signal += forged == "totals" and unit.assignment.span > 1
+
+        monkeypatch.setattr(InnerLoop, "train", train_as)
+        monkeypatch.setattr(grpo.Grpo, "weighted", forge)
+        tamper(monkeypatch, swarm["z"], lambda _, reply: resign(swarm["z"], reply.unit, boast))
+        for node in swarm.nodes.values():
+            slow_down(node, 0.5)
+        adapter = await base.adapter(2, lr=0.005, rounds=4)
+        await adapter.train(prompts(range(48)), **{**GRPO, "batch_size": 3})
+        assert quarantined(swarm) == ["z"]
+        assert "x" in "".join(counted(swarm))
+
+
+@pytest.mark.more
+async def test_a_machine_that_cannot_sample_is_left_out_without_blame(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has trained the job before, and an earlier version is never asked."""
+    async with imported(tmp_path, "axyz", trusted="a") as (swarm, base):
+        unable = [swarm["y"].host.compute]
+
+        async def check_as(self: InnerLoop, objective: Any) -> None:
+            with monkeypatch.context() as patch:
+                if self._compute in unable:
+                    patch.setattr(grpo, "why_not_here", lambda _: "it is a GPU")
+                objective.check_machine(self._frozen)
+
+        monkeypatch.setattr(InnerLoop, "check", check_as)
+        swarm["z"].training_version = 1
+        for node in swarm.nodes.values():
+            slow_down(node, 0.5)
+        adapter = await base.adapter(2, rounds=2)
+        await adapter.train([{"text": f"{n} is a number"} for n in range(36)], batch_size=3)
+        before = len(counted(swarm))
+        assert "y" in "".join(counted(swarm))
+        await adapter.train(prompts(range(16)), **GRPO)
+        assert set("".join(counted(swarm)[before:])) <= {"a", "x"}
+        found = await rows(swarm, adapter)
+        assert (found["y"]["standing"], quarantined(swarm)) == ("standing", [])
+        assert "it cannot sample replies for grpo: it is a GPU" in found["y"]["why"]
+        assert not [each for each in swarm.emitted("left_out") if "GPU" in each["reason"]]
+
+        unable.append(swarm["a"].host.compute)
+        steps = swarm["x"].host.compute.steps
+        with pytest.raises(RemoteError, match="cannot sample replies for grpo"):
+            await adapter.train(prompts(range(16)), **GRPO)
+        assert swarm["x"].host.compute.steps == steps
+
+
+async def test_invalid_settings_are_refused(tmp_path: Path) -> None:
+    async with imported(tmp_path) as (_, base):
+        adapter = await base.adapter(2, rounds=2)
+        for options, message in (
+            ({"reward": None}, "grpo needs --reward: give number"),
+            ({"reward": "length"}, "is not a reward"),
+            ({"group_size": 1}, "a group size of 2 to"),
+            ({"temperature": 0}, "a temperature of 0.01 to"),
+            ({"reply_length": -1}, "must be positive numbers"),
+            ({"objective": None}, "--reward needs --objective grpo"),
+        ):
+            with pytest.raises(UsageError, match=message):
+                await adapter.train(prompts(range(4)), **{**GRPO, **options})
+        assert await adapter.job() is None
