@@ -42,6 +42,7 @@ from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 
 _BITS = {BFLOAT16: 16, INT8: 8, INT4: 4}
 _ROWS_PER_PASS = 96  # rows per tile while it is in the CPU cache; whole blocks
+_ROUNDED_GROUPS = 8  # of raw weights at a time, which stay in the L1 cache
 _PREFETCH = 4096  # the prefetch distance in bytes
 _LAID_OUT = 1024  # outputs converted at a time, which need memory twice
 _LEAST = 1e-20  # the smallest scale; squares of smaller values underflow float32
@@ -142,6 +143,8 @@ class Product(Operation):
     def plan(self, found: Array, *inputs: Array) -> Plan:
         (quantize_rows, multiply), layout = self._kernels, self._layout
         rows = found.size // self._outputs
+        if layout.raw and rows > layout.blocks[0]:
+            multiply = compiled(_round_and_multiply, layout)
         tasks: tuple[Task, ...] = (
             (quantize_rows, (*inputs, rows, self._groups, self._columns)),
             (multiply, (found, self._tiles, rows, self._groups, self._outputs)),
@@ -291,12 +294,47 @@ def _multiply(code: Code, layout: _Layout) -> None:
             given = first + group * (layout.blocks[0] * layout.row_bytes)
             each = [given + number * layout.row_bytes for number in range(size)]
             weights = own + (group * layout.group_bytes + 8 * lanes)
-            _add_group(code, layout, sums, weights, each, inverse)
+            _add_group(code, layout, sums, weights, each, inverse, stored=weights)
         factors, biases = own.of(F32).load(lanes), (own.of(F32) + lanes).load(lanes)
         only = code.below(outputs - tile * lanes, lanes)
         for number, total in enumerate(sums):
             place = found + ((row + number) * outputs + tile * lanes)
             place.store(total.get().fma(factors, biases), only)
+
+
+def _round_and_multiply(code: Code, layout: _Layout) -> None:
+    """Like `_multiply` for raw weights, but rounds them once for all row blocks of a pass."""
+    (found, tiles), (rows, groups, outputs) = code.arrays(F32, I8), code.arguments(3)
+    lanes, size = layout.lanes, layout.group_bytes
+    rounded, so_far = code.room(I8, _ROUNDED_GROUPS * size), code.room(F32, _ROWS_PER_PASS * lanes)
+    for begin in code.range(0, rows, _ROWS_PER_PASS):
+        count = (rows - begin).at_most(_ROWS_PER_PASS)
+        for tile in code.share((outputs + (lanes - 1)) // lanes):
+            own = tiles + tile * (groups * size + 8 * lanes)
+            factors, biases = own.of(F32).load(lanes), (own.of(F32) + lanes).load(lanes)
+            inverse = code.value(1, F32) / factors
+            for row in code.range(0, count):
+                (so_far + row * lanes).store(code.value(0, F32).spread(lanes))
+            for first in code.range(0, groups, _ROUNDED_GROUPS):
+                some = (groups - first).at_most(_ROUNDED_GROUPS)
+                raw = own + (first * size + 8 * lanes)
+                for at in code.range(0, some * size, 4 * lanes):
+                    (rounded + at).store(_rounded_pairs((raw + at).of(I32).load(lanes), inverse))
+                for row, block in code.blocks(code.value(0), count, layout.blocks):
+                    places = [so_far + (row + number) * lanes for number in range(block)]
+                    sums = [Variable(place.load(lanes)) for place in places]
+                    start = layout.rounded(code, begin + row, first, groups)
+                    for group in code.range(0, some):
+                        given = start + group * (layout.blocks[0] * layout.row_bytes)
+                        each = [given + number * layout.row_bytes for number in range(block)]
+                        at = group * size
+                        _add_group(code, layout, sums, rounded + at, each, None, stored=raw + at)
+                    for place, total in zip(places, sums, strict=True):
+                        place.store(total.get())
+            only = code.below(outputs - tile * lanes, lanes)
+            for row in code.range(0, count):
+                total = (so_far + row * lanes).load(lanes).fma(factors, biases)
+                (found + ((begin + row) * outputs + tile * lanes)).store(total, only)
 
 
 def _blocks(
@@ -316,17 +354,19 @@ def _add_group(
     weights: Memory,
     rows: Sequence[Memory],
     inverse: Value | None,
+    stored: Memory,
 ) -> None:
     """Adds the dot product of a weight group with each row's group to that row's sum.
 
-    Raw weights are first multiplied by `inverse`, and rounded.
+    Raw weights are first multiplied by `inverse`, and rounded. It prefetches after `stored`, the
+    group's place in its tile.
     """
     lanes = layout.lanes
     dot = dot_products.of_shorts if layout.row_bits == 16 else dot_products.of_nibbles
     is_centred = layout.bits < 16 and not layout.lows
     first = [(row + _FIRST).of(I32).load() if is_centred else code.value(0, I32) for row in rows]
     given = [row + _VALUES for row in rows]
-    words = _words(layout, weights, len(rows))
+    words = _words(layout, weights, stored, len(rows))
     if inverse is not None:
         words = (_rounded_pairs(word, inverse) for word in words)
     wholes = dot([start.spread(lanes) for start in first], words, given)
@@ -350,13 +390,13 @@ def _rounded_pairs(word: Value, inverse: Value) -> Value:
     return low & 0xFFFF ^ high << 16
 
 
-def _words(layout: _Layout, weights: Memory, rows: int) -> Iterator[Value]:
+def _words(layout: _Layout, weights: Memory, stored: Memory, rows: int) -> Iterator[Value]:
     """A group's weights, widened like the activations: each word holds every nth column."""
     far = layout.bits == 16 and rows > 4  # or loads and products would not overlap
     mask = sum(((1 << layout.bits) - 1) << shift for shift in range(0, 32, layout.row_bits))
     for at in range(0, layout.group_bytes, 4 * layout.lanes):
         if not at % 64:
-            (weights + (at + _PREFETCH * (1 + far))).prefetch(far=far)
+            (stored + (at + _PREFETCH * (1 + far))).prefetch(far=far)
         if at < 4 * layout.lanes * layout.bits:
             word = (weights + at).of(I32).load(layout.lanes)
             yield from (word >> shift & mask for shift in range(0, layout.row_bits, layout.bits))

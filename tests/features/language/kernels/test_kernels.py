@@ -247,3 +247,17 @@ def test_cpu_without_fma_gives_close_results(monkeypatch: pytest.MonkeyPatch) ->
         monkeypatch.setattr(module, "this_cpu", lambda: Cpu("generic", ("+sse2",)))
     for found, expected in zip(of_everything(), wanted, strict=True):
         np.testing.assert_allclose(found, expected, atol=1e-3)
+
+
+@pytest.mark.parametrize("name", ["this", "AVX2"])
+def test_bfloat16_kept_for_training_gives_the_same_bits(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not {*CPUS[name].features} <= {*CPUS["this"].features}:
+        pytest.skip("this CPU cannot stand for that one")
+    for module in (codegen, matmul):
+        monkeypatch.setattr(module, "this_cpu", lambda: CPUS[name])
+    parts, bias, x = quantize(numbers(37, 600), "bfloat16"), numbers(37), numbers(117, 600)
+    wanted, exact = Product(parts, bias)(x), Product(parts, bias, exact=True)
+    for rows in (1, 4, 5, 9, 96, 117):
+        np.testing.assert_array_equal(fenced(exact, x[:rows]), wanted[:rows])
