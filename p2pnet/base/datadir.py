@@ -44,7 +44,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from p2pnet.base.owned_files import is_dedicated
 from p2pnet.errors import NewerError, ResourceError, UsageError
 from p2pnet.platforms import files
 from p2pnet.platforms.file_systems import keeps_permissions
@@ -120,11 +119,8 @@ class DataDir:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             if why := why_inaccessible(self.path):
                 raise ResourceError(why)
-            if not protect_folder(self.path, is_dedicated=is_dedicated(self.path)):
-                raise ResourceError(
-                    f"other users can change the files in {self.path}: choose a new or empty "
-                    "directory on an NTFS disk with --data-dir"
-                )
+            if not is_private(self.path):
+                self._protect()
             lock = files.open_descriptor(self.path / "lock", os.O_RDWR | os.O_CREAT)
         except OSError as error:
             raise ResourceError(
@@ -140,6 +136,15 @@ class DataDir:
                 f"{here}`, or choose another data dir with --data-dir"
             ) from None
         self._lock = lock
+
+    def _protect(self) -> None:
+        from p2pnet.base.owned_files import is_dedicated
+
+        if not protect_folder(self.path, is_dedicated=is_dedicated(self.path)):
+            raise ResourceError(
+                f"other users can change the files in {self.path}: choose a new or empty "
+                "directory on an NTFS disk with --data-dir"
+            )
 
     def close(self) -> None:
         """Removes the control socket and releases the lock."""

@@ -19,6 +19,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -26,7 +27,6 @@ from p2pnet.base import clock
 from p2pnet.base.backoff import Backoff, RetrySchedule
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
-from p2pnet.bootstrap.introduction import OpenIntroduction
 from p2pnet.dht.dht_shell import Dht
 from p2pnet.errors import CancelledByUs, RemoteError, UnreachableError
 from p2pnet.gossip.gossip_events import MemberChanged
@@ -37,6 +37,9 @@ from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import ConnectionChange, Network, PeerInfo
 from p2pnet.records.keyspace import record_key
+
+if TYPE_CHECKING:
+    from p2pnet.bootstrap.introduction import OpenIntroduction
 
 MEMBERS_KEY = record_key("/p2pnet/members")
 ENOUGH_PROVIDERS = 16  # with this many live providers, others need not provide the key
@@ -159,7 +162,7 @@ RETURN_S = 5.0  # the delay before a member that has left is first tried
 REFRESH_EVERY_S = 5.0
 REFRESH_PEERS = 20  # the size of a bucket in the DHT's routing table
 
-LookUp = Callable[[], Awaitable[Sequence[OpenIntroduction]]]
+LookUp = Callable[[], Awaitable[Sequence["OpenIntroduction"]]]
 
 
 @dataclass(slots=True)

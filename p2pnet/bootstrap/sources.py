@@ -14,7 +14,7 @@ from typing import Literal
 
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.base.text import decode_text, unwrapped
-from p2pnet.bootstrap import introduction, remote
+from p2pnet.bootstrap import remote
 from p2pnet.bootstrap.link import DNSADDR, Link, is_link, parse_link
 from p2pnet.errors import MalformedError, UnreachableError, UsageError
 from p2pnet.net.multiaddr import encode, parse
@@ -203,6 +203,8 @@ def parse_hivemind_source(source: str) -> HivemindSource:
     Raises:
         MalformedError: invalid, or without /p2p/ in its multiaddr.
     """
+    from p2pnet.bootstrap import introduction
+
     addr, _, name = source.removeprefix(HIVEMIND_PREFIX).partition("#")
     check_hivemind(addr)
     name = name or introduction.MAIN

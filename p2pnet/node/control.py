@@ -17,7 +17,6 @@ from typing import Any
 import trio
 
 from p2pnet.base import clock
-from p2pnet.bootstrap.introduction import make_introduction
 from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, RemoteError
 from p2pnet.gossip.gossip_events import State
 from p2pnet.net.multiaddr import named, parse
@@ -262,6 +261,8 @@ class Control:
                 yield pb.EventReply(json=kept.line)
 
     async def _introduce(self, request: pb.IntroduceRequest, caller: Caller) -> pb.IntroduceReply:
+        from p2pnet.bootstrap.introduction import make_introduction
+
         introduction = make_introduction(
             self.node.keypair,
             name=request.name,

@@ -112,7 +112,7 @@ def protect_folder(folder: Path, *, is_dedicated: bool) -> bool:
     not, so its mode is left as the user chose it.
     """
     if sys.platform == "win32":
-        if is_dedicated and not is_private(folder):
+        if is_dedicated:
             make_private(folder)
         return not _rights_of_others(folder) & _CHANGE
     else:

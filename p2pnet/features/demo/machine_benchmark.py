@@ -37,6 +37,7 @@ from p2pnet.features.language.layers.quantized_kernels import has_kernels
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.node import hardware
+from p2pnet.platforms import system
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.quantization import KINDS
 from p2pnet.vnode.state import PARAM, decode_state
@@ -72,7 +73,7 @@ def benchmark() -> list[Finding]:
     """Measures the CPU, and the GPU that a node would choose. The findings hold nothing private."""
     about = (
         f"p2pnet {__version__}, torch {metadata.version('torch')}, "
-        f"{platform.system()} {platform.machine()}, {hardware.cpu_model()}"
+        f"{system.NAME} {platform.machine()}, {hardware.cpu_model()}"
     )
     found, devices, began = [Finding("machine", about)], [Device()], clock.now()
     for title in hardware.find_devices()[1:2]:

@@ -95,7 +95,7 @@ def test_a_full_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(os, "pwrite", full)
+    monkeypatch.setattr(os, "write", full)
     home = GatewayDir(tmp_path)
     with pytest.raises(ResourceError, match=r"cannot write to .*: No space left on device"):
         home.open()
