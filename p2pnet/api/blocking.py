@@ -153,6 +153,9 @@ class _PortalCallback(Callback):
     def on_progress(self, done: float, tokens: float) -> object:
         return self._portal.call(self._callback.on_progress, done, tokens)
 
+    def on_rollouts(self, row: Mapping[str, Any]) -> object:
+        return self._portal.call(self._callback.on_rollouts, row)
+
     def on_validation(self, score: Mapping[str, Any]) -> object:
         return self._portal.call(self._callback.on_validation, score)
 

@@ -29,6 +29,7 @@ def jobs(common: CommonOptions) -> None:
     steps: null if only the feeding program knows
     seconds_left: an estimate; null if unknown
     scores: {"step", "loss", "accuracy"} on the --validate data; best: the best of them
+    rollouts: only for grpo, its last rounds, as `train --json` prints them
     kept: steps whose weights `export --step` can read
     """
     with common.connect() as client:
@@ -49,7 +50,8 @@ def progress_text(job: Mapping[str, Any]) -> str:
     """Describes a job in progress: "step 120 of 210 (57%), about 19 min left"."""
     step, steps = job["step"], job["steps"]
     of = f" of {steps:,} ({100 * step // steps}%)" if steps else ""
-    return f"step {step:,}{of}{_time_left(job)}"
+    reward = "".join(f", reward {row['reward']:.3f}" for row in job.get("rollouts", ())[-1:])
+    return f"step {step:,}{of}{reward}{_time_left(job)}"
 
 
 def _time_left(job: Mapping[str, Any]) -> str:
@@ -58,10 +60,11 @@ def _time_left(job: Mapping[str, Any]) -> str:
 
 
 def scores_of(job: dict[str, Any]) -> Iterator[str]:
-    """Yields a line each for a job's last score, its best score, and how to export the best."""
-    from p2pnet.client.callbacks import score_line
+    """Yields a line each for a job's last rollouts, last and best score, and how to export."""
+    from p2pnet.client.callbacks import rollouts_line, score_line
     from p2pnet.client.training.jobs import export_of
 
+    yield from map(rollouts_line, job.get("rollouts", ())[-1:])
     if not job["scores"]:
         return
     yield score_line(job["scores"][-1])
@@ -82,7 +85,7 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     """Follow a training job's progress. Ctrl-C leaves the job running.
 
     An epoch's metrics omit steps that an earlier feeder sent. JSON: as for `p2pnet train`, with the
-    events validated, done or stopped.
+    events rollouts, validated, done or stopped.
     """
     from p2pnet.cli.training import Progress
     from p2pnet.client.callbacks import log_to

@@ -218,6 +218,7 @@ def _with_names(line: str, names: Mapping[str, str]) -> str:
 
 
 def _status_text(shown: dict[str, Any]) -> Iterator[str]:
+    from p2pnet.client.callbacks import rollouts_line
     from p2pnet.client.inspection.verification_status import volunteer_lines
 
     yield (
@@ -227,6 +228,7 @@ def _status_text(shown: dict[str, Any]) -> Iterator[str]:
     )
     if (job := shown["job"]) and job["state"] in ("running", "waiting"):
         yield f"  its job is at {progress_text(job)}"
+        yield from (f"  {rollouts_line(row)}" for row in job.get("rollouts", ())[-1:])
     if shown["detail"]:
         yield f"  {shown['detail']}"
     parts, clip, late = shown["micro_batches"], shown["clip_norm"], shown["staleness"]

@@ -27,7 +27,7 @@ from p2pnet.cli.options import (
     traced,
 )
 from p2pnet.cli.output import ProgressBar, print_json
-from p2pnet.client.callbacks import Callback, epoch_line, format_rate, score_line
+from p2pnet.client.callbacks import Callback, epoch_line, format_rate, rollouts_line, score_line
 from p2pnet.client.training.pace import Pace
 from p2pnet.errors import UsageError
 
@@ -182,6 +182,8 @@ def train(
         classifies, and per token for sequences; with --validate also "val_loss",
         "val_accuracy"; for a language model "tokens_per_s"
     {"event": "validated", "step", "loss", "accuracy"}: on the --validate data
+    {"event": "rollouts", "step", "reward", "reply_length", "without_signal", "cut_off"}:
+        after each round of grpo, whose epochs and validations have "reward" too
     {"event": "done", "steps", "model_digest"}: model_digest is null if you may not read
         the weights; with --adapter also "network", the adapter's name
     {"network", "steps"}: all that --detach prints, with "seconds_left" if it has an estimate
@@ -311,13 +313,18 @@ class Progress(ProgressBar, Callback):
         super().__init__(shown, what, stays=stays, note=self._speed)
         self._pace = Pace(None, 0, 0.0)
         self._printed_at = time.monotonic()
+        self._reward = ""
 
     def on_begin(self, steps: int | None, done: int) -> None:
         self._pace, self._total = Pace(steps, done, time.monotonic()), steps
         self.update(total=steps, completed=done)
 
     def on_step(self, step: int, loss: float) -> None:
-        self.update(completed=self.steps_done, description=f"loss {loss:.4f}")
+        self.update(completed=self.steps_done, description=self._reward or f"loss {loss:.4f}")
+
+    def on_rollouts(self, row: Mapping[str, Any]) -> None:
+        self._reward = f"reward {row['reward']:.3f}"
+        self._print({"event": "rollouts", **row}, rollouts_line(row))
 
     def on_progress(self, done: float, tokens: float) -> None:
         now = time.monotonic()
@@ -354,4 +361,4 @@ class Progress(ProgressBar, Callback):
         if self._bar is None:
             print_json(row)
         else:
-            self._bar.console.print(text, highlight=False)
+            self._bar.console.print(text, highlight=False, soft_wrap=True)

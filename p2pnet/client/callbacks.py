@@ -38,6 +38,9 @@ class Callback:
         For a language model with a `max_length`, `tokens` are those since `on_begin`; otherwise 0.
         """
 
+    def on_rollouts(self, row: Mapping[str, Any]) -> object:
+        """A round of GRPO is over: step, reward, reply_length, without_signal, cut_off."""
+
     def on_validation(self, score: Mapping[str, Any]) -> object:
         """The network was evaluated on the validation data: step, loss, accuracy (or None)."""
 
@@ -135,6 +138,10 @@ class TensorBoardLogger(Callback):
         self._step = step
         self._write("train/loss", loss, step)
 
+    def on_rollouts(self, row: Mapping[str, Any]) -> None:
+        for what in ("reward", "reply_length", "without_signal", "cut_off"):
+            self._write(f"train/{what}", row[what], row["step"])
+
     def on_validation(self, score: Mapping[str, Any]) -> None:
         for what in ("loss", "accuracy"):
             self._write(f"validation/{what}", score[what], score["step"])
@@ -221,12 +228,11 @@ def all_callbacks(
 
 def epoch_line(row: Mapping[str, Any]) -> str:
     """Formats an epoch's metrics as one line."""
-    accuracy = "" if row["accuracy"] is None else f", accuracy {row['accuracy']:.4f}"
     # A job's first step is not timed, and may be a whole epoch.
     speed = "" if row["samples_per_s"] is None else f", {row['samples_per_s']:.0f} samples/s"
     if row.get("tokens_per_s"):
         speed = f", {format_rate(row['tokens_per_s'])} tokens/s"
-    return f"epoch {row['epoch']}: loss {row['loss']:.4f}{accuracy}{speed}"
+    return f"epoch {row['epoch']}: {_figures(row)}{speed}"
 
 
 def format_rate(rate: float) -> str:
@@ -236,5 +242,19 @@ def format_rate(rate: float) -> str:
 
 def score_line(score: Mapping[str, Any]) -> str:
     """Formats a validation score as one line."""
-    accuracy = "" if score["accuracy"] is None else f", accuracy {score['accuracy']:.4f}"
-    return f"validation after step {score['step']}: loss {score['loss']:.4f}{accuracy}"
+    return f"validation after step {score['step']}: {_figures(score)}"
+
+
+def _figures(row: Mapping[str, Any]) -> str:
+    name = "reward" if "reward" in row else "loss"
+    accuracy = "" if row["accuracy"] is None else f", accuracy {row['accuracy']:.4f}"
+    return f"{name} {row[name]:.4f}{accuracy}"
+
+
+def rollouts_line(row: Mapping[str, Any]) -> str:
+    """Formats the figures of a round's rollouts as one line."""
+    return (
+        f"step {row['step']}: reward {row['reward']:.3f}, "
+        f"{row['reply_length']:.1f} tokens a reply, {row['cut_off']:.0%} cut off, "
+        f"{row['without_signal']:.0%} of groups without signal"
+    )

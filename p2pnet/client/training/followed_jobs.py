@@ -11,6 +11,7 @@ from p2pnet.base.units import format_duration
 from p2pnet.base.waits import Wait
 from p2pnet.client.callbacks import Callback, report_step, run_callbacks
 from p2pnet.client.training.jobs import RUNNING, WAITING, epochs_json, job_json
+from p2pnet.client.training.rollout_figures import advice_on
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError
 from p2pnet.log.jobs import FAILED, begun
 from p2pnet.v1 import log_pb2, orchestrator_pb2
@@ -37,7 +38,8 @@ async def follow(
     """Reports a job's steps, epochs and scores to callbacks. Returns a row of metrics per epoch.
 
     `on_notice` is called with the reason whenever network `name` makes no progress, once if
-    its rounds cannot use all peers fully, and with the time left when their outlook changes.
+    its rounds cannot use all peers fully, with the time left when their outlook changes, and once
+    with each piece of advice on its rollouts.
     `epochs_before`: the epochs of the same run that earlier jobs have trained.
     `sample_tokens`: the mean length of the job's samples; 0 if they are not tokens.
 
@@ -48,6 +50,7 @@ async def follow(
     now = asyncio.get_running_loop().time
     rows: dict[int, dict[str, Any]] = {}
     reported_scores: dict[int, None] = {}
+    reported_round, advised = 0, set[str]()
     done, first, replied_at = -1, 0, now()
     progress: tuple[int, ...] = ()
     is_noted, outlook, outlook_at = False, "", now()
@@ -88,6 +91,14 @@ async def follow(
                 steps = min(job["step"] + _steps_in_round(reply, begin), begin.steps)
                 tokens = (steps - first) * begin.batch_size * sample_tokens
                 await run_callbacks(callback.on_progress(steps, tokens) for callback in callbacks)
+            for row in job.get("rollouts", ()):
+                if row["step"] > reported_round:
+                    reported_round = row["step"]
+                    await run_callbacks(callback.on_rollouts(row) for callback in callbacks)
+            for advice in advice_on(reply.job.rollouts, begin.objective.reply_tokens):
+                if advice not in advised:
+                    advised.add(advice)
+                    on_notice(advice)
             for score in job["scores"]:
                 if score["step"] not in reported_scores:
                     reported_scores[score["step"]] = None

@@ -20,6 +20,7 @@ from p2pnet.client.networks import access_of, describe
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import Data
 from p2pnet.client.training.evaluation import accuracy_of, score_json
+from p2pnet.client.training.rollout_figures import rollouts_json
 from p2pnet.client.training.small_jobs import warn_if_small
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.client.training_version import warn_of_outdated_trainers
@@ -35,6 +36,7 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.jobs import (
     BY_PROGRAM,
     DPO,
+    GRPO,
     RETAINED_MAX,
     STEPS_MAX,
     STOPPED,
@@ -144,6 +146,15 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
     if given := {name: value for name, value in given.items() if value not in (None, ())}:
         terms.objective.CopyFrom(wiring.load("objective terms")(given))
     return terms
+
+
+def reward_terms(reward: str | Sequence[str] | None, length: int | None) -> log_pb2.Objective:
+    """The objective by which data is read and replies are scored; empty without a reward."""
+    if length is not None and not reward:
+        raise UsageError("--reply-length needs --reward")
+    return terms_of(
+        objective=GRPO if reward else None, reward=reward, reply_length=length
+    ).objective
 
 
 def begin_timeout_s(terms: log_pb2.JobBegin) -> float:
@@ -274,7 +285,8 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     is_run = job.end.state == BY_PROGRAM
     is_over = job.HasField("end") and not is_run
     active_state = RUNNING if status.state == "training" else INTERRUPTED if is_run else WAITING
-    scores = [score_json(score, graph) for score in job.scores]
+    scores = [_with_reward(score_json(score, graph), begin) for score in job.scores]
+    rollouts = {"rollouts": list(map(rollouts_json, job.rollouts))}
     comparable = [score for score in scores if not math.isnan(score["loss"])]
     return {
         "network": status.name,
@@ -293,7 +305,13 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         "scores": scores,
         "best": min(comparable, key=lambda score: score["loss"], default=None),
         "kept": list(map(int, job.kept)),
+        **(rollouts if begin.objective.kind == GRPO else {}),
     }
+
+
+def _with_reward(row: dict[str, Any], begin: log_pb2.JobBegin) -> dict[str, Any]:
+    """A GRPO job's loss is 1 less its mean reward."""
+    return row | {"reward": 1 - row["loss"]} if begin.objective.kind == GRPO else row
 
 
 def export_of(job: Mapping[str, Any]) -> str | None:
@@ -313,7 +331,7 @@ def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
     graph = from_json(status.graph)
     in_epoch = begin.steps // max(1, begin.epochs)
     over = (status.step - begin.after_step) // max(1, in_epoch)
-    return [
+    rows = [
         {
             "epoch": row.epoch,
             "loss": row.loss / row.answers if row.answers else math.nan,
@@ -323,3 +341,4 @@ def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
         for row in status.job.epochs
         if row.epoch <= over
     ]
+    return [_with_reward(row, begin) for row in rows]

@@ -62,9 +62,16 @@ async function showCredits(box, id) {
 
 export function drawCurves(card, {id, training}) {
   const steps = part("steps", id) ?? [], scores = training?.scores ?? [];
-  const [losses, accuracies] = [1, 2].map(at => points => points.map(row => [row[0], row[at]]));
-  drawCurve(card.querySelector(".loss"), "Loss", losses(steps), losses(scores), training);
-  drawCurve(card.querySelector(".accuracy"), "Accuracy", accuracies(steps), accuracies(scores), training, 1);
+  const column = (rows, at) => rows.map(row => [row[0], row[at]]), rounds = training?.rollouts;
+  const curves = rounds ? [
+    ["Reward", column(rounds, 1), scores.map(([step, loss]) => [step, loss == null ? null : 1 - loss]), 1],
+    ["Tokens a reply", column(rounds, 2), []],
+    ["Share of groups without signal", column(rounds, 3), [], 1],
+  ] : [["Loss", column(steps, 1), column(scores, 1)], ["Accuracy", column(steps, 2), column(scores, 2), 1]];
+  card.querySelectorAll(".curves > figure").forEach((element, at) => {
+    const [what, trained = [], unseen = [], top] = curves[at] ?? [];
+    drawCurve(element, what, trained, unseen, training, top);
+  });
 }
 
 /** The top of a scale, ignoring single outliers; see view_model.py. */

@@ -93,7 +93,13 @@ def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         ],
         "best": None if job["best"] is None else job["best"]["step"],
         "export": export_of(job) or "",
+        **({"rollouts": list(map(_round_of, job["rollouts"]))} if "rollouts" in job else {}),
     }
+
+
+def _round_of(rollouts: Mapping[str, Any]) -> tuple[float | None, ...]:
+    figures = (_number(rollouts[key]) for key in ("reward", "reply_length", "without_signal"))
+    return rollouts["step"], *(figure and round(figure, 4) for figure in figures)
 
 
 def jobs_shown(state: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:

@@ -144,3 +144,13 @@ def test_a_refused_pause_is_reported(page: browsers.Page) -> None:
     page.goto(f"{URL}#token=outdated")
     page.get_by_role("button", name="Pause").click()
     browsers.expect(page.get_by_text("That failed: not now.")).to_be_visible()
+
+
+def test_a_grpo_job_has_the_curves_of_its_rollouts(page: browsers.Page) -> None:
+    view = community("club")
+    rollouts = [[400, 0.25, 12, 0.5], [800, 0.5, 6, 0.25]]
+    view[f"network/{NET}"]["training"] |= {"rollouts": rollouts, "scores": [[800, 0.25, 0.75]]}
+    show(page, view)
+    browsers.expect(page.locator("#in-training figcaption")).to_contain_text(
+        ["Reward 0.500, from 0.250; validation 0.750", "a reply 6.00", "without signal 0.250"]
+    )

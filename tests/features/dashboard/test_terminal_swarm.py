@@ -110,3 +110,12 @@ def test_the_view_is_complete_once_each_network_has_answered_or_failed() -> None
     silent[f"network/{NET}"] = {**silent[f"network/{NET}"], "state": "no orchestrator"}
     assert swarm.is_complete(silent)
     assert not swarm.is_complete({"members": [member(A)]})
+
+
+def test_a_grpo_job_shows_its_reward() -> None:
+    rollouts = [(4, 0.25, 12, 0.5), (8, 0.5, 6, 0.25)]
+    training = {"rollouts": rollouts, "scores": [(8, 0.25, None)], "best": 8, "export": ""}
+    name = f"network/{NET}"
+    (network,) = swarm.networks({**VIEW, name: {**VIEW[name], "training": training}})
+    assert network.line.endswith("reward 0.5 ▃▅  6.0 tokens a reply, 25% without signal")
+    assert "Validation after step 8: reward 0.75; best after step 8" in network.remarks

@@ -77,8 +77,12 @@ def _network(view: Mapping[str, Any], network_id: str) -> Network:
     network, graph = view[f"network/{network_id}"], view[f"graph/{network_id}"]
     steps, here = view.get(f"steps/{network_id}") or [], _here(view)
     heading = [f"{network['name']}  {network['state']}, step {network['step']:,}"]
-    heading += [_curve("loss", [loss for _, loss, _ in steps])]
-    heading += [_curve("accuracy", [right for _, _, right in steps], 1.0)]
+    if rounds := (network.get("training") or {}).get("rollouts"):
+        heading += [_curve("reward", [reward for _, reward, _, _ in rounds], 1.0)]
+        heading += [f"{rounds[-1][2]:.1f} tokens a reply, {rounds[-1][3]:.0%} without signal"]
+    else:
+        heading += [_curve("loss", [loss for _, loss, _ in steps])]
+        heading += [_curve("accuracy", [right for _, _, right in steps], 1.0)]
     summary = f"Orchestrated by {here.get(network['orchestrator'], short(network['orchestrator']))}"
     if network["orchestrator"] not in here:
         summary += ", which is gone"
@@ -104,6 +108,8 @@ def _scores(training: Mapping[str, Any]) -> Iterator[str]:
     if scores := training.get("scores"):
         step, loss, accuracy = scores[-1]
         figures = f"loss {'unknown' if loss is None else f'{loss:.3g}'}"
+        if "rollouts" in training and loss is not None:
+            figures = f"reward {1 - loss:.3g}"
         figures += "" if accuracy is None else f", accuracy {accuracy:.3g}"
         yield f"Validation after step {step:,}: {figures}; best after step {training['best']:,}"
         if training["export"]:

@@ -1,0 +1,53 @@
+"""What a GRPO job's rollouts show, and what to change if it cannot learn from them. Sans-I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from p2pnet.log.jobs import add_rollouts
+from p2pnet.v1.pnode_pb2 import RolloutTotals
+
+ADVICE_GROUPS_MIN = 16  # fewer may all lack a signal by chance
+
+
+def rollouts_json(totals: RolloutTotals) -> dict[str, Any]:
+    """A round's means and shares, as `p2pnet jobs --json` prints them."""
+    replies = max(1, totals.replies)
+    return {
+        "step": int(totals.step),
+        "reward": totals.reward / replies,
+        "reply_length": totals.reply_tokens / replies,
+        "without_signal": totals.groups_without_signal / max(1, totals.groups),
+        "cut_off": totals.cut_off / replies,
+    }
+
+
+def advice_on(rounds: Sequence[RolloutTotals], reply_tokens: int) -> Iterator[str]:
+    """Yields a sentence for each problem that the latest rounds have."""
+    last = RolloutTotals()
+    for totals in reversed(rounds):
+        add_rollouts(last, totals)
+        if last.groups >= ADVICE_GROUPS_MIN:
+            break
+    else:
+        return
+    if 2 * last.cut_off > last.replies:
+        yield (
+            f"most replies are cut off: raise --reply-length above {reply_tokens}, within the "
+            "adapter's --max-length, or ask for short answers in the prompts"
+        )
+    if last.groups_without_signal < last.groups:
+        return
+    if not last.reward:
+        yield (
+            "no reply earns a reward, so nothing is learned: check the answers with `p2pnet data "
+            "preview --reward`, add easier prompts, or also reward the format with a pattern"
+        )
+    elif last.reward >= last.replies:
+        yield "every reply earns the full reward, so nothing more is learned: use harder prompts"
+    else:
+        yield (
+            "all replies to a prompt earn the same reward, so nothing is learned: raise "
+            "--temperature or --group-size"
+        )
