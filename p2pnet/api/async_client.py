@@ -326,6 +326,7 @@ class AsyncClient(Governance, ModelImporter):
         max_length: int | None = None,
         samples: int = 3,
         lines: Sequence[int] = (),
+        reward: str | Sequence[str] | None = None,
     ) -> dict[str, Any]:
         """Returns what a language model reads and learns, as `p2pnet data preview --json` does.
 
@@ -334,10 +335,11 @@ class AsyncClient(Governance, ModelImporter):
             ref: a name as for `p2pnet train --data`.
             max_length: the most tokens in a sample; by default the model's.
             samples, lines: show the first samples, or those of the records in these lines.
+            reward: as for `train`: show prompts, and the answers as this reward parses them.
         """
         found = model if is_checkpoint(model) else await (await self.network(model)).graph()
         preview = wiring.load("data preview")
-        return dict(await preview(self.session, found, ref, max_length, samples, lines))
+        return dict(await preview(self.session, found, ref, max_length, samples, lines, reward))
 
     async def datasets(self) -> list[dict[str, Any]]:
         """Lists the datasets that members store, as `p2pnet data list --json` prints them."""

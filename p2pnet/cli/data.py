@@ -183,6 +183,7 @@ def _sample_lines(found: dict[str, Any]) -> Iterator[str]:
     help="Show the samples of the record in this line. Repeatable.",
 )  # fmt: skip
 @click.option("--max-length", type=Integer(1), metavar="TOKENS", help="As for `train`.")
+@click.option("--reward", multiple=True, help="Show prompts, and how this reward parses answers.")
 @client_options
 def preview(
     model: str,
@@ -190,6 +191,7 @@ def preview(
     samples: int | None,
     lines: tuple[int, ...],
     max_length: int | None,
+    reward: tuple[str, ...],
     common: CommonOptions,
 ) -> None:
     """Show what a language model reads of the data REF, and which tokens it learns.
@@ -203,7 +205,8 @@ def preview(
     windows: whether samples are cut into windows, as for a network without max_length
     remarks: [{"kind", "reason", "count", "lines": {FILE: [...]}}]; messages: as text
     unused_keys: the keys of records that are not read
-    shown: [{"file", "line", "tokens", "mask", "segments": [{"trained", "text"}]}]
+    shown: [{"file", "line", "tokens", "mask", "segments": [{"trained", "text"}]}];
+        with --reward also "answer", and "parsed": what each term compares replies with
     """
     import asyncio
 
@@ -226,31 +229,33 @@ def preview(
                 if not (is_checkpoint(model) and hub.is_name(rows_of(whole)[0])):
                     raise
         if client is None:
-            work = wiring.load("data preview")(None, model, ref, max_length, count, lines)
+            work = wiring.load("data preview")(None, model, ref, max_length, count, lines, reward)
             found = asyncio.run(work)
         else:
             found = client.preview_data(
-                model, ref, max_length=max_length, samples=count, lines=lines
+                model, ref, max_length=max_length, samples=count, lines=lines, reward=reward
             )
-    common.print(found, _preview_lines(found))
+    common.print(found, _preview_lines(found, has_reward=bool(reward)))
 
 
-def _preview_lines(found: dict[str, Any]) -> Iterator[str]:
+def _preview_lines(found: dict[str, Any], *, has_reward: bool) -> Iterator[str]:
     for sample in found["shown"]:
         origin = f"{printable(sample['file'])}:{sample['line']}: " if sample["file"] else ""
-        tokens = counted(len(sample["tokens"]) - 1, "token")
-        yield Styled(f"{origin}{tokens}, {sum(sample['mask']):,} learned", bold=True)
+        tokens = counted(len(sample["tokens"]) - (not has_reward), "token")
+        learned = "" if has_reward else f", {sum(sample['mask']):,} learned"
+        yield Styled(f"{origin}{tokens}{learned}", bold=True)
         for segment in sample["segments"]:
             label, color = ("learns", "green") if segment["trained"] else ("reads ", None)
             for line in filter(None, re.split(r"(?<=\n)", segment["text"])):
                 yield Styled(f"  {label} | {_escaped(line)}", fg=color)
+        for parsed in sample.get("parsed", ()):
+            origin = "" if parsed == sample["answer"] else f"  (from {sample['answer']})"
+            yield Styled(f"  answer | {_escaped(parsed + origin)}", fg="green")
         yield ""
     kind = "window" if found["windows"] else "sample"
     records = "" if found["records"] is None else f"{counted(found['records'], 'record')}, "
-    yield (
-        f"{records}{counted(found['samples'], kind)}, {counted(found['tokens'], 'token')}, "
-        f"{found['trained_tokens']:,} learned"
-    )
+    tokens = f", {counted(found['tokens'], 'token')}, {found['trained_tokens']:,} learned"
+    yield f"{records}{counted(found['samples'], kind)}{'' if has_reward else tokens}"
     lengths = ", ".join(f"{name} {tokens:,}" for name, tokens in found["lengths"].items())
     yield f"tokens per {kind}: {lengths}; the limit is {found['max_length']:,}"
     yield from map(printable, found["messages"])

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.base.text import counted
 from p2pnet.client.session import Session
 from p2pnet.client.training.language_data import Fields, LanguageData, Records
 from p2pnet.data.arrays import Samples
@@ -58,6 +59,8 @@ class _Records(Records):
             found = await tokenize(source, rules, session.token_cache)
             check_not_empty(source.name, len(found.samples), found.remarks)
             x, y, lines = found.samples.x, found.samples.y, found.summary(source.name)
+            if objective.reward:  # its targets are the answers' bytes
+                lines[0] = f"{source.name}: {counted(len(y), 'prompt')}"
         for line in lines:
             log.warning("%s", line)
         return Samples(x, y)

@@ -44,9 +44,11 @@ from p2pnet.features.language.data.sources import RecordSource, fetch_records, o
 from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.features.language.models.families import design
+from p2pnet.features.language.objectives.rewards import parse_reward, reward_text
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
+from p2pnet.log.jobs import GRPO
 
 Shown = tuple[Place | None, Sequence[int] | Array, Sequence[bool] | Array | None]
 
@@ -58,6 +60,7 @@ async def preview(
     max_length: int | None,
     count: int,
     lines: Sequence[int],
+    reward: str | Sequence[str] | None = None,
 ) -> dict[str, Any]:
     """Does `AsyncClient.preview_data`. A checkpoint and local data need no `session`."""
     if split_weight(ref)[1] is not None:
@@ -69,12 +72,16 @@ async def preview(
         graph, tokenizer = model, await tokenizer_of(session, model)
     length = sample_limit(graph, max_length)
     rules = Rules(tokenizer, length or sequence_length(graph), windows=not length)
+    if reward:
+        rules = rules._replace(windows=False, objective=GRPO, reward=reward_text(reward))
     cache = None if session is None else session.token_cache
     whole, share = share_of(ref)
     named, opened = parse_reference(whole), await _open(session, whole)
     source = opened if isinstance(opened, RecordSource) else None
     if source is not None:
         found = await tokenize(source, rules, cache)
+    elif reward:
+        raise UsageError(f"{ref} has no records: --reward needs rows of prompt and answer")
     elif lines:
         raise UsageError(f"{ref} has no records: choose samples by [START:STOP] after its name")
     elif isinstance(opened, Corpus) and (length or isinstance(model, str)):
@@ -174,7 +181,7 @@ async def _describe(
             "windows": rules.windows,
             **found.report,
             "messages": found.remarks,
-            "shown": [_sample_json(rules.tokenizer, *sample) for sample in shown],
+            "shown": [_sample_json(rules, *sample) for sample in shown],
         }
     )
 
@@ -199,16 +206,22 @@ def _totals(samples: TokenSamples) -> dict[str, Any]:
 
 
 def _sample_json(
-    tokenizer: Tokenizer,
+    rules: Rules,
     place: Place | None,
     tokens: Sequence[int] | Array,
     mask: Sequence[bool] | Array | None,
 ) -> dict[str, Any]:
     ids = list(map(int, tokens))
     trained = [False, *([True] * (len(ids) - 1) if mask is None else map(bool, mask[1:]))]
-    segments = []
+    segments, answer = [], dict[str, Any]()
+    if rules.reward:
+        end = trained.index(True)
+        given = bytes(ids[end:-1]).decode()
+        answer = {"answer": given, "parsed": parse_reward(rules.reward).parsed(given)}
+        ids, trained = ids[:end], trained[:end]
     for is_trained, group in groupby(zip(ids, trained, strict=True), lambda pair: pair[1]):
-        text = b"".join(tokenizer.spell(token) for token, _ in group)
+        text = b"".join(rules.tokenizer.spell(token) for token, _ in group)
         segments.append({"trained": is_trained, "text": text.decode(errors="backslashreplace")})
     file, _, line = place or (None, None, None)
-    return {"file": file, "line": line, "tokens": ids, "mask": trained, "segments": segments}
+    found = {"file": file, "line": line, "tokens": ids, "mask": trained, "segments": segments}
+    return found | answer
