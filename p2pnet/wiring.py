@@ -44,6 +44,7 @@ HOOKS: Mapping[str, str] = {
     "objective check": "p2pnet.features.language.objectives.terms:check_network",
     "objective reference": "p2pnet.features.language.objectives.validation:score_reference",
     "objective validation": "p2pnet.features.language.objectives.validation:validate",
+    "reward evaluation": "p2pnet.features.language.objectives.reward_evaluation:score_replies",
     "data preview": "p2pnet.features.language.data.preview:preview",
     "release signer": "p2pnet.features.governance.release_keys:signer",
     "model outline": "p2pnet.features.language.model_outline:outline",

@@ -8,6 +8,7 @@ import click
 
 from p2pnet.cli.options import (
     CommonOptions,
+    Integer,
     apply_table_options,
     client_options,
     release_option,
@@ -30,10 +31,24 @@ PAIRS_SHOWN = 20
 @max_length_option
 @table_options
 @click.option("--confusion", is_flag=True, help="Also print the confusion matrix.")
+@click.option(
+    "--reward", multiple=True,
+    help="Score a language model's greedy replies to the prompts, as for `train --reward`.",
+)  # fmt: skip
+@click.option(
+    "--reply-length", type=Integer(1), metavar="TOKENS", show_default="256",
+    help="With --reward: the most tokens in a reply.",
+)  # fmt: skip
 @release_option
 @client_options
 def evaluate(
-    name: str, refs: tuple[str, ...], max_length: int | None, confusion: bool, common: CommonOptions
+    name: str,
+    refs: tuple[str, ...],
+    max_length: int | None,
+    confusion: bool,
+    reward: tuple[str, ...],
+    reply_length: int | None,
+    common: CommonOptions,
 ) -> None:
     """Evaluate a network's last commit on held-out data.
 
@@ -46,22 +61,31 @@ def evaluate(
     answers: the number of predictions, one per sample or token
     classes: the class names; empty if labels are numbers
     confusion: with --confusion, a row per true class and a column per predicted class
+    With --reward also "reward" and "reply_length", both means, and "cut_off", a share;
+        accuracy is the share of replies with reward 1, and loss is 1 - reward
     """
     from p2pnet.client.training.data_sources import TrainingData
 
+    if reward and confusion:
+        raise UsageError("--reward scores texts, which have no classes: leave out --confusion")
     data = TrainingData(refs, max_length=max_length, held_out=True)
     with common.connect() as client, ProgressBar(not common.as_json, "evaluating") as bar:
         found = client.network(name).evaluate(
-            data, progress=lambda done, total: bar.update(completed=done, total=total)
+            data,
+            reward=reward,
+            reply_length=reply_length,
+            progress=lambda done, total: bar.update(completed=done, total=total),
         )
     if confusion and not found["confusion"]:
         raise UsageError(
             f"{name} is not a classifier of up to 1,000 classes: leave out --confusion"
         )
-    figures = ("loss", "accuracy", "perplexity", "mean_absolute_error")
+    figures = ("reward" if reward else "loss", "accuracy", "perplexity", "mean_absolute_error")
     metrics = [
         f"{key.replace('_', ' ')} {found[key]:.4f}" for key in figures if found[key] is not None
     ]
+    if reward:
+        metrics += [f"{found['reply_length']:.1f} tokens a reply, {found['cut_off']:.0%} cut off"]
     step = f"after step {found['step']}, " if found["step"] else ""  # an imported model has none
     where = f"{step}on {found['samples']} samples"
     lines = [f"{name} {where}: {', '.join(metrics)}"]

@@ -6,6 +6,7 @@ import math
 
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
+from p2pnet.log.jobs import GRPO
 from p2pnet.v1 import log_pb2
 
 
@@ -20,6 +21,13 @@ def jobs_before(history: History, step: int) -> list[log_pb2.JobBegin]:
     statements = (entry.job.terms.payload for entry in known_entries(history))
     jobs = (terms.begin for terms in map(log_pb2.JobTerms.FromString, statements))
     return [job for job in jobs if job.dataset and job.after_step < step]
+
+
+def reward_job(history: History, step: int) -> log_pb2.JobBegin | None:
+    """The job that trained a step, if it has a reward: then the step's loss is 1 less the mean."""
+    return next(
+        (job for job in jobs_before(history, step)[-1:] if job.objective.kind == GRPO), None
+    )
 
 
 def score_of(history: History, step: int) -> log_pb2.JobScore | None:

@@ -29,7 +29,7 @@ class Answers:
     def network(self, name: str) -> Answers:
         return self
 
-    def evaluate(self, data: Any, progress: Any) -> dict[str, Any]:
+    def evaluate(self, data: Any, progress: Any, **options: Any) -> dict[str, Any]:
         return FOUND
 
     def jobs(self) -> list[dict[str, Any]]:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any
 
+from p2pnet import wiring
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.batched import Chunk, Missing
@@ -15,11 +16,15 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.serving import SERVING_PEERS_MAX, Serving, serve
 from p2pnet.client.network import NetworkBase
 from p2pnet.client.release_checks import check_hosted
-from p2pnet.client.training.epochs import all_samples
+from p2pnet.client.training.data_sources import TrainingData
+from p2pnet.client.training.epochs import all_samples, from_hugging_face, is_data
 from p2pnet.client.training.evaluation import ErrorMetrics, evaluate, score_json
+from p2pnet.client.training.jobs import reward_terms
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.draft import TRAIN
+from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.hops.tensors import Array
+from p2pnet.v1 import log_pb2
 
 
 class NetworkInference(NetworkBase):
@@ -91,28 +96,57 @@ class NetworkInference(NetworkBase):
                 yield item
 
     async def evaluate(
-        self, data: Any, *, progress: Callable[[int, int], object] = lambda done, total: None
+        self,
+        data: Any,
+        *,
+        reward: str | Sequence[str] | None = None,
+        reply_length: int | None = None,
+        progress: Callable[[int, int], object] = lambda done, total: None,
     ) -> dict[str, Any]:
         """Evaluates the network on data. Returns the dict that `p2pnet evaluate --json` prints.
 
         Args:
             data: samples and targets, in any form that `train` accepts.
+            reward, reply_length: as for `train`: score greedy replies to the data's prompts.
             progress: called with the number of samples done, and their total.
 
         Raises:
             UsageError: the data does not fit the network.
             UnreachableError: the network's hosts do not answer.
         """
+        terms = reward_terms(reward, reply_length)
         router = await self._router()
         step = await self._steps.finish() or int((await self.status()).committed_step)
         graph = await self.graph()
-        x, y = await all_samples(self._data, data, whole=True)
-        errors = ErrorMetrics(graph)
-        score = await evaluate(router, x, y, step, errors, progress)
+        x, y = await self._held_out(data, terms)
+        if terms.kind:
+            score_replies = wiring.load("reward evaluation")
+            score, *means = await score_replies(
+                self._network.session, terms, router, x, y, step, progress
+            )
+            figures = dict.fromkeys(("perplexity", "mean_absolute_error", "confusion"))
+            figures |= zip(("reward", "reply_length", "cut_off"), means, strict=True)
+        else:
+            errors = ErrorMetrics(graph)
+            score = await evaluate(router, x, y, step, errors, progress)
+            figures = errors.figures(score)
         if (release := self.info.release) is not None:
             score.step = release.step  # the release's own network is always at step 0
-        more = {"samples": len(y), "answers": int(score.answers), **errors.figures(score)}
+        more = {"samples": len(y), "answers": int(score.answers), **figures}
         return score_json(score, graph) | more | {"classes": list(await self.classes())}
+
+    async def _held_out(self, data: Any, terms: log_pb2.Objective) -> tuple[Any, Array]:
+        if terms.kind:
+            graph, data = await self.graph(), await from_hugging_face(self._data, data)
+            if not (scores_whole_samples(graph) and is_data(data)):
+                raise UsageError(
+                    "a reward scores the replies of an imported language model to rows of prompt "
+                    "and answer: give those, or leave out --reward"
+                )
+            data = await self._data.open(data, held_out=True)
+        if isinstance(data, TrainingData):
+            data.read_for(terms)
+        return await all_samples(self._data, data, whole=True)
 
     async def serve(self, copies: int = 0) -> AsyncGenerator[Serving, None]:
         """Has additional peers serve inference from the latest commit, while you iterate.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -16,8 +17,10 @@ from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData, opened
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.log.scores import jobs_before
+from p2pnet.log.jobs import GRPO
+from p2pnet.log.scores import jobs_before, reward_job
 from p2pnet.records.policy import OPEN_SWARM
+from p2pnet.v1.log_pb2 import Objective
 from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)
@@ -32,6 +35,7 @@ async def compare(
 
     Without `refs` it uses the validation data of the candidate's job, or else of the current
     release's. A failure is only reported then, since a broken release must stay replaceable.
+    If that job had a reward, both are scored by it.
 
     Raises:
         UsageError, RemoteError: the candidate cannot be evaluated on `refs`.
@@ -44,10 +48,11 @@ async def compare(
     try:
         if refs:
             data, row["data"] = await opened(list(refs), held_out=True), " + ".join(refs)
+            terms = await _objective(client.session, candidate)
         else:
             assert current is not None
-            data, row["data"] = await _validation_data(client.session, (candidate, current))
-        new = await _evaluate(client, state, candidate, data)
+            data, row["data"], terms = await _validation_data(client.session, (candidate, current))
+        new = await _evaluate(client, state, candidate, data, terms)
     except (UsageError, RemoteError) as error:
         if refs or isinstance(error, ForgedError):
             raise
@@ -56,7 +61,7 @@ async def compare(
     if current is None:
         return row
     try:
-        old = await _evaluate(client, state, current, data)
+        old = await _evaluate(client, state, current, data, terms)
     except (UsageError, RemoteError) as error:
         return row | {"problem": f"{current.name} cannot be evaluated: {error}"}
     row["current"] = _score(current, old)
@@ -69,34 +74,52 @@ def warn_if_worse(comparison: dict[str, Any]) -> None:
     """What the Python API does with a comparison by default."""
     if comparison["worse"]:
         new, old = comparison["candidate"], comparison["current"]
+        figure = "reward" if "reward" in new else "loss"
         logger.warning(
-            "%s is worse than the current release %s: its loss is %.4f instead of %.4f",
-            new["name"], old["name"], new["loss"], old["loss"],
+            "%s is worse than the current release %s: its %s is %.4f instead of %.4f",
+            new["name"], old["name"], figure, new[figure], old[figure],
         )  # fmt: skip
+
+
+async def _objective(session: Session, release: Release) -> Objective:
+    """That of the job which trained a release, if it has a reward and peers still know it."""
+    with suppress(RemoteError):
+        trained = await session.look_up(release.of, ended=True)
+        if trained and (job := reward_job(await history_of(session, trained), release.step)):
+            return job.objective
+    return Objective()
 
 
 async def _validation_data(
     session: Session, releases: Sequence[Release]
-) -> tuple[TrainingData, str]:
-    """The first validation data that the jobs of these releases had, and a phrase for it."""
+) -> tuple[TrainingData, str, Objective]:
+    """The first validation data of these releases' jobs, a phrase for it, and its objective."""
     for release in releases:
         if (trained := await session.look_up(release.of, ended=True)) is None:
             continue
         jobs = jobs_before(await history_of(session, trained), release.step)
-        if found := [job.validation for job in jobs if job.validation]:
-            return TrainingData(MEM_SCHEME + found[-1]), f"the validation data of {trained.name}"
+        if job := next((job for job in reversed(jobs) if job.validation), None):
+            data = TrainingData(MEM_SCHEME + job.validation)
+            return data, f"the validation data of {trained.name}", job.objective
     raise NotFoundError(NO_DATA)
 
 
 async def _evaluate(
-    client: Connected, state: Governed, release: Release, data: TrainingData
+    client: Connected, state: Governed, release: Release, data: TrainingData, terms: Objective
 ) -> dict[str, Any]:
     found = await find_release(client.session, release, state.community or OPEN_SWARM)
     if found is None:
         raise NotFoundError(f"no online peer has the release {release.name}")
     with waiting(f"the score of {release.name} on held-out data"):
-        return await AsyncNetwork(client, replace(found, release=release)).evaluate(data)
+        network = AsyncNetwork(client, replace(found, release=release))
+        if terms.kind != GRPO:
+            return await network.evaluate(data)
+        from p2pnet.features.language.objectives.rewards import parse_reward
+
+        parse_reward(terms.reward)  # a job's reward must not name a file of this machine
+        return await network.evaluate(data, reward=terms.reward, reply_length=terms.reply_tokens)
 
 
 def _score(release: Release, found: dict[str, Any]) -> dict[str, Any]:
-    return {"name": release.name} | {key: found[key] for key in ("step", "loss", "accuracy")}
+    keys = "step", "loss", "accuracy", "reward"
+    return {"name": release.name} | {key: found[key] for key in keys if key in found}

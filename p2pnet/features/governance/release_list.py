@@ -19,7 +19,7 @@ from p2pnet.features.governance.succession import lineage_of, manifest_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.credits import credits
 from p2pnet.log.history import History
-from p2pnet.log.scores import jobs_before, known_entries
+from p2pnet.log.scores import jobs_before, known_entries, reward_job
 from p2pnet.records.charter import is_release
 from p2pnet.records.datasets import open_dataset
 from p2pnet.records.release_numbers import NumberedRelease
@@ -66,6 +66,14 @@ def _row(
     own = [log for log in logs if log.manifest and is_release(release, log.manifest)]
     name = release.name.removesuffix(f"-{release.step}")
     date = datetime.fromtimestamp(found.decision.version // 1000, UTC)
+    score = row.get("score")
+    if score and trained and (job := reward_job(trained, release.step)):
+        options = {
+            "data": MEM_SCHEME + job.validation,
+            "reward": job.objective.reward.split("\n"),
+            "reply_length": job.objective.reply_tokens,
+        }
+        score = score | {"reward": 1 - score["loss"], "evaluate": options}
     return {
         "number": found.number,
         "network": name if trained is None else manifest_of(trained).name,
@@ -76,7 +84,7 @@ def _row(
         "date": date.isoformat(),
         "proposed_at_ms": row["proposed_at_ms"],
         "why": row["why"],
-        "score": row.get("score"),
+        "score": score,
         "data": [] if trained is None else _data(trained, release.step, known),
         "contributors": [] if trained is None else _contributors(trained, release.step),
         "pruned": max(own, key=_age).closing is not None if own else None,

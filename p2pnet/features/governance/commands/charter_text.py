@@ -116,7 +116,8 @@ def value_text(value: Any) -> str:
 
 def score_text(score: Mapping[str, Any], digits: int = 4) -> str:
     accuracy = "" if score["accuracy"] is None else f", accuracy {score['accuracy']:.1%}"
-    return f"loss {score['loss']:.{digits}g}{accuracy}"
+    name = "reward" if "reward" in score else "loss"
+    return f"{name} {score[name]:.{digits}g}{accuracy}"
 
 
 def decision_text(row: dict[str, Any]) -> str:

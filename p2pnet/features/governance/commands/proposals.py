@@ -112,7 +112,8 @@ def propose(
 
     JSON: one item of `proposals`. With a release also `release_number`, and `comparison`: null or
     {"data", "samples", "candidate", "current", "worse", "problem"}. `candidate` and `current` are
-    {"name", "step", "loss", "accuracy"}. If `worse` is null, `problem` says why.
+    {"name", "step", "loss", "accuracy"}, after grpo with "reward". If `worse` is null, `problem`
+    says why.
     """
     if train_on and any_data:
         raise UsageError("--train-on-any allows all data: use either it or --train-on")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
@@ -34,7 +35,8 @@ def releases(name: str, common: CommonOptions) -> None:
     network, step: the commit that it was made from
     name, digest: its own network, and its model digest
     date, proposed_at_ms, why: of its first proposal; date is in ISO 8601
-    score: {"loss", "accuracy"} on its job's validation data, or null
+    score: {"loss", "accuracy"} on its job's validation data, or null; after grpo also
+        "reward", and "evaluate": the {"data", "reward", "reply_length"} that reproduce it
     data: what that network's jobs trained on, each {"id", "name"}; either may be null
     contributors: {"peer_id", "name", "steps", "samples", "replays"}, the most work first
     pruned: whether its weights are deleted; null if no online peer knows
@@ -59,6 +61,15 @@ def _release_text(row: Mapping[str, Any]) -> Iterator[str]:
     if names := [each["name"] or short(each["peer_id"]) for each in row["contributors"]]:
         more = f" and {len(names[CONTRIBUTORS_SHOWN:])} more" if names[CONTRIBUTORS_SHOWN:] else ""
         yield f"    contributors: {', '.join(names[:CONTRIBUTORS_SHOWN])}{more}"
+    if options := (row["score"] or {}).get("evaluate"):
+        words = [
+            row["name"],
+            "--data",
+            options["data"],
+            f"--reply-length={options['reply_length']}",
+        ]
+        words += [f"--reward={term}" for term in options["reward"]]
+        yield f"    reproduce: p2pnet evaluate {shlex.join(words)}"
     yield f"    digest: {row['digest']}"
 
 

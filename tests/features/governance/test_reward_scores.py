@@ -1,0 +1,59 @@
+"""`evaluate` scores replies with a reward, and a release carries that score."""
+
+import shlex
+
+import pytest
+from objective_jobs import imported, write_model
+from test_migration import founded
+
+from p2pnet.client.callbacks import Callback
+from p2pnet.errors import UsageError
+from p2pnet.features.governance.commands.releases import _release_text
+
+pytestmark = pytest.mark.runs_on("virtual asyncio")
+
+PROMPTS = [{"prompt": f"{number}?"} for number in range(20)]
+
+
+async def test_reward_is_the_share_of_right_greedy_replies(tmp_path):
+    async with imported(tmp_path) as (_, model):
+        rows = []
+        for number, row in enumerate(PROMPTS):
+            messages = [{"role": "user", "content": row["prompt"]}]
+            reply = "".join([text async for text in model.chat(messages, tokens=6, temperature=0)])
+            rows.append(row | {"answer": reply if number % 4 else "wrong"})
+        found = await model.evaluate(rows, reward="exact", reply_length=6)
+        figures = "samples", "reward", "accuracy", "loss", "reply_length", "cut_off", "perplexity"
+        assert [found[key] for key in figures] == [20, 0.75, 0.75, 0.25, 6, 1, None]
+        found = await model.evaluate(rows, reward=["exact", "json"], reply_length=6)
+        assert (found["reward"], found["accuracy"]) == (0.375, 0)
+        with pytest.raises(UsageError, match="--reply-length needs --reward"):
+            await model.evaluate(rows, reply_length=6)
+
+
+@pytest.mark.more
+async def test_a_member_reproduces_the_reward_of_a_release(tmp_path):
+    rounds, callback = [], Callback()
+    callback.on_rollouts = rounds.append
+    async with founded(tmp_path, "a") as club:
+        base = await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
+        adapter = await base.adapter(2, lr=0.02)
+        await club.founder.propose(release="latest", of="tiny")
+        (epoch,) = await adapter.train(
+            PROMPTS[:8], objective="grpo", reward="pattern:[a-z]", reply_length=3, batch_size=4,
+            validation=PROMPTS[8:], callbacks=[callback],
+        )  # fmt: skip
+        job = await adapter.job()
+        assert rounds == job["rollouts"] != []
+        assert 0 < epoch["reward"] < 1
+
+        comparison = (await club.founder.propose(release="latest", of=adapter.name))["comparison"]
+        _, release = await club.bob.releases()
+        options = release["score"]["evaluate"]
+        found = await (await club.bob.network("club@v2")).evaluate(**options)
+        scores = release["score"], job["scores"][-1], comparison["candidate"]
+        assert [score["reward"] for score in scores] == [pytest.approx(found["reward"])] * 3
+        assert comparison["worse"] == (found["reward"] < comparison["current"]["reward"])
+    lines = list(_release_text(release))
+    assert f"reward {found['reward']:.4g}" in lines[0]
+    assert shlex.split(lines[-2])[-2:] == ["--reply-length=3", "--reward=pattern:[a-z]"]
