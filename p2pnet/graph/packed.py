@@ -6,7 +6,7 @@ graph has the same VNodes, with these differences:
 
 - its shapes are those of the longest pack;
 - nodes that mix tokens take `POSITIONS` as their last input. Positions restart at 0 with each
-  sample, which keeps samples apart;
+  sample, which keeps samples apart. An objective's samples may share a prefix (`SharedPrefixes`);
 - the head takes the target as its last input, and returns the summed loss and the number of correct
   predictions instead of logits. It also applies a SoftCap that follows it, which is left out;
 - the loss divides that sum by the number of trained tokens.

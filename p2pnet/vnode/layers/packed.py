@@ -6,7 +6,9 @@ See `p2pnet.graph.packed`. Importing this module imports torch.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -24,6 +26,34 @@ def lengths_of(positions: Tensor) -> list[int]:
     return [end - start for start, end in zip(starts, [*starts[1:], len(row)], strict=True)]
 
 
+class SharedPrefixes:
+    """A pack in which a sample that starts at position n shares its first n tokens with the last.
+
+    Raises ValueError if the last sample has fewer.
+
+    Attributes:
+        lengths: of the complete samples.
+    """
+
+    def __init__(self, positions: Tensor, device: torch.device) -> None:
+        row, samples = positions[0].numpy(), [np.arange(0)]
+        for own in np.split(np.arange(len(row)), np.flatnonzero(np.diff(row) != 1) + 1):
+            if not 0 <= row[own[0]] <= len(samples[-1]):
+                raise ValueError("a sample shares more tokens than the last one has")
+            samples.append(np.concatenate([samples[-1][: row[own[0]]], own]))
+        self.lengths, every = [*map(len, samples[1:])], np.concatenate(samples)
+        indices = every, np.unique(every, return_index=True)[1]
+        self._every, self._first = (torch.from_numpy(each).to(device) for each in indices)
+
+    def expand(self, x: Tensor, dim: int) -> Tensor:
+        """Repeats the shared tokens, so that all samples are complete."""
+        return x.index_select(dim, self._every)
+
+    def compact(self, x: Tensor, dim: int) -> Tensor:
+        """The inverse of `expand`."""
+        return x.index_select(dim, self._first)
+
+
 def forward_tokens(module: nn.Module, inputs: Sequence[Tensor]) -> Tensor:
     """The output for a pack of a module that does not mix tokens.
 
@@ -36,15 +66,30 @@ def forward_tokens(module: nn.Module, inputs: Sequence[Tensor]) -> Tensor:
     return output
 
 
-def forward_packed(module: nn.Module, inputs: Sequence[Tensor], positions: Tensor) -> Tensor:
+def forward_packed(
+    module: nn.Module, inputs: Sequence[Tensor], positions: Tensor, *, may_share: bool = False
+) -> Tensor:
     """A module's output for a pack; raises ValueError for invalid positions.
 
     The module is called for each sample, unless it has a method `forward_packed(lengths, *inputs)`.
     Inputs of shape [1, tokens, values] are sequences; others, such as an adapter, are passed whole.
+
+    With `may_share`, the pack may have `SharedPrefixes`. It must have been made in this process,
+    since they can expand to any size. A module that `shares_prefixes` expands them itself.
     """
-    lengths = lengths_of(positions)
     if positions.shape != inputs[0].shape[:2]:
         raise ValueError("each token must have a position")
+    if not may_share:
+        return _forward_samples(module, inputs, lengths_of(positions))
+    shared = SharedPrefixes(positions, inputs[0].device)
+    if getattr(module, "shares_prefixes", False):
+        output: Tensor = cast(Any, module).forward_packed(shared.lengths, *inputs, shared=shared)
+        return output
+    complete = [shared.expand(x, 1) if x.ndim == 3 else x for x in inputs]
+    return shared.compact(_forward_samples(module, complete, shared.lengths), 1)
+
+
+def _forward_samples(module: nn.Module, inputs: Sequence[Tensor], lengths: list[int]) -> Tensor:
     if (at_once := getattr(module, "forward_packed", None)) is not None:
         output: Tensor = at_once(lengths, *inputs)
         return output

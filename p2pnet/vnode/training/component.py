@@ -207,7 +207,9 @@ class Component(InferenceComponent):
             if self.is_loss:
                 output, metrics = _mean_loss(*leaves) if extra else self._loss(*leaves)
             elif extra == POSITIONS:
-                output, metrics = forward_packed(self.module, leaves[:-1], leaves[-1]), None
+                is_local = weights is not None  # an objective's packs never cross the network
+                output = forward_packed(self.module, leaves[:-1], leaves[-1], may_share=is_local)
+                metrics = None
             elif extra:
                 output = head_loss(self.module, leaves[0], leaves[1], soft_cap, weights)
                 metrics = None

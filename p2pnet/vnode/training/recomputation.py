@@ -22,6 +22,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.packed_memory import checkpoint_bytes, saved_bytes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.vnode.stage_plan import Operation, StagePlan
@@ -154,7 +155,8 @@ class Recomputation:
         segments, spare_bytes = self._segments_of(run), self.spare_bytes
         room = min(spare_bytes - self.held_bytes, spare_bytes // self._in_flight[run.ops[0].node])
         longest = self._graph.max_length
-        tokens = min(longest, max(max(t.shape[1:2], default=1) for t in pack.outside.values()))
+        tokens = max(max(t.shape[1:2], default=1) for t in pack.outside.values())
+        tokens = min(longest, tokens + _shared_tokens(run, pack.outside))
         size = 0 if is_oldest else sum(s.checkpoint_bytes for s in segments) * tokens // longest
         pack.is_dropped = size > max(0, room)
         if pack.is_dropped:
@@ -191,6 +193,15 @@ def _segments(graph: CompiledGraph, run: StagePlan) -> Iterator[_Segment]:
         is_reached = any(op.is_reached for op in ops)
         saved = saved if is_reached and not is_end else 0
         yield _Segment(ops, tuple(inputs), tuple(done), checkpoints, saved)
+
+
+def _shared_tokens(run: StagePlan, outside: Outside) -> int:
+    """The tokens that attention repeats, and saves, for a pack with `SharedPrefixes`."""
+    for edge in run.shape.inputs:
+        if edge.source == POSITIONS:
+            row = outside[edge.node, edge.slot].flatten()
+            return max(0, int(row[1:][row[1:] <= row[:-1]].sum()))
+    return 0
 
 
 def _inner(op: Operation) -> list[str]:

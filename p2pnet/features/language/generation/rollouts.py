@@ -188,7 +188,7 @@ class _Batch:
         max_tokens: Sequence[int],
         room_bytes: int,
     ) -> Generator[None]:
-        prefix = _common_prefix([prompt[:-1] for prompt in prompts])
+        prefix = common_prefix([prompt[:-1] for prompt in prompts])
         if 2 * self._reply_bytes(len(prefix)) > room_bytes:
             prefix = []
         room_bytes -= self._reply_bytes(len(prefix))
@@ -261,7 +261,8 @@ def _fit(branches: Sequence[_Branch], room_bytes: int) -> bool:
     return len(sizes) <= _REPLIES_MAX and sum(sizes) <= room_bytes
 
 
-def _common_prefix(sequences: Sequence[Sequence[int]]) -> list[int]:
+def common_prefix(sequences: Sequence[Sequence[int]]) -> list[int]:
+    """The tokens with which all sequences begin."""
     columns = takewhile(lambda column: len({*column}) == 1, zip(*sequences, strict=False))
     return [column[0] for column in columns]
 

@@ -16,6 +16,7 @@ from p2pnet.features.language.layers.projections import Projection, project
 from p2pnet.vnode.layers.attention import grouped_attention
 from p2pnet.vnode.layers.devices import moved
 from p2pnet.vnode.layers.lora import adapted, pairs
+from p2pnet.vnode.layers.packed import SharedPrefixes
 from p2pnet.vnode.layers.rms_norm import rms_norm
 
 _MAX_DISTANCE = 128  # the distance in tokens beyond which all share one bucket
@@ -32,6 +33,7 @@ class RotaryAttention(Fusable):
     """
 
     beside = ("q_proj", "k_proj", "v_proj")
+    shares_prefixes = True  # so that the projections compute shared tokens once
 
     def __init__(
         self,
@@ -102,7 +104,11 @@ class RotaryAttention(Fusable):
         return adapted(self.o_proj, output.reshape(samples, tokens, -1), out)
 
     def forward_packed(
-        self, lengths: Sequence[int], x: Tensor, adapter: Tensor | None = None
+        self,
+        lengths: Sequence[int],
+        x: Tensor,
+        adapter: Tensor | None = None,
+        shared: SharedPrefixes | None = None,
     ) -> Tensor:
         """See `p2pnet.vnode.layers.packed`. Packed networks are causal."""
         *into, out = pairs(adapter, self._sizes)
@@ -113,10 +119,14 @@ class RotaryAttention(Fusable):
             query, gate = query[:, ::2], query[:, 1::2]
         if self.q_norm is not None and self.k_norm is not None:
             query, key = rms_norm(self.q_norm, query), rms_norm(self.k_norm, key)
+        if shared is not None:
+            query, key, value = (shared.expand(each, 0) for each in (query, key, value))
         if self.rope is not None:
             cos, sin = pack_angles(self.rope, tuple(lengths), x.device)
             query, key = rotate(query, cos, sin), rotate(key, cos, sin)
         output = attend(query, key, value, lengths, self.window, sinks=self.sinks)
+        if shared is not None:
+            output = shared.compact(output, 0)
         if gate is not None:
             output = output * gate.sigmoid()
         return project(output.flatten(1)[None], [Projection.of(self.o_proj, out)])[0]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
 
-from p2pnet.data.packing import first_fit_decreasing
 from p2pnet.data.token_samples import IGNORED, Array
 from p2pnet.features.language.data.preferences import Completion
+from p2pnet.features.language.generation.rollouts import common_prefix
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import PACK_TOKENS, POSITIONS
@@ -30,13 +31,36 @@ def inputs_and_targets(completion: Completion) -> tuple[Array, Array]:
 
 
 def pack_items(graph: CompiledGraph, items: Sequence[Sequence[Completion]]) -> list[Pack]:
-    """Like `pack`, but keeps the completions of each item together, in order."""
-    lengths = [sum(len(prompt) + len(reply) - 1 for prompt, reply in item) for item in items]
-    names, packs = (next(iter(graph.inputs)), TARGET, POSITIONS), []
-    for rows in first_fit_decreasing(lengths, min(PACK_TOKENS, graph.max_length)):
-        completions = [each for row in rows for each in items[row]]
-        samples = [(x, y, np.arange(len(x))) for x, y in map(inputs_and_targets, completions)]
-        arrays = [np.concatenate(side, dtype=np.int64)[None] for side in zip(*samples, strict=True)]
-        reply_lengths = [len(each.reply) for each in completions]
-        packs.append(Pack(dict(zip(names, arrays, strict=True)), rows, reply_lengths))
-    return packs
+    """Packs items in order, and keeps the completions of each together.
+
+    A completion leaves out the start of its prompt, as far as the one before it has the same
+    (`SharedPrefixes`). So a prompt is computed once for all its replies in a pack.
+    """
+    bins: list[list[int]] = []
+    tokens = computed = 0
+    for row, item in enumerate(items):
+        size = sum(len(prompt) + len(reply) - 1 for prompt, reply in item)
+        tokens += size
+        computed += size - sum(_shared(item, items[row - 1][-1].prompt))
+        if not bins or tokens > graph.max_length or computed > PACK_TOKENS:
+            bins.append([])
+            tokens, computed = size, size - sum(_shared(item))
+        bins[-1].append(row)
+    return [_pack(graph, [each for row in rows for each in items[row]], rows) for rows in bins]
+
+
+def _shared(completions: Sequence[Completion], before: Sequence[int] = ()) -> list[int]:
+    """How many tokens each shares with the last prompt. A prompt's last token has a target."""
+    prompts = [before, *(each.prompt for each in completions)]
+    return [len(common_prefix([last, prompt[:-1]])) for last, prompt in pairwise(prompts)]
+
+
+def _pack(graph: CompiledGraph, completions: Sequence[Completion], rows: list[int]) -> Pack:
+    complete = map(inputs_and_targets, completions)
+    samples = [
+        (x[shared:], y[shared:], np.arange(shared, len(x)))
+        for (x, y), shared in zip(complete, _shared(completions), strict=True)
+    ]
+    arrays = [np.concatenate(side, dtype=np.int64)[None] for side in zip(*samples, strict=True)]
+    names, lengths = (*graph.inputs, TARGET, POSITIONS), [len(each.reply) for each in completions]
+    return Pack(dict(zip(names, arrays, strict=True)), rows, lengths)
