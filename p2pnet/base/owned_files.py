@@ -28,6 +28,8 @@ _OURS = re.compile(
     r"|\.(control\.(path|sock)|dashboard\.url|owner|identity|charter)\.\w+"
     r"|tls/(grpc\.pem|\.grpc\.pem\.\w+|tmp\w{8})"
     r"|(blobs|downloads)/([0-9a-f]{64}|\.put-\w+)"
+    r"|blobs/\.?[0-9a-f]{64}(\.dropped|-[0-9a-f]{64}-\d+\.delta(\.\d+)?)"
+    rf"|chats/\.?{_ID}\.json(\.\d+)?"
     r"|tokens/\.?[0-9a-f]{64}"
     r"|guards/([0-9a-f]{64}|\.[0-9a-f]{64}\.\d+)"
     r"|tickets/([0-9a-f]{16}|\.[0-9a-f]{16}\.\d+)"
@@ -38,7 +40,7 @@ _OURS = re.compile(
 )
 _FOLDERS = (
     "tls", "blobs", "guards", "hosting", "datasets", "promised", "services", "tickets", "runs",
-    "keeper", "gateway", "tokens", "downloads",
+    "keeper", "gateway", "tokens", "downloads", "chats",
 )  # fmt: skip
 _KEYS, _KEY_BYTES = ("identity", "owner", "governor", "authority"), 32
 _IN_TEMPORARY = re.compile(r"p2pnet-\d+-[0-9a-f]{16}")

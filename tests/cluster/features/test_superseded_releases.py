@@ -57,3 +57,7 @@ def test_superseded_releases_share_their_base(tmp_path: Path) -> None:
         check(1)
         govern("prune", "v3")
         check(2)
+        govern("chat", "club", "--message", "Hello", "--tokens", "1")
+        node.end()
+        govern("purge", "--yes")
+        assert not node.data_dir.exists()
