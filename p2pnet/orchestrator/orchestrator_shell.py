@@ -57,8 +57,7 @@ from p2pnet.orchestrator.network_calls import NetworkCalls
 from p2pnet.orchestrator.overview import Overview
 from p2pnet.orchestrator.stored_networks import StoredNetworks
 from p2pnet.orchestrator.training.verifier import Verifier
-from p2pnet.records.community import MOVING
-from p2pnet.records.manifest import grants, network_id_of, open_manifest
+from p2pnet.records.manifest import MOVING, grants, network_id_of, open_manifest
 from p2pnet.records.observed_addresses import sign_observed_address
 from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.referenced_states import clean

@@ -21,9 +21,6 @@ from p2pnet.records.manifest import Terms, network_id_of, open_manifest
 from p2pnet.records.service import Service, why_unlisted
 from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
 
-#: Why an orchestrator ends a network that is no longer current.
-MOVING = "the governors are moving it to a new network, which continues from its last commit"
-
 
 class Member(Protocol):
     """What a member says about itself."""

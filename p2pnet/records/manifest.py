@@ -23,6 +23,8 @@ STATE_SCHEMES = ("file://", "s3://")
 _WALL_MS_MAX = 2**53
 _NONCE_BYTES_MAX = 64
 _NETWORK_ID = re.compile(r"[0-9a-f]{32}")
+#: Why an orchestrator ends a network that is no longer current.
+MOVING = "the governors are moving it to a new network, which continues from its last commit"
 
 
 def network_id_of(signed_manifest: common_pb2.Signed) -> str:

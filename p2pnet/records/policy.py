@@ -10,14 +10,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
-from p2pnet.records.access import Access
-from p2pnet.records.community import Community, Member
-from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import Terms
 from p2pnet.records.service import Serves, Service, open_service, parse_signed, serves_all
 from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
+
+if TYPE_CHECKING:  # a node in an open swarm does not load communities
+    from p2pnet.records.access import Access
+    from p2pnet.records.community import Community, Member
+    from p2pnet.records.datasets import OpenDataset
 
 
 class OpenSwarm:
@@ -113,12 +115,14 @@ class OpenSwarm:
         return terms
 
 
-Policy: TypeAlias = OpenSwarm | Community
+Policy: TypeAlias = "OpenSwarm | Community"
 OPEN_SWARM = OpenSwarm()
 
 
 def policy_of(charter: Service | None) -> Policy:
     """The policy that a verified list defines for clients."""
+    from p2pnet.records.community import Community
+
     return Community.of(charter) or OPEN_SWARM
 
 
@@ -131,4 +135,6 @@ def open_policy(community_id: str, charter: bytes) -> Policy:
     """
     if not community_id:
         return OPEN_SWARM
+    from p2pnet.records.community import Community
+
     return policy_of(open_service(parse_signed(charter))) if charter else Community(community_id)

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Mapping
 
 from p2pnet.base import keys
 from p2pnet.errors import ForgedError
-from p2pnet.records.charter import CHARTER_VERSION_MAX
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.service import Service, missing_signatures, open_draft, open_service
 from p2pnet.v1 import records_pb2
@@ -67,7 +66,11 @@ def ranks_by_id(service: Service) -> Mapping[str, int]:
     if missing_signatures(service):
         return {board_of(service): version}
     found = {version_id(service.payload): version, service.service_id: version}
-    return {**found, service.before_id: CHARTER_VERSION_MAX} if service.before_id else found
+    if not service.before_id:
+        return found
+    from p2pnet.records.charter import CHARTER_VERSION_MAX
+
+    return {**found, service.before_id: CHARTER_VERSION_MAX}
 
 
 def ranks_by_key(service: Service) -> Mapping[bytes, int]:

@@ -281,10 +281,8 @@ def join(
     with _gc_paused():
         import trio
 
-        from p2pnet.base.clock import wall_ms
         from p2pnet.cli.node.join_flags import JoinFlags, is_authority
         from p2pnet.cli.node.join_output import JoinOutput
-        from p2pnet.client import tickets
         from p2pnet.dht.wire import KAD_PROTOCOL
         from p2pnet.net.interfaces import wildcard_addrs
         from p2pnet.node.node_config import NodeConfig
@@ -321,7 +319,7 @@ def join(
         members=tuple(_member_list(path) for path in members if path not in authorities),
         authorities=authorities,
         credentials=tuple(map(read_credential, credentials)),
-        tickets=lambda: tuple(tickets.kept(data_dir, wall_ms())),
+        tickets=lambda: _tickets(data_dir),
         # A neighbour that joined a member by discovery would be open to the community's strangers.
         lan=not no_lan and flags.link is None,
         maps_ports=not no_port_mapping,
@@ -391,6 +389,15 @@ def _check_member(config: NodeConfig, link: Link) -> None:
         raise UsageError("a member works only for its community, so it cannot have --service too")
     if config.state_url:
         raise UsageError(NO_STATE_URL)
+
+
+def _tickets(data_dir: Path) -> tuple[bytes, ...]:
+    if not (data_dir / "tickets").exists():  # most nodes have none, and do not load their code
+        return ()
+    from p2pnet.base.clock import wall_ms
+    from p2pnet.client import tickets
+
+    return tuple(tickets.kept(data_dir, wall_ms()))
 
 
 async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof: bool) -> None:

@@ -38,10 +38,10 @@ class Recipients:
 
     def __init__(self, connection: Connection, of: common_pb2.Signed | Policy | None) -> None:
         self._connection = connection
-        if isinstance(of, Policy):
-            self._manifest = records_pb2.Manifest(community=of.community_id)
-        else:
+        if of is None or isinstance(of, common_pb2.Signed):
             self._manifest = records_pb2.Manifest.FromString(of.payload if of else b"")
+        else:
+            self._manifest = records_pb2.Manifest(community=of.community_id)
         self._community: Community | None = None
         self._me = ""
         self._hosts: frozenset[str] = frozenset()  # those that are up

@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pnet.base.text import printable
 from p2pnet.client.inspection.trace import fields_text, value_text
-from p2pnet.records.community import MOVING
+from p2pnet.records.manifest import MOVING
 
 ROUTINE = frozenset(
     {"committed", "decided", "located", "log_learned", "repeated", "round_begun", "round_over"}

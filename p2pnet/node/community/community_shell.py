@@ -13,7 +13,7 @@ from p2pnet.node.context import NodeContext
 from p2pnet.node.node_config import NO_STATE_URL, NodeListener
 from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import LocalOrchestrator, Roles, Services
-from p2pnet.records.community import Community
+from p2pnet.records.policy import OpenSwarm
 from p2pnet.v1.control_pb2 import CreateCommunityReply, CreateCommunityRequest
 from p2pnet.v1.records_pb2 import ServiceManifest
 
@@ -53,7 +53,7 @@ class CommunityShell:
                     break
                 if not await node.policy_source.look_up():
                     await trio.sleep(CHARTER_RETRY_S)
-        if not isinstance(community := node.policy(), Community):
+        if isinstance(community := node.policy(), OpenSwarm):
             return
         await node.dht.lists.save()  # a node that reports its charter keeps it through a crash
         if node.config.client and community.charter is None:

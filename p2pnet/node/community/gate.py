@@ -12,7 +12,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from enum import Flag, StrEnum, auto
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
@@ -21,10 +21,12 @@ from google.protobuf.message_factory import GetMessageClass
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import RefusedError
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, refusal_for
-from p2pnet.records.community import Community
 from p2pnet.records.manifest import open_manifest
-from p2pnet.records.policy import Policy
+from p2pnet.records.policy import OpenSwarm, Policy
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_NOT_HOSTED, REFUSAL_CODE_NOT_IN_SERVICE
+
+if TYPE_CHECKING:
+    from p2pnet.records.community import Community
 
 
 class Effect(StrEnum):
@@ -160,7 +162,7 @@ class CommunityGate:
 
         `is_known` is whether its network is hosted here. If not, only other hosts may send it.
         """
-        if not isinstance(community := self.policy(), Community):
+        if isinstance(community := self.policy(), OpenSwarm):
             return
         kind = type(request).__name__.removesuffix("Request").lower()
         _refuse(self.why_refused(community, f"{HOPS}:{kind}", caller))
@@ -204,7 +206,7 @@ class CommunityGate:
     async def _run(
         self, name: str, method: Method, requests: RawRequests, caller: Caller, write: Write
     ) -> bytes | None:
-        if not isinstance(community := self.policy(), Community):
+        if isinstance(community := self.policy(), OpenSwarm):
             return await method.run(requests, caller, write)
         request_type, reply_type = _types_of(name)
         raw = None

@@ -11,7 +11,7 @@ from memory_wire import keypair_of
 
 from p2pnet.base.keys import short
 from p2pnet.client.inspection.event_messages import sentence
-from p2pnet.records.community import MOVING
+from p2pnet.records.manifest import MOVING
 
 EVENTS = Path(__file__).parents[3] / "docs" / "events.md"
 A, B = keypair_of("a").peer_id, keypair_of("b").peer_id
