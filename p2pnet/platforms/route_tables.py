@@ -1,4 +1,4 @@
-"""The routing tables of macOS and Windows, for `routes`."""
+"""Routes, and the routing tables of macOS and Windows."""
 
 from __future__ import annotations
 
@@ -8,15 +8,30 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
+from typing import NamedTuple
 
 import psutil
 
-from p2pnet.platforms.routes import Route, best
-
 _INDIRECT = 4  # Windows's MIB_IPROUTE_TYPE_INDIRECT
 _ROW = struct.Struct("<II4x4sII12xI16x")  # of MIB_IPFORWARDROW
+
+
+class Route(NamedTuple):
+    """An interface, as psutil names it, and the gateway's IPv4 address; each "" if unknown."""
+
+    interface: str = ""
+    gateway: str = ""
+
+
+def best(routes: Iterable[tuple[int, str, str]]) -> Route:
+    """The interface and the gateway with the lowest metric, of (metric, interface, gateway)."""
+    ranked = sorted(routes)
+    return Route(
+        next((interface for _, interface, _ in ranked if interface), ""),
+        next((gateway for _, _, gateway in ranked if gateway), ""),
+    )
 
 
 def default_route(version: int) -> Route:

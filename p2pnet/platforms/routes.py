@@ -6,10 +6,10 @@ import ipaddress
 import socket
 import struct
 import sys
-from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple
 
+from p2pnet.platforms import route_tables
+from p2pnet.platforms.route_tables import Route, best
 from p2pnet.platforms.system import read_kernel
 
 # Temporary and deprecated addresses (RFC 8981) change daily, and those that failed duplicate
@@ -18,21 +18,12 @@ _TRANSIENT = 0x01 | 0x20 | 0x08
 _HAS_GATEWAY, _REJECTED = 0x2, 0x200  # Linux's RTF_GATEWAY and RTF_REJECT
 
 
-class Route(NamedTuple):
-    """An interface, as psutil names it, and the gateway's IPv4 address; each "" if unknown."""
-
-    interface: str = ""
-    gateway: str = ""
-
-
 def default_route(version: int) -> Route:
     """The default route for IP version 4 or 6.
 
     If a VPN overrides it with a route to 0.0.0.0/1, the gateway is the VPN's.
     """
     if sys.platform in ("win32", "darwin"):
-        from p2pnet.platforms import route_tables
-
         return route_tables.default_route(version)
     else:
         name = "route" if version == 4 else "ipv6_route"
@@ -61,12 +52,3 @@ def of_proc(version: int, table: str) -> Route:
         if not flags & _REJECTED:
             found.append((metric, name, gateway if flags & _HAS_GATEWAY else ""))
     return best(found)
-
-
-def best(routes: Iterable[tuple[int, str, str]]) -> Route:
-    """The interface and the gateway with the lowest metric, of (metric, interface, gateway)."""
-    ranked = sorted(routes)
-    return Route(
-        next((interface for _, interface, _ in ranked if interface), ""),
-        next((gateway for _, _, gateway in ranked if gateway), ""),
-    )

@@ -16,7 +16,6 @@ from p2pnet.base.datadir import create_private, read_whole
 from p2pnet.errors import UnreachableError
 from p2pnet.net.identity import SERVER_NAME, make_certificate
 from p2pnet.net.rpc.channel import CHANNEL_OPTIONS, Channel
-from p2pnet.net.rpc.control_socket import LOCAL_NODE
 
 _FILE_BYTES_MAX = 4096
 
@@ -34,10 +33,10 @@ def bind(server: grpc.aio.Server, path: Path) -> None:
 class LoopbackChannel(Channel):
     """Follows the file, as a node that restarts has another port and key."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, name: str) -> None:
         # A placeholder that is never dialled: the first call replaces it.
-        super().__init__(grpc.aio.insecure_channel("ipv4:127.0.0.1:0"), LOCAL_NODE, local=True)
-        self._path = path
+        super().__init__(grpc.aio.insecure_channel("ipv4:127.0.0.1:0"), name, local=True)
+        self._path, self._name = path, name
         self._content = b""
         self._is_closed = False
         self._lock = asyncio.Lock()
@@ -49,7 +48,7 @@ class LoopbackChannel(Channel):
             content = read_whole(self._path, _FILE_BYTES_MAX) or b""
             port, _, pem = content.partition(b"\n")
             if not (port.isdigit() and pem):
-                raise UnreachableError(f"cannot reach {LOCAL_NODE}: it is not running")
+                raise UnreachableError(f"cannot reach {self._name}: it is not running")
             if content != self._content:
                 old, self._content = self.channel, content
                 self.channel = grpc.aio.secure_channel(

@@ -44,7 +44,7 @@ def control_channel(path: Path) -> Channel:
     if not sockets.HAS_UNIX_SOCKETS:
         from p2pnet.net.rpc.control_port import LoopbackChannel
 
-        return LoopbackChannel(path)
+        return LoopbackChannel(path, LOCAL_NODE)
     raw = grpc.aio.insecure_channel(_unix_uri(path), options=CHANNEL_OPTIONS)
     return Channel(raw, LOCAL_NODE, local=True)
 
