@@ -2,6 +2,7 @@
 # make test      lint, types, import rules and the fast tests
 # make more      the slower tests: more cases, more processes
 # make release-check  what is too slow for CI: releases, mutants, more seeds, soak, other-cpus, core, s3, windows, bench
+# make coverage  branch coverage of the fast tests, in build/coverage; ARGS="-m '' tests/log"
 # make other-cpus     the numeric tests on other CPUs' code paths
 # make core      the core's tests, with every feature package deleted
 # make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
@@ -45,7 +46,7 @@ S3_TESTS = tests/net/test_object_store.py tests/log/test_network_log.py \
 # They run on Linux, and start Windows nodes. `make release-check` selects them by their marker.
 WINDOWS_NODES = tests/cluster/windows
 
-.PHONY: demo test more release-check core other-cpus s3 windows pythons lint bar soak bench programs \
+.PHONY: demo test more coverage release-check core other-cpus s3 windows pythons lint bar soak bench programs \
   gpu dist docs clean setup
 
 demo: $(READY)
@@ -64,6 +65,13 @@ release-check: $(NEIGHBOUR) $(PROGRAMS)/.ready $(WINDOWS)/.ready
 	$(BIN)/pytest -m 'release and alone'
 	$(MAKE) other-cpus core s3 windows WINDOWS_NODES=
 	$(MAKE) bench ARGS=--smoke
+
+coverage: $(NEIGHBOUR)
+	rm -rf build/coverage
+	-$(BIN)/coverage run $(TOGETHER) -m 'not more' $(ARGS)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage html --quiet --directory build/coverage
+	$(BIN)/coverage report --show-missing
 
 # No test may depend on one CPU's rounding: torch, MKL and oneDNN take other CPUs' code paths.
 # Without AVX-512, `make test` has taken those for AVX2.
