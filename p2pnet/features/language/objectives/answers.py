@@ -32,6 +32,7 @@ _NUMBER = re.compile(
 )
 _SPELLINGS = (("\u2212", "-"), ("{,}", ","), (",\\!", ","), ("\\$", "$"), ("...", " "))
 _FORMULA = re.compile(r"\\(?:sqrt|pi|[dt]?frac)|[0-9]\^[-{0-9]")
+_SPREADSHEET = re.compile(r"\A\([^A-Za-z]*\)\Z|[0-9]-\Z|\A#")  # negative amounts, and #DIV/0!
 # "A" and "I" are also words.
 _LETTER = re.compile(r"(?<![\w'])(?![AI] (?!(?:or|and|is|because)\b)[a-z])[A-J](?![\w'])", re.ASCII)
 
@@ -53,6 +54,11 @@ def only_number(text: str) -> Fraction | None:
     text = text.rpartition("=")[2]
     found = _numbers(text)
     return _value(found[0]) if len(found) == 1 and not _FORMULA.search(_rest(found[0])) else None
+
+
+def expected_number(answer: str) -> Fraction | None:
+    """Like `only_number`, for a row's answer, of which no doubtful form is guessed."""
+    return None if _SPREADSHEET.search(answer) else only_number(answer)
 
 
 def final_number(reply: str) -> Fraction | None:

@@ -109,7 +109,7 @@ def _term(name: str, argument: str | None, compiler: PatternCompiler) -> _Term |
         case "number", None:
             return _Term(
                 lambda reply, number: answers.final_number(_conclusion(reply)) == number,
-                answers.only_number,
+                answers.expected_number,
                 "one number",
             )
         case "exact", None:

@@ -33,7 +33,7 @@ CASES = [
       "<think>1234</think>", "\u0661\u0662\u0663\u0664", "0" * 5000 + "1234"]),
     ("number", "-3", ["-3", "\u22123", "-$3", "$-3", "x=-3.0", "(-3)"], ["3", "5-3", "- 3"]),
     ("number", r"So $\boxed{\frac{3}{4}}$.", ["3/4", ".75", r"\dfrac{6}{8}"], ["4", "0.7500001"]),
-    ("number", "many", [], ["many", ""]),
+    *(("number", bad, [], [bad, "", "0", "2"]) for bad in ("many", "(2)", "2-", "#DIV/0!")),
     ("exact", " St. Louis\n",
      ["St. Louis", " St.  Louis.\n", "The answer is St. Louis.", r"\boxed{St. Louis}"],
      ["st. louis", "St. Louis or Paris", "Not St. Louis", ""]),
