@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from p2pnet.base.core import Core, Tick
+from p2pnet.base.tasks import cancel_all
 
 logger = logging.getLogger(__name__)
 
@@ -44,10 +45,7 @@ class TaskSet:
 
     async def close(self) -> None:
         """Cancels running tasks, and waits for them to end."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)

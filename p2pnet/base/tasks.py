@@ -1,4 +1,4 @@
-"""Helpers that run several coroutines concurrently, or long work in a thread."""
+"""Helpers that run or cancel several coroutines at once, or run long work in a thread."""
 
 from __future__ import annotations
 
@@ -43,6 +43,21 @@ async def ask_each(keys: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> d
     asked = list(keys)
     await asyncio.gather(*map(ask_one, asked))
     return {key: found[key] for key in asked if key in found}
+
+
+async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
+    """Cancels tasks and waits for them to end, ignoring their errors."""
+    tasks = list(tasks)
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def fail(future: asyncio.Future[Any], error: Exception) -> None:
+    """Fails a future unless it is done. asyncio does not log the error if nobody awaits it."""
+    if not future.done():
+        future.set_exception(error)
+        future.exception()
 
 
 async def cancellable(work: Callable[..., T], *args: Any) -> T:

@@ -17,6 +17,7 @@ from typing import IO, Any, Protocol
 
 from p2pnet.base import clock, waits
 from p2pnet.base.keys import short
+from p2pnet.base.tasks import cancel_all
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError, UnreachableError
 from p2pnet.hops.refusals import clip
 from p2pnet.net.rpc.channel import Stream
@@ -131,11 +132,9 @@ class ChunkDownload:
         finally:
             self._ended.set()
             self._history.end(self._digest, not self._picker.missing)
-            for task in self._tasks:
-                task.cancel()
             if self._picker.missing:
                 file.detach()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_all(self._tasks)
         if self._picker.missing:
             return False
         return await asyncio.to_thread(transfers.digest_of_file, into) == self._digest

@@ -17,7 +17,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.keys import peer_id_of
-from p2pnet.base.tasks import ask_each
+from p2pnet.base.tasks import ask_each, cancel_all
 from p2pnet.base.versioned_files import seal, unseal_message, unusable
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, RefusedError, ResourceError
 from p2pnet.hops.peers import Peers
@@ -339,9 +339,7 @@ class CommunityDatasets(DatasetService):
 
     async def close(self) -> None:
         await super().close()
-        for task in self._copying.values():
-            task.cancel()
-        await asyncio.gather(*self._copying.values(), return_exceptions=True)
+        await cancel_all(self._copying.values())
 
     async def _delete(self, dataset: OpenDataset) -> None:
         await super()._delete(dataset)

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pnet.base.tasks import cancel_all
 from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.routing import (
     REQUEST_ID_BYTES,
@@ -107,9 +108,7 @@ async def infer(
                 yield item
             running.popleft()
     finally:
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await cancel_all(running)
 
 
 async def infer_all(router: InferenceRouter, inputs: Mapping[str, Array]) -> Outcome:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from p2pnet.base.driver import Driver, TaskSet
+from p2pnet.base.tasks import cancel_all, fail
 from p2pnet.base.waits import Wait
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.session import NetworkInfo, Session
@@ -179,11 +180,9 @@ class TrainingRun:
 
     def _end(self, error: Exception) -> None:
         if not self._over.done():
-            futures: list[asyncio.Future[Any]] = [self._over, *self._results.values()]
-            for waiting in futures:
-                if not waiting.done():
-                    waiting.set_exception(error)
-                    waiting.exception()  # marks it as retrieved, in case nobody awaits it
+            fail(self._over, error)
+            for waiting in self._results.values():
+                fail(waiting, error)
             self._results.clear()
         self._wait.end()
         self._driver.close()
@@ -308,8 +307,7 @@ class TrainingRun:
                         if self._stream_task is not asyncio.current_task() or self._over.done():
                             return
                 finally:
-                    sender.cancel()
-                    await asyncio.gather(sender, return_exceptions=True)
+                    await cancel_all([sender])
             self._driver.feed(ev.StreamEnded(to.stream, "the orchestrator closed the stream"))
         except (RemoteError, NotFoundError) as error:
             self._driver.feed(ev.StreamEnded(to.stream, str(error)))

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
+from p2pnet.base import tasks
 from p2pnet.base.fair_table import fair_victim
 from p2pnet.errors import P2PNetError, ResourceError
 from p2pnet.hops.tensors import Array
@@ -61,13 +62,13 @@ class Outputs:
 
     def fail(self, key: Hashable, error: P2PNetError, group: str = "") -> None:
         """Fails a request, unless it has a result already."""
-        _fail(self._of(key, group).future, error)
+        tasks.fail(self._of(key, group).future, error)
 
     def fail_all(self, keys: Callable[[Hashable], bool], error: P2PNetError) -> None:
         """Fails the matching requests that have no result yet."""
         for key, entry in self._outputs.items():
             if keys(key):
-                _fail(entry.future, error)
+                tasks.fail(entry.future, error)
 
     def _of(self, key: Hashable, group: str) -> _Output:
         if key not in self._outputs:
@@ -86,10 +87,4 @@ class Outputs:
         entry.timer.cancel()
         self._size_bytes -= entry.size_bytes
         why = "the output was evicted: this host had too many, or nobody collected it in time"
-        _fail(entry.future, ResourceError(why))
-
-
-def _fail(future: asyncio.Future[Array], error: P2PNetError) -> None:
-    if not future.done():
-        future.set_exception(error)
-        future.exception()  # marks it as retrieved, as it may never be awaited
+        tasks.fail(entry.future, ResourceError(why))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 
+from p2pnet.base.tasks import fail
 from p2pnet.errors import P2PNetError
 
 States = dict[str, bytes]  # by VNode, as safetensors
@@ -61,9 +62,7 @@ class StateSnapshots:
     def failed(self, step: int, error: P2PNetError) -> None:
         """Fails the requests for a step's states."""
         if step in self._wanted:
-            done = self._wanted.pop(step)[1]
-            done.set_exception(error)
-            done.exception()  # marks it as retrieved, in case all requesters are gone
+            fail(self._wanted.pop(step)[1], error)
 
     def end(self, error: P2PNetError) -> None:
         """Fails all pending requests."""
