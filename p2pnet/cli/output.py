@@ -8,6 +8,7 @@ import math
 import re
 import sys
 from collections.abc import Callable, Iterable
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any, Self
 
@@ -89,6 +90,7 @@ class _Live:
         self.__rich__ = text
 
 
+@dataclass(eq=False)
 class ProgressBar:
     """A progress bar on standard error. Does nothing unless `shown`.
 
@@ -98,25 +100,19 @@ class ProgressBar:
         note: returns the text after the bar; by default it is the time left.
     """
 
-    def __init__(
-        self,
-        shown: bool,
-        what: str = "",
-        total: int | None = None,
-        *,
-        stays: bool = False,
-        note: Callable[[], str] | None = None,
-    ) -> None:
-        self._shown = shown
-        self._what = what
-        self._total = total
-        self._stays = stays
-        self._note = note
+    shown: bool
+    what: str = ""
+    total: int | None = None
+    _: KW_ONLY
+    stays: bool = False
+    note: Callable[[], str] | None = None
+
+    def __post_init__(self) -> None:
         self._bar: Any = None
         self._task: Any = None
 
     def __enter__(self) -> Self:
-        if self._shown:
+        if self.shown:
             from rich.console import Console
             from rich.progress import (
                 BarColumn,
@@ -132,16 +128,16 @@ class ProgressBar:
                 TextColumn("{task.description}"),
                 BarColumn(),
                 MofNCompleteColumn(),
-                RenderableColumn(_Live(self._note)) if self._note else Remaining(),
+                RenderableColumn(_Live(self.note)) if self.note else Remaining(),
                 console=console,
-                transient=not self._stays,
+                transient=not self.stays,
                 # Without a terminal a transient bar would only leave an empty line.
-                disable=not self._stays and not console.is_terminal,
+                disable=not self.stays and not console.is_terminal,
             )
-            known = self._total is not None
+            known = self.total is not None
             if known:
                 self._start()
-            self._task = self._bar.add_task(self._what, total=self._total, visible=known)
+            self._task = self._bar.add_task(self.what, total=self.total, visible=known)
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -10,13 +10,15 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
 from p2pnet.base.driver import Alarm
 from p2pnet.base.keys import short
+from p2pnet.base.tasks import cancel_all, fail
 from p2pnet.errors import CancelledByUs, P2PNetError, RefusedError, ResourceError, UnreachableError
 from p2pnet.hops.frames import (
     EXCHANGES_MAX,
@@ -208,7 +210,7 @@ class _ClientStream:
 
     def _late(self) -> float:
         for id in self._core.late(self._loop.time()):
-            _fail(self._waiting[id], TimeoutError())
+            fail(self._waiting[id], TimeoutError())
         self._to_send.set()
         return self._core.until
 
@@ -263,7 +265,7 @@ class _ClientStream:
         raise UnreachableError("the peer closed the stream")
 
     async def _send(self, stream: Stream[vnode_pb2.HopFrame]) -> None:
-        try:
+        with suppress(P2PNetError):  # `_receive` gets the reason
             while True:
                 while (frame := self._core.outbox.take()) is not None:
                     await stream.write_raw(frame)
@@ -272,15 +274,13 @@ class _ClientStream:
                         self.heard_at = self._loop.time()
                 self._to_send.clear()
                 await self._to_send.wait()
-        except P2PNetError:
-            pass  # `_receive` gets the reason
 
     def _ended(self) -> None:
         assert self._error is not None
         self._idle.cancel()
         self._alarm.stop()
         for answer in self._waiting.values():
-            _fail(answer, _copy(self._error))
+            fail(answer, _copy(self._error))
         self._opened.set()
         self._room.set()
         self._drop(self)
@@ -291,12 +291,6 @@ class _ClientStream:
             self._drop(self)
         else:
             self._idle = self._loop.call_later(max(STREAM_IDLE_S - quiet_s, 1.0), self._check_idle)
-
-
-def _fail(answer: asyncio.Future[Answer], error: Exception) -> None:
-    if not answer.done():
-        answer.set_exception(error)
-        answer.exception()  # marks it as retrieved: its waiter may have been cancelled
 
 
 def _copy(error: P2PNetError) -> P2PNetError:
@@ -344,10 +338,7 @@ class HopsServer:
 
     async def close(self) -> None:
         """Closes every stream."""
-        served = list(self._served)
-        for task in served:
-            task.cancel()
-        await asyncio.gather(*served, return_exceptions=True)
+        await cancel_all(self._served)
 
     async def _serve(
         self, requests: RawRequests, caller: Caller, write: Callable[[bytes], Awaitable[None]]
@@ -393,20 +384,16 @@ class HopsServer:
         return room, Quota(EXCHANGES_MAX, UNKNOWN_QUOTA_BYTES, room, self._unknown)
 
 
+@dataclass(eq=False)
 class _Serving:
     """The serving side of one stream."""
 
-    def __init__(
-        self,
-        hop: Handler,
-        core: Responder,
-        caller: Caller,
-        write: Callable[[bytes], Awaitable[None]],
-    ) -> None:
-        self._hop = hop
-        self._core = core
-        self._caller = caller
-        self._write = write
+    hop: Handler
+    core: Responder
+    caller: Caller
+    write: Callable[[bytes], Awaitable[None]]
+
+    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._alarm = Alarm(self._late)
         self._tasks: dict[int, asyncio.Task[None]] = {}  # running handlers
@@ -415,7 +402,7 @@ class _Serving:
 
     async def run(self, requests: RawRequests) -> None:
         """Runs until the caller closes the stream; raises MalformedError if it breaks the rules."""
-        core, idle_at = self._core, self._loop.time() + SERVED_IDLE_S
+        core, idle_at = self.core, self._loop.time() + SERVED_IDLE_S
         try:
             async with asyncio.timeout_at(idle_at) as idle_timeout:
                 async for raw in requests:
@@ -453,20 +440,20 @@ class _Serving:
             self._tasks[event.id].cancel()
 
     def _late(self) -> float:
-        for event in self._core.late(self._loop.time()):
+        for event in self.core.late(self._loop.time()):
             self._on_cancel(event)
         self._send_on()
-        return self._core.until
+        return self.core.until
 
     def _on_request(self, event: Requested) -> None:
-        who = self._caller
+        who = self.caller
         if who.causality is not None:
             who.causality.incoming(event.hlc, who.peer_id)
         try:
             caller = Caller(
                 who.peer_id, event.timeout_s, who.causality, who.also, who.tickets, who.ip_group
             )
-            found = self._hop(event.request, event.payload, caller)
+            found = self.hop(event.request, event.payload, caller)
         except Exception as error:
             self._answer(event.id, *self._refused(error))
             return
@@ -478,7 +465,7 @@ class _Serving:
         def ended(task: asyncio.Task[None]) -> None:
             handler.close()
             self._tasks.pop(event.id, None)
-            self._core.end(event.id)
+            self.core.end(event.id)
 
         task = self._tasks[event.id] = self._loop.create_task(self._wait_for(event.id, handler))
         task.add_done_callback(ended)
@@ -497,27 +484,27 @@ class _Serving:
 
     def _refused(self, error: Exception) -> ServedAnswer:
         if not isinstance(error, (P2PNetError, TimeoutError)):
-            logger.error("a request of peer %s failed", short(self._caller.peer_id), exc_info=error)
+            logger.error("a request of peer %s failed", short(self.caller.peer_id), exc_info=error)
         return vnode_pb2.HopReply(refusal=refusal_for(error), reads_also=True), None
 
     def _answer(self, id: int, reply: vnode_pb2.HopReply, payload: Buffer | None) -> None:
-        causality = self._caller.causality
+        causality = self.caller.causality
         hlc = "" if causality is None else causality.outgoing()
-        self._core.answer(id, reply, None if payload is None else memoryview(payload), hlc)
+        self.core.answer(id, reply, None if payload is None else memoryview(payload), hlc)
 
     def _send_on(self) -> None:
-        if self._core.outbox and self._sending is None:
+        if self.core.outbox and self._sending is None:
             self._sending = self._loop.create_task(self._send(math.inf))
 
     async def _send(self, frames_max: float) -> None:
         """Sends up to `frames_max` frames, including those queued meanwhile."""
         try:
-            while frames_max and (frame := self._core.outbox.take()) is not None:
+            while frames_max and (frame := self.core.outbox.take()) is not None:
                 frames_max -= 1
-                await self._write(frame)
+                await self.write(frame)
                 self._sent.set()
         except Exception as error:  # the stream has ended; `run` notices too
-            logger.debug("cannot send replies to peer %s: %s", short(self._caller.peer_id), error)
+            logger.debug("cannot send replies to peer %s: %s", short(self.caller.peer_id), error)
         finally:
             self._sending = None
             self._sent.set()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 import trio
 
@@ -30,6 +31,7 @@ _DAY_MS = 86_400_000
 NOTICE_MS = 14 * _DAY_MS  # before this node's credential expires
 
 
+@dataclass(eq=False)
 class ClosedSwarm:
     """Decides whether a peer may connect. Without lists and authorities, any peer may. Thread-safe.
 
@@ -40,30 +42,24 @@ class ClosedSwarm:
         revoked: returns the peers that an authority is known to have revoked.
     """
 
-    def __init__(
-        self,
-        me: str,
-        lists: Sequence[Allowlist],
-        authorities: Sequence[str],
-        revoked: Callable[[str], frozenset[str]] = lambda authority: frozenset(),
-        now_ms: Callable[[], int] = wall_ms,
-    ) -> None:
-        self._me = me
-        self._lists = lists
-        self._authorities = authorities
-        self.revoked = revoked
-        self._now_ms = now_ms
+    me: str
+    lists: Sequence[Allowlist]
+    authorities: Sequence[str]
+    revoked: Callable[[str], frozenset[str]] = lambda authority: frozenset()
+    now_ms: Callable[[], int] = wall_ms
+
+    def __post_init__(self) -> None:
         self._expiries: dict[str, Mapping[str, int]] = {}  # expiry times, by peer and authority
         self._warned: dict[str, str] = {}
 
     @property
     def refuses(self) -> Refuses | None:
         """The handshake check `refusal`, or None if peers need no credentials."""
-        return self.refusal if self._authorities else None
+        return self.refusal if self.authorities else None
 
     def admits(self, peer_id: str) -> bool:
         """Whether a peer may connect."""
-        return peer_id == self._me or not self._why_not(peer_id)
+        return peer_id == self.me or not self._why_not(peer_id)
 
     def check_own(self, credentials: Sequence[bytes]) -> None:
         """Warns at startup if other nodes will refuse this one.
@@ -73,29 +69,29 @@ class ClosedSwarm:
         """
         for credential in credentials:
             try:
-                open_credential(credential, self._me)
+                open_credential(credential, self.me)
             except RemoteError as error:
                 raise UsageError(f"--credential: {error}") from None
-        if not self._authorities:
+        if not self.authorities:
             return
-        self.remember(self._me, credentials)
-        if why := self._why_not(self._me, has_other=bool(credentials)):
+        self.remember(self.me, credentials)
+        if why := self._why_not(self.me, has_other=bool(credentials)):
             logger.warning(
                 "other nodes will refuse this one, as %s; `p2pnet trust issue %s` makes one", why,
-                self._me,
+                self.me,
             )  # fmt: skip
 
     async def watch_own(self) -> None:
         """Warns daily when this node's last credential for this closed swarm is about to expire,
         and once when it has.
         """
-        if not self._expiries.get(self._me) or any(each.admits(self._me) for each in self._lists):
+        if not self._expiries.get(self.me) or any(each.admits(self.me) for each in self.lists):
             return
-        until_ms = max(self._expiries[self._me].values())
-        renew = f"ask for a new one (`p2pnet trust issue {self._me}`), and join with --credential"
-        if self._now_ms() >= until_ms:
+        until_ms = max(self._expiries[self.me].values())
+        renew = f"ask for a new one (`p2pnet trust issue {self.me}`), and join with --credential"
+        if self.now_ms() >= until_ms:
             return  # `check_own` has warned
-        while (left_ms := until_ms - self._now_ms()) > 0:
+        while (left_ms := until_ms - self.now_ms()) > 0:
             if left_ms <= NOTICE_MS:
                 days = left_ms / _DAY_MS
                 logger.warning("this node's credential expires in %.1f days: %s", days, renew)
@@ -105,7 +101,7 @@ class ClosedSwarm:
     def refusal(self, peer_id: str, credentials: Sequence[bytes]) -> str:
         """Returns why a peer that presents these credentials may not connect, or "" if it may."""
         self.remember(peer_id, credentials)
-        if peer_id == self._me:
+        if peer_id == self.me:
             return ""
         why = self._why_not(peer_id, has_other=bool(credentials))
         if why and self._warned.get(peer_id) != why:
@@ -116,28 +112,28 @@ class ClosedSwarm:
     def remember(self, peer_id: str, credentials: Sequence[bytes]) -> None:
         """Stores a peer's valid credentials, from a handshake or from its member record."""
         found: dict[str, int] = {}
-        for data in credentials[:CREDENTIALS_MAX] if self._authorities else ():
+        for data in credentials[:CREDENTIALS_MAX] if self.authorities else ():
             try:
                 authority, until_ms = open_credential(data, peer_id)
             except RemoteError:
                 continue
-            if authority in self._authorities:
+            if authority in self.authorities:
                 found[authority] = max(until_ms, found.get(authority, 0))
         if found:
             keep_latest(self._expiries, peer_id, found, EXPIRIES_MAX)
 
     def _why_not(self, peer_id: str, *, has_other: bool = False) -> str:
-        if any(members.admits(peer_id) for members in self._lists):
+        if any(members.admits(peer_id) for members in self.lists):
             return ""
-        if not self._authorities:
-            return "it is not a member of this closed swarm" if self._lists else ""
+        if not self.authorities:
+            return "it is not a member of this closed swarm" if self.lists else ""
         why = "this closed swarm needs a credential of its authority: join with --credential"
         if has_other:
             why = "its credential is not for this peer, or not by an authority of this closed swarm"
         for authority, until_ms in self._expiries.get(peer_id, {}).items():
             if peer_id in self.revoked(authority):
                 why = "its credential for this closed swarm was revoked"
-            elif self._now_ms() >= until_ms:
+            elif self.now_ms() >= until_ms:
                 why = "its credential for this closed swarm has expired: ask for a new one"
             else:
                 return ""

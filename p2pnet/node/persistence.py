@@ -11,7 +11,7 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -134,41 +134,34 @@ class _WriteSchedule:
         return changes == self._written
 
 
+@dataclass(eq=False)
 class SavedState:
     """Saves and restores a node's members and DHT records, in a directory that it alone writes.
 
     `trusted` returns the members that are remembered in any case.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        peer_id: str,
-        gossip: Gossip,
-        dht: Dht,
-        *,
-        rng: random.Random,
-        trusted: Callable[[], Container[str]] = tuple,
-        now: Callable[[], float] = clock.now,
-        wall_ms: Callable[[], int] = clock.wall_ms,
-    ) -> None:
-        self._peers_file = directory / "peers"
-        self._records_file = directory / "records"
-        self._peer_id = peer_id
-        self._gossip = gossip
-        self._dht = dht
-        self._rng = rng
-        self._trusted = trusted
-        self._now = now
-        self._wall_ms = wall_ms
+    directory: Path
+    peer_id: str
+    gossip: Gossip
+    dht: Dht
+    _: KW_ONLY
+    rng: random.Random
+    trusted: Callable[[], Container[str]] = tuple
+    now: Callable[[], float] = clock.now
+    wall_ms: Callable[[], int] = clock.wall_ms
+
+    def __post_init__(self) -> None:
+        self._peers_file = self.directory / "peers"
+        self._records_file = self.directory / "records"
         self._restored = trio.Event()
-        self._records = _WriteSchedule(now())
-        self._peers = _WriteSchedule(now())
+        self._records = _WriteSchedule(self.now())
+        self._peers = _WriteSchedule(self.now())
         self._member_records: list[MemberRecord] = []  # as last written
         self._known: list[KnownMember] = []  # as last read or chosen
-        self._member_records_at = now() - PEERS_EVERY_S
+        self._member_records_at = self.now() - PEERS_EVERY_S
         self._member_changes = 0
-        gossip.watch(self._member_changed)
+        self.gossip.watch(self._member_changed)
         self._warned: dict[Path, str] = {}
 
     # At the start
@@ -204,7 +197,7 @@ class SavedState:
         try:
             parts = await trio.to_thread.run_sync(self._parts)
             while (part := await trio.to_thread.run_sync(next, parts, None)) is not None:
-                self._dht.restore(part)
+                self.dht.restore(part)
                 records += len(part.records)
                 dropped += part.dropped
                 task_status.started()
@@ -225,7 +218,7 @@ class SavedState:
         if data is None:
             return iter(())
         return snapshot.parse(
-            data, self._wall_ms, self._dht.validate, records_at_once=RESTORED_AT_ONCE
+            data, self.wall_ms, self.dht.validate, records_at_once=RESTORED_AT_ONCE
         )
 
     # While running
@@ -234,30 +227,30 @@ class SavedState:
         """Saves changes periodically, until cancelled."""
         while True:
             await trio.sleep(DEBOUNCE_S)
-            now = self._now()
+            now = self.now()
             if now >= self._member_records_at + PEERS_EVERY_S:
                 self._member_changes += 1
             if self._peers.due(self._member_changes, now):
                 await self._save_members()
-            if self._records.due(self._dht.changes, now):
+            if self._records.due(self.dht.changes, now):
                 await self._save_records()
 
     async def save(self) -> None:
         """Writes all changes now."""
         await self._save_members()
-        if not self._records.is_written(self._dht.changes):
+        if not self._records.is_written(self.dht.changes):
             await self._save_records()
 
     def _member_changed(self, change: MemberChanged) -> None:
-        self._member_changes += change.peer_id != self._peer_id
+        self._member_changes += change.peer_id != self.peer_id
 
     async def _save_members(self) -> None:
-        members, changes, now = self._gossip.members(), self._member_changes, self._now()
-        trusted = self._trusted()
+        members, changes, now = self.gossip.members(), self._member_changes, self.now()
+        trusted = self.trusted()
         if len(members) > _CHOSEN_FROM_MAX:
-            sample = self._rng.sample(members, _CHOSEN_FROM_MAX)
+            sample = self.rng.sample(members, _CHOSEN_FROM_MAX)
             members = [*sample, *(member for member in members if member.peer_id in trusted)]
-        chosen = known.choose(members, self._peer_id, now, self._wall_ms(), self._known, trusted)
+        chosen = known.choose(members, self.peer_id, now, self.wall_ms(), self._known, trusted)
         self._known = chosen
         member_records = [peer.member_record for peer in chosen]
         data, done = b"", True
@@ -275,10 +268,10 @@ class SavedState:
     async def _save_records(self) -> None:
         if not self._restored.is_set():
             return
-        held, changes, wall_ms = self._dht.held(), self._dht.changes, self._wall_ms()
+        held, changes, wall_ms = self.dht.held(), self.dht.changes, self.wall_ms()
         data = await trio.to_thread.run_sync(snapshot.serialise, held, wall_ms)
         done = await self._write(self._records_file, data)
-        self._records.written(changes, self._now(), len(data), done=done)
+        self._records.written(changes, self.now(), len(data), done=done)
 
     async def _write(self, file: Path, data: bytes) -> bool:
         try:

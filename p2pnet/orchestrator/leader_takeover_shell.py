@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import KW_ONLY, dataclass
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import Driver, TaskSet
@@ -26,6 +27,7 @@ SCAN_STORE_EVERY_S = 30.0
 REMEMBERED_S = 120.0
 
 
+@dataclass(eq=False)
 class LeaderTakeoverShell:
     """Drives a `LeaderTakeover`. Runs on the gRPC thread.
 
@@ -40,27 +42,20 @@ class LeaderTakeoverShell:
         known: see `LeaderTakeover.known`.
     """
 
-    def __init__(
-        self,
-        swarm: Peers,
-        local_networks: Callable[[], Iterable[leader_takeover.KnownNetwork]],
-        *,
-        holds: Callable[[str], int],
-        take_over: Callable[[leader_takeover.KnownNetwork, str], Awaitable[object]],
-        is_stored: Callable[[str], bool],
-        state_url: str = "",
-    ) -> None:
-        self._swarm = swarm
-        self._local_networks = local_networks
-        self._holds = holds
-        self._take_over = take_over
-        self._is_stored = is_stored
-        self._state_url = state_url
+    swarm: Peers
+    local_networks: Callable[[], Iterable[leader_takeover.KnownNetwork]]
+    _: KW_ONLY
+    holds: Callable[[str], int]
+    take_over: Callable[[leader_takeover.KnownNetwork, str], Awaitable[object]]
+    is_stored: Callable[[str], bool]
+    state_url: str = ""
+
+    def __post_init__(self) -> None:
         self._stored: dict[str, LogInStore] = {}
         self._warned: dict[str, str] = {}
-        self._core = leader_takeover.LeaderTakeover(swarm.keypair.peer_id)
+        self._core = leader_takeover.LeaderTakeover(self.swarm.keypair.peer_id)
         self._driver = Driver[leader_takeover.Event, leader_takeover.Effect, None](
-            self._core, self._carry_out, swarm.now
+            self._core, self._carry_out, self.swarm.now
         )
         self.known = self._core.known
         self._seen_at: dict[str, float] = {}
@@ -68,7 +63,7 @@ class LeaderTakeoverShell:
 
     def start(self) -> None:
         self._tasks.spawn(self._watch())
-        if self._state_url:
+        if self.state_url:
             self._tasks.spawn(self._watch_store())
 
     async def close(self) -> None:
@@ -78,7 +73,7 @@ class LeaderTakeoverShell:
 
     def members_changed(self) -> None:
         """Passes the live members to the core."""
-        alive = tuple(member.peer_id for member in self._swarm.members() if member.alive)
+        alive = tuple(member.peer_id for member in self.swarm.members() if member.alive)
         self._driver.feed(leader_takeover.Alive(alive))
 
     def over(self, history: History, *, superseded: bool) -> None:
@@ -94,14 +89,14 @@ class LeaderTakeoverShell:
         known = leader_takeover.of_history(history)
         if known is None or known.closed:
             return []
-        alive = [member.peer_id for member in self._swarm.members() if member.alive]
-        me = self._swarm.keypair.peer_id
+        alive = [member.peer_id for member in self.swarm.members() if member.alive]
+        me = self.swarm.keypair.peer_id
         able = [peer for peer in known.candidates if peer in alive and peer != me]
         return by_distance(network_key(history.network_id), able)
 
     async def _watch(self) -> None:
         while True:
-            for network in self._local_networks():
+            for network in self.local_networks():
                 self._network_seen(network)
             self._forget_old()
             self.members_changed()
@@ -111,10 +106,10 @@ class LeaderTakeoverShell:
         closed: dict[str, None] = {}
         while True:
             try:
-                store = await asyncio.to_thread(open_store, self._state_url)
+                store = await asyncio.to_thread(open_store, self.state_url)
                 found = await asyncio.to_thread(store.networks)
             except P2PNetError as error:
-                logger.warning("cannot list the logs in %s: %s", self._state_url, error)
+                logger.warning("cannot list the logs in %s: %s", self.state_url, error)
                 found = []
             active = [network_id for network_id in found if network_id not in closed]
             for network_id in active[: leader_takeover.WATCHED_LOGS_MAX]:
@@ -137,13 +132,13 @@ class LeaderTakeoverShell:
             logger.warning("cannot read the log of network %s: %s", network_id, error)
 
     def _network_seen(self, network: leader_takeover.KnownNetwork) -> None:
-        if self._is_stored(network.network_id):
+        if self.is_stored(network.network_id):
             if self.known(network.network_id) is not None:
                 self._driver.feed(leader_takeover.Forget(network.network_id))
         elif self.known(network.network_id) != network:
             self._driver.feed(network)
         if self.known(network.network_id) is not None:
-            self._seen_at[network.network_id] = self._swarm.now()
+            self._seen_at[network.network_id] = self.swarm.now()
 
     def _carry_out(self, effect: leader_takeover.Effect) -> None:
         if isinstance(effect, CallHost):
@@ -153,26 +148,26 @@ class LeaderTakeoverShell:
 
     def _forget_old(self) -> None:
         """Forgets networks whose logs and VNodes have been gone from this node for a while."""
-        now = self._swarm.now()
+        now = self.swarm.now()
         for network_id in [key for key, at in self._seen_at.items() if now > at + REMEMBERED_S]:
-            if not self._holds(network_id):
+            if not self.holds(network_id):
                 del self._seen_at[network_id]
                 self._driver.feed(leader_takeover.Forget(network_id))
 
     async def _ask(self, effect: CallHost) -> None:
-        if effect.host != self._swarm.keypair.peer_id:
-            self._driver.feed(await call_host(self._swarm, effect))
-        elif self._holds(effect.request.network_id):
+        if effect.host != self.swarm.keypair.peer_id:
+            self._driver.feed(await call_host(self.swarm, effect))
+        elif self.holds(effect.request.network_id):
             self._driver.feed(HostReplied(effect, None))
         else:
             self._driver.feed(HostFailed(effect, "it has restarted", UNKNOWN_NETWORK))
 
     async def _claim(self, effect: leader_takeover.TakeOver) -> None:
         network = self.known(effect.network_id)
-        if network is None or network.term != effect.term or self._holds(effect.network_id):
+        if network is None or network.term != effect.term or self.holds(effect.network_id):
             return  # another orchestrator has claimed it meanwhile
         try:
-            await self._take_over(network, effect.reason)
+            await self.take_over(network, effect.reason)
         except P2PNetError as error:
             level = logging.INFO if isinstance(error, RemoteError) else logging.WARNING
             logger.log(

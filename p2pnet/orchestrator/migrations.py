@@ -40,20 +40,16 @@ class Migration:
     tries: int = 0
 
 
+@dataclass(eq=False)
 class Migrations:
     """Runs the migrations of a ready network, one at a time."""
 
-    def __init__(
-        self,
-        network: ControllerState,
-        training: TrainingStrategy,
-        requests: PendingRequests,
-        recovery: Recovery,
-    ) -> None:
-        self._network = network
-        self._training = training
-        self._requests = requests
-        self._recovery = recovery
+    network: ControllerState
+    training: TrainingStrategy
+    requests: PendingRequests
+    recovery: Recovery
+
+    def __post_init__(self) -> None:
         self._move: Migration | None = None
         self._log_replicas_at: float | None = None  # when to change the log replicas
 
@@ -72,7 +68,7 @@ class Migrations:
 
     def tick(self) -> None:
         """Replaces log replicas that have stayed away, and adds new ones."""
-        if self._log_replicas_at is not None and self._network.now >= self._log_replicas_at:
+        if self._log_replicas_at is not None and self.network.now >= self._log_replicas_at:
             self._log_replicas_at = None
             self.replace_log_replicas(patient=False)
 
@@ -89,17 +85,17 @@ class Migrations:
     def _start(self, purpose: m.Purpose, reason: str) -> None:
         if self._claims_left:
             self._move = Migration(purpose, reason)
-            self._recovery.make_plan(purpose)
+            self.recovery.make_plan(purpose)
         else:
             self._refuse_leaves("the owner allows no more claims")
 
     @property
     def _claims_left(self) -> bool:
-        return claims_left(self._network.history, self._network.parsed_manifest.limits)
+        return claims_left(self.network.history, self.network.parsed_manifest.limits)
 
     def planned(self, event: m.Planned) -> bool:
         """Handles a finished plan; returns whether it is obsolete because a host has failed."""
-        network, move = self._network, self._move
+        network, move = self.network, self._move
         if move is None or move.purpose is not event.purpose or not network.ready:
             return False
         now, replicas = network.assignment, event.replicas
@@ -121,7 +117,7 @@ class Migrations:
 
     def _prefetch(self, move: Migration, replicas: Replicas) -> None:
         """Asks the hosts of a new placement to fetch the states of the VNodes that they gain."""
-        network = self._network
+        network = self.network
         move.replicas, move.waiting, had = replicas, {}, by_host(network.assignment.left)
         for host, placed in by_host(replicas).items():
             if vnodes := [vnode for vnode in placed if vnode not in had.get(host, ())]:
@@ -137,11 +133,11 @@ class Migrations:
 
     def _refuse_leaves(self, reason: str) -> None:
         why = f"no other peer can take the VNodes: {reason}"
-        self._requests.answer_all(m.HostLeaving, FAILED, why)
+        self.requests.answer_all(m.HostLeaving, FAILED, why)
 
     def host_ready(self, host: str, failed: m.HostFailed | None) -> None:
         """Handles a host that has finished prefetching, or has failed to."""
-        network, move = self._network, self._move
+        network, move = self.network, self._move
         if move is None or not network.ready:
             return
         if host in move.waiting:
@@ -152,19 +148,19 @@ class Migrations:
             move.snapshotting = not move.waiting
         if move.snapshotting:
             current = network.current_hosts
-            self._training.last_snapshot(
+            self.training.last_snapshot(
                 tuple(h for h in by_host(move.replicas) if h not in current)
             )
             self.proceed()
 
     def _prefetch_failed(self, move: Migration, host: str, failed: m.HostFailed) -> None:
         if failed.code != BUSY:
-            self._network.hosts.exclude_temporarily(host, self._network.now)
+            self.network.hosts.exclude_temporarily(host, self.network.now)
         move.tries, move.waiting, move.replicas = move.tries + 1, {}, {}
         if move.purpose is m.Purpose.IMPROVE:
             self._move = None
         elif move.tries < MOVE_TRIES:
-            self._recovery.make_plan(move.purpose)
+            self.recovery.make_plan(move.purpose)
         else:
             self._move = None
             self._refuse_leaves(failed.reason)
@@ -172,12 +168,12 @@ class Migrations:
     def proceed(self) -> None:
         """Claims the new placement once all decided steps are committed."""
         move = self._move
-        if move is None or not move.snapshotting or self._training.has_uncommitted_work:
+        if move is None or not move.snapshotting or self.training.has_uncommitted_work:
             return
-        if self._network.may_host(move.replicas):
-            self._recovery.move(move.replicas, move.reason)
+        if self.network.may_host(move.replicas):
+            self.recovery.move(move.replicas, move.reason)
         else:
-            self._recovery.start(move.reason)
+            self.recovery.start(move.reason)
 
     def replace_log_replicas(self, *, patient: bool) -> None:
         """Replaces lost log replicas while a quorum remains, and adds some if there are too few.
@@ -186,7 +182,7 @@ class Migrations:
         entries, so it makes a new claim with the same placement. `patient`: acts only if the need
         persists for a while.
         """
-        network = self._network
+        network = self.network
         lost = network.lost_log_replica
         if not network.ready or not (lost or network.lacks_log_replicas):
             return
@@ -194,11 +190,11 @@ class Migrations:
             at = network.now + (LOG_REPLICA_GONE_S if lost else MORE_LOG_REPLICAS_S)
             self._log_replicas_at = min(at, self._log_replicas_at or at)
         elif network.feeder.is_feeding:
-            self._training.request_snapshot()
+            self.training.request_snapshot()
         elif self._move is None and self._claims_left:
             why = (
                 f"log replica {short(lost)} is gone" if lost else "more peers can replicate its log"
             )
             self._move = Migration(m.Purpose.MOVE, why, network.assignment.left, snapshotting=True)
-            self._training.last_snapshot()
+            self.training.last_snapshot()
             self.proceed()

@@ -11,6 +11,7 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
 import trio
@@ -40,6 +41,7 @@ CLOSED_S, CLOSED_MAX = 600.0, 1024
 DIRECT, BY_RELAY, UNKNOWN = "direct", "relayed", ""
 
 
+@dataclass(eq=False)
 class Reachability:
     """Keeps this node reachable: directly, through a port mapping or through relays. Runs on trio.
 
@@ -50,45 +52,36 @@ class Reachability:
         leads_here: tests whether a connection to an address arrives at this node.
     """
 
-    def __init__(
-        self,
-        network: Network,
-        gossip: Gossip,
-        relayed: RelayClient,
-        router: Router | None = None,
-        *,
-        rng: random.Random,
-        changed: Callable[[], None],
-        notify: Callable[[str, Sequence[str]], None],
-        can_meet: Callable[[], Awaitable[bool]],
-        leads_here: Callable[[str, int, str], Awaitable[bool]],
-    ) -> None:
+    network: Network
+    gossip: Gossip
+    relayed: RelayClient
+    router: Router | None = None
+    _: KW_ONLY
+    rng: random.Random
+    changed: Callable[[], None]
+    notify: Callable[[str, Sequence[str]], None]
+    can_meet: Callable[[], Awaitable[bool]]
+    leads_here: Callable[[str, int, str], Awaitable[bool]]
+
+    def __post_init__(self) -> None:
         self.how = UNKNOWN
         self.meets = False
-        self._can_meet = can_meet
-        self._leads_here = leads_here
         # relays whose ports are unreachable, with the time to retry
         self._closed: dict[str, float] = {}
         # the same for relays that work only through a tunnel
         self._firewalled: dict[str, float] = {}
-        self._network = network
-        self._dial_back = DialBack(network, gossip, rng)
-        self._relayed = relayed
-        self._router = router
+        self._dial_back = DialBack(self.network, self.gossip, self.rng)
         self._mapped: Mapped | None = None
         self._map_at = -math.inf
-        self._rng = rng
-        self._changed = changed
-        self._notify = notify
         self._reported = UNKNOWN
         self._lacking_since = math.inf
         self._wake = trio.Event()
-        network.watch(self._connection_changed)
+        self.network.watch(self._connection_changed)
 
     @property
     def ways(self) -> tuple[RelayRoute, ...]:
         """The relays in use."""
-        return self._relayed.ways
+        return self.relayed.ways
 
     @property
     def can_relay(self) -> bool:
@@ -116,7 +109,7 @@ class Reachability:
 
     def mirrors(self) -> list[str]:
         """Returns the relays' own multiaddrs, which are known to be dialable."""
-        return [addr for way in self.ways if (addr := self._network.seen_at(way.relay))]
+        return [addr for way in self.ways if (addr := self.network.seen_at(way.relay))]
 
     def addrs_changed(self) -> None:
         """Rechecks after this machine's addresses have changed."""
@@ -143,12 +136,12 @@ class Reachability:
                 self._mapped = None
                 await self._renew_relays()
                 if self.ways != before:
-                    self.meets = await self._can_meet()
+                    self.meets = await self.can_meet()
             else:
                 for way in before:
-                    self._relayed.leave(way.relay)
+                    self.relayed.leave(way.relay)
             if (self.how, self._entry_points) != (how, entry_points):
-                self._changed()
+                self.changed()
             self._report()
             waits_s = NO_RELAY_S if self.how == UNKNOWN or self._lacks_relays else ASK_RELAY_S
             with trio.move_on_after(max(0.0, min(waits_s, self._router_due_in_s))):
@@ -164,32 +157,32 @@ class Reachability:
         find.
         """
         needed = bool(self.ways) or self._mapped is not None
-        return self._map_at - trio.current_time() if self._router and needed else math.inf
+        return self._map_at - trio.current_time() if self.router and needed else math.inf
 
     async def close(self) -> None:
         """Releases the router's port mappings."""
-        if self._router is not None:
-            await self._router.close()
+        if self.router is not None:
+            await self.router.close()
 
     @property
     def ports(self) -> Sequence[int]:
         """The ports at which peers would dial this node from outside."""
-        ports = [port for _, port in self._relayed.ports]
+        ports = [port for _, port in self.relayed.ports]
         return ports if self._mapped is None else self._mapped.ports
 
     async def _ask_router(self) -> None:
         """Requests port mappings, and uses them if members can dial back through them."""
-        assert self._router is not None
+        assert self.router is not None
         self._map_at = trio.current_time() + MAP_EVERY_S
         try:
-            mapped = await self._router.map([port for _, port in self._relayed.ports])
+            mapped = await self.router.map([port for _, port in self.relayed.ports])
             again_s = max(MAP_AGAIN_S, mapped.lease_s / 2)  # RFC 6887, section 11.2.1
             self._map_at = trio.current_time() + min(MAP_EVERY_S, again_s)
             if await self._test_ports(mapped.ports) == DIRECT:
                 self.how, self._mapped = DIRECT, mapped
                 return
             logger.info("the router maps ports, but peers cannot connect through them")
-            await self._router.close()
+            await self.router.close()
         except UnreachableError as error:
             logger.info("%s", error)
         self._mapped = None
@@ -212,7 +205,7 @@ class Reachability:
         others = [
             peer for peer in self._dial_back.direct_members() if self._closed.get(peer, now) <= now
         ]
-        for peer_id in to_ask(using, others, self._rng):
+        for peer_id in to_ask(using, others, self.rng):
             if peer_id in using or len(self.ways) < RELAYS:
                 await self._ask_relay(peer_id, is_new=peer_id not in using)
         tunnelled = [way.relay for way in self.ways if way.tunnelled]
@@ -220,29 +213,29 @@ class Reachability:
             peer for peer in others if peer not in using and self._firewalled.get(peer, now) <= now
         ]
         if tunnelled and spare and [way.relay for way in self.ways] == using:
-            await self._ask_relay(self._rng.choice(spare), is_new=True)
+            await self._ask_relay(self.rng.choice(spare), is_new=True)
             if len(self.ways) > RELAYS:
                 newest = self.ways[-1]
-                self._relayed.leave(newest.relay if newest.tunnelled else tunnelled[0])
+                self.relayed.leave(newest.relay if newest.tunnelled else tunnelled[0])
 
     async def _ask_relay(self, peer_id: str, *, is_new: bool) -> None:
         """Asks a member to relay. A new relay is used only if a test connection through it
         succeeds.
         """
         try:
-            way = await self._relayed.ask(peer_id)
+            way = await self.relayed.ask(peer_id)
         except RemoteError as error:
             logger.info("no relay: %s", error)
             return
-        if not is_new or await self._leads_here(way.host, way.ports[LIBP2P_LISTENER], ""):
+        if not is_new or await self.leads_here(way.host, way.ports[LIBP2P_LISTENER], ""):
             return
         again_at = trio.current_time() + CLOSED_S
-        if way.tunnels and await self._leads_here(way.host, way.meet, self._network.peer_id):
-            self._relayed.use_tunnel(peer_id)
+        if way.tunnels and await self.leads_here(way.host, way.meet, self.network.peer_id):
+            self.relayed.use_tunnel(peer_id)
             keep_latest(self._firewalled, peer_id, again_at, CLOSED_MAX)
         else:
             logger.info("no relay: a firewall closes the ports of peer %s", short(peer_id))
-            self._relayed.leave(peer_id)
+            self.relayed.leave(peer_id)
             keep_latest(self._closed, peer_id, again_at, CLOSED_MAX)
 
     def _report(self) -> None:
@@ -267,4 +260,4 @@ class Reachability:
                 "Others cannot dial this machine, and no member relays for it yet: "
                 "`p2pnet doctor` says what to do."
             )
-        self._notify(text, relays)
+        self.notify(text, relays)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from p2pnet.errors import RefusedError
@@ -35,6 +36,7 @@ GROUP_CHARS_MAX = 64
 _StepPayload = vnode_pb2.TrainRequest | vnode_pb2.FollowRequest | vnode_pb2.PartsRequest
 
 
+@dataclass(eq=False)
 class HopHandlers:
     """Handles the hops for all networks on this host. Runs on the gRPC thread.
 
@@ -42,17 +44,10 @@ class HopHandlers:
         engine: returns the `Engine`, which is imported at first use.
     """
 
-    def __init__(
-        self,
-        hosted: Hosting,
-        serving: Serving,
-        compute: ComputePool,
-        engine: Callable[[], Engine],
-    ) -> None:
-        self._hosted = hosted
-        self._serving = serving
-        self._compute = compute
-        self._engine = engine
+    hosted: Hosting
+    serving: Serving
+    compute: ComputePool
+    engine: Callable[[], Engine]
 
     def hop(
         self, request: Request, payload: memoryview | None, caller: Caller
@@ -79,7 +74,7 @@ class HopHandlers:
                 await hosted.receive(request, payload)
                 return answer(), None
             case vnode_pb2.DecidedRequest():
-                hosted = self._hosted.find_present(request.network_id, request.epoch)
+                hosted = self.hosted.find_present(request.network_id, request.epoch)
                 hosted.net.authorize(caller, FEED)
                 hosted.decided(request.step, request.norms)
                 return answer(), None
@@ -106,7 +101,7 @@ class HopHandlers:
                 return await self._infer(request, payload, caller)
 
     def _find(self, step: vnode_pb2.StepId, vnode: str) -> TrainingVNodes:
-        return self._hosted.find(step.network_id, step.epoch, vnode)
+        return self.hosted.find(step.network_id, step.epoch, vnode)
 
     @asynccontextmanager
     async def _redirecting(self, network_id: str, node: str) -> AsyncIterator[None]:
@@ -114,17 +109,17 @@ class HopHandlers:
         try:
             yield
         except RefusedError as error:
-            await self._hosted.add_new_host(error, network_id, node)
+            await self.hosted.add_new_host(error, network_id, node)
             raise
 
     def bytes_max(self, request: Request) -> int | None:
         """The largest payload accepted with a request; None if its network is not hosted (yet)."""
         if isinstance(request, vnode_pb2.ForwardRequest) and request.epoch == SERVED_TERM:
-            net = self._serving.graph_of(request.network_id)
+            net = self.serving.graph_of(request.network_id)
         elif isinstance(request, vnode_pb2.ForwardRequest | vnode_pb2.PartRequest):
-            net = self._hosted.graph_of(request.network_id)
+            net = self.hosted.graph_of(request.network_id)
         elif isinstance(request, _StepPayload):
-            net = self._hosted.graph_of(request.id.network_id)
+            net = self.hosted.graph_of(request.id.network_id)
         else:
             return 0
         if net is None:
@@ -156,7 +151,7 @@ class HopHandlers:
         if hosted.net.permissions.access.infer != access.ANYONE:
             source = getattr(request, "source", TARGET)  # collecting an output needs permission too
             hosted.net.check_input(caller, access.INFER, source)
-        inference = self._engine().inference
+        inference = self.engine().inference
         if isinstance(request, vnode_pb2.CollectRequest):
             wait_s = caller.timeout_s
             return await inference.collect(hosted.net, request.request_id, wait_s, caller.ip_group)
@@ -168,31 +163,31 @@ class HopHandlers:
         self, request: vnode_pb2.ForwardRequest | vnode_pb2.CollectRequest
     ) -> LoadedVNodes:
         if request.epoch == SERVED_TERM:
-            return self._serving.find(request.network_id, request.vnode)
-        return self._hosted.find(request.network_id, request.epoch, request.vnode)
+            return self.serving.find(request.network_id, request.vnode)
+        return self.hosted.find(request.network_id, request.epoch, request.vnode)
 
     async def _part(
         self, request: vnode_pb2.PartRequest, payload: Buffer | None, caller: Caller
     ) -> ServedAnswer:
         from p2pnet.vnode.hosting.engine import answer_part
 
-        node, here = request.part, self._hosted.graph_of(request.network_id)
+        node, here = request.part, self.hosted.graph_of(request.network_id)
         if here is not None:
             if request.part not in here.graph.parts:
                 raise bad_request(f"{here.graph.name} has no part {request.part[:80]!r}")
             node = here.graph.parts[request.part].nodes[0]
         async with self._redirecting(request.network_id, node):
-            hosted = self._hosted.find(request.network_id, request.epoch, node)
+            hosted = self.hosted.find(request.network_id, request.epoch, node)
         hosted.net.authorize(caller, access.INFER)
         await _await_step(hosted, request.after_step)
-        return await answer_part(self._compute, hosted, request, payload)
+        return await answer_part(self.compute, hosted, request, payload)
 
     async def _parts(
         self, request: vnode_pb2.PartsRequest, payload: Buffer | None, caller: Caller
     ) -> None:
         from p2pnet.vnode.hosting.engine import parts_arrival
 
-        hosted = self._hosted.find_present(request.id.network_id, request.id.epoch)
+        hosted = self.hosted.find_present(request.id.network_id, request.id.epoch)
         hosted.net.authorize(caller, FEED)
         await hosted.receive_parts(parts_arrival(hosted, request, payload))
 
@@ -210,7 +205,7 @@ class HopHandlers:
     ) -> common_pb2.Refusal | None:
         """Passes an inference request from one VNode on this host to another."""
         hosted = self._find_for_inference(request)
-        return self._engine().inference.take(hosted.net, hosted, request, payload)
+        return self.engine().inference.take(hosted.net, hosted, request, payload)
 
 
 def client_group(net: HostedNetwork, request: vnode_pb2.ForwardRequest, caller: Caller) -> str:

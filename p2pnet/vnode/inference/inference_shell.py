@@ -20,7 +20,7 @@ from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops import tensors
-from p2pnet.hops.refusals import clip, refusal
+from p2pnet.hops.refusals import BAD_REQUEST, clip, refusal
 from p2pnet.hops.spans import Fields, SpanContext, Tracing, named
 from p2pnet.hops.tensors import Array, Buffer, codec_of
 from p2pnet.hops.timings import REPLY_S
@@ -43,7 +43,6 @@ from p2pnet.vnode.inference.batching import (
 from p2pnet.vnode.inference.decoder import HostGeneration, SessionChunk, evicted
 from p2pnet.vnode.inference.outputs import Outputs
 from p2pnet.vnode.inference.request_validation import (
-    BAD_REQUEST,
     computes_output,
     is_whole_network,
     validate_request,
@@ -84,6 +83,7 @@ class _Pass:
 _ONE_HOP = ("epoch", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded", "writing")
 
 
+@dataclass(eq=False)
 class Inference:
     """The inference requests on this host. Runs on the gRPC thread.
 
@@ -92,21 +92,16 @@ class Inference:
         deliver: passes a request to a VNode on this host.
     """
 
-    def __init__(
-        self,
-        me: str,
-        compute: ComputePool,
-        router: HopRouter,
-        memory: Reservations,
-        deliver: Deliver,
-    ) -> None:
-        self._me = me
-        self._compute = compute
-        self._router = router
-        self._deliver = deliver
+    me: str
+    compute: ComputePool
+    router: HopRouter
+    memory: Reservations
+    deliver: Deliver
+
+    def __post_init__(self) -> None:
         self._scheduler = BatchScheduler()
         self._driver = Driver[Event, Effect, None](self._scheduler, self._carry_out)
-        self._sessions = Sessions(memory)
+        self._sessions = Sessions(self.memory)
         self._sessions_alarm = Alarm(self._expire_sessions)
         self._outputs = Outputs()
         self._loading = 0
@@ -230,7 +225,7 @@ class Inference:
             return loaded.inference_stages
         key = (net.network_id, net.term, net.assignment.number, replica)
         if key not in self._replica_stages:
-            here = [v for v in loaded.vnodes if net.assignment.copy(v, replica) == self._me]
+            here = [v for v in loaded.vnodes if net.assignment.copy(v, replica) == self.me]
             found = inference_stages_of(net.graph, here)
             keep_latest(self._replica_stages, key, found, SESSION_NETWORKS_MAX)
         return self._replica_stages[key]
@@ -264,7 +259,7 @@ class Inference:
                 problem = result.reason if isinstance(result, Failure) else ""
                 name = named("forward", first.stage.nodes)
                 fields: Fields = {"network": first.net.graph.name, "requests": len(run.parts)}
-                place.ended(name, began_ns, fields, peer=self._me, failed=problem)
+                place.ended(name, began_ns, fields, peer=self.me, failed=problem)
             if isinstance(result, Failure):
                 self._fail(_pass_of(part), result)
             else:
@@ -284,17 +279,15 @@ class Inference:
             self._loading -= 1
 
     async def _compute_all(self, run: RunBatch, first: _Pass) -> list[Result]:
-        self._compute.refuse_if_paused()
+        self.compute.refuse_if_paused()
         hosted, nodes = first.loaded.hosted, wanted(first.net.graph, first.stage)
         if hosted is None:
             raise ResourceError("the VNodes are no longer in memory")
         if first.stage.elsewhere:
             return await self._call_remote(run, first)
-        self._compute.batches += 1
+        self.compute.batches += 1
         if not first.common.session:
-            return await self._compute.run(
-                run_batch, hosted.do_infer, first.stage, nodes, run.parts
-            )
+            return await self.compute.run(run_batch, hosted.do_infer, first.stage, nodes, run.parts)
         return await self._continue(run, hosted, nodes)
 
     async def _continue(
@@ -329,12 +322,12 @@ class Inference:
             until = now() + GENERATION_S
 
             def has_time() -> bool:
-                others = self._scheduler.is_wanted or self._compute.is_wanted
+                others = self._scheduler.is_wanted or self.compute.is_wanted
                 return not others and now() < until
 
             hidden = first.common.hidden
             with first.loaded.capturing():
-                found = await self._compute.run(
+                found = await self.compute.run(
                     hosted.decoder.do_continue, first.stage, nodes, chunks, last, hidden, has_time
                 )
             for chunk, result in zip(chunks, found, strict=True):
@@ -404,13 +397,13 @@ class Inference:
             payload = None
             if output is not None:
                 codec = codec_of(net.graph.codec_of(hop.source))
-                head, payload = await self._router.encode(net, hop.vnode, output, codec)
+                head, payload = await self.router.encode(net, hop.vnode, output, codec)
                 hop.tensor.CopyFrom(head)
-            host = await self._router.send(net, hop, payload, lambda: self._deliver(hop, payload))
-            if place is not None and host != self._me:
+            host = await self.router.send(net, hop, payload, lambda: self.deliver(hop, payload))
+            if place is not None and host != self.me:
                 span = place.below(hop.vnode, hop.source, hop.slot)
                 size = {"bytes": 0 if payload is None else len(payload)}
-                span.ended(f"hop to {hop.vnode}", began_ns, size, peer=self._me)
+                span.ended(f"hop to {hop.vnode}", began_ns, size, peer=self.me)
         except TermEnded:
             pass
         except (HopFailed, P2PNetError) as error:

@@ -13,6 +13,7 @@ import hashlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -92,6 +93,7 @@ class _Served:
     problem: RefusedError | None = None  # why it cannot be served
 
 
+@dataclass(eq=False)
 class Serving:
     """The networks that this host serves. Runs on the gRPC thread.
 
@@ -107,27 +109,20 @@ class Serving:
         loaded: called whenever a network is found to be loaded at its latest commit.
     """
 
-    def __init__(
-        self,
-        swarm: Peers,
-        blobs: BlobService,
-        limits: Limits,
-        memory: Reservations,
-        load: Callable[[HostedNetwork, StateOf], LoadedVNodes],
-        dropped: Callable[[HostedNetwork], None],
-    ) -> None:
+    swarm: Peers
+    blobs: BlobService
+    limits: Limits
+    memory: Reservations
+    load: Callable[[HostedNetwork, StateOf], LoadedVNodes]
+    dropped: Callable[[HostedNetwork], None]
+
+    def __post_init__(self) -> None:
         self.networks: tuple[str, ...] = ()
         self.stays_on_disk = ""
         self.read_log: Callable[[str, Log], Awaitable[History]] = lambda _, log: log.history()
         self.loaded: Callable[[History, HostedNetwork], Awaitable[None]] | None = None
-        self._swarm = swarm
-        self._blobs = blobs
-        self._limits = limits
-        self._memory = memory
-        self._load = load
-        self._dropped = dropped
         self._leases = Leases()
-        self._logs = LogCache(swarm)
+        self._logs = LogCache(self.swarm)
         self._served: dict[str, _Served] = {}
         self._alarm = Alarm(self._expire)
         self._tasks = TaskSet("networks served whole")
@@ -178,11 +173,9 @@ class Serving:
         """The loaded VNodes for an inference request to this node; raises RefusedError."""
         served = self._served.get(network_id)
         if served is not None and served.running is not None:
-            try:
+            with suppress(KeyError):
                 served.running.net.graph.home(node)
                 return served.running
-            except KeyError:
-                pass
         raise RefusedError(f"this peer does not serve {node[:80]} now", code=NOT_HOSTED)
 
     def graph_of(self, network_id: str) -> HostedNetwork | None:
@@ -213,7 +206,7 @@ class Serving:
 
     def _end(self, network_id: str, reason: str) -> None:
         self._leases.forget(network_id)
-        self._memory.release(Use.SERVED, network_id)
+        self.memory.release(Use.SERVED, network_id)
         served = self._served.pop(network_id, None)
         self._logs.evict(self._served.__contains__)
         if served is None:
@@ -222,10 +215,10 @@ class Serving:
             served.update.cancel()
         if served.running is not None:
             served.running.release()
-            self._dropped(served.running.net)
+            self.dropped(served.running.net)
             self._publish()
             name = served.running.net.graph.name
-            self._swarm.emit("serving_over", network=name, network_id=network_id, reason=reason)
+            self.swarm.emit("serving_over", network=name, network_id=network_id, reason=reason)
 
     def _publish(self) -> None:
         self.networks = tuple(sorted(net.network_id for net in self.present()))
@@ -261,18 +254,18 @@ class Serving:
         if served.running is not None and served.commit == newest:
             return
         states = dict(history.states)
-        offer = validate_history(history, self._limits, wall_ms())
+        offer = validate_history(history, self.limits, wall_ms())
         size_bytes, weights = offer.size_bytes, offer.weights
         if offer.graph.trainable:  # two commits are in memory during a switch
             size_bytes = 2 * size_bytes - sum(weights.sizes.values())
         evict = partial(self._end, network_id, "VNodes need its memory")
-        reserve_or_refuse(self._memory, Use.SERVED, network_id, size_bytes, evict, weights)
-        me = dict.fromkeys(offer.graph.vnodes(), (self._limits.me,))
+        reserve_or_refuse(self.memory, Use.SERVED, network_id, size_bytes, evict, weights)
+        me = dict.fromkeys(offer.graph.vnodes(), (self.limits.me,))
         net = replace(offer, term=SERVED_TERM, replicas=me).network(newest[1])
         net.access_changed(history.access)
         served.running, served.commit = await self._loaded(net, states), newest
         self._publish()
-        self._swarm.emit(
+        self.swarm.emit(
             "serving", network=net.graph.name, network_id=network_id, step=net.base_step
         )
 
@@ -282,17 +275,17 @@ class Serving:
         fetched: tuple[bytes, ...] = ()
         if not net.state_url:
             refs = list(states.values())
-            fetched = await self._blobs.prefetch(refs, net.manifest, is_public=net.guard is None)
+            fetched = await self.blobs.prefetch(refs, net.manifest, is_public=net.guard is None)
 
         try:
             if _is_release(net):
                 await self._check_digest(net, states)
-            loaded = self._load(net, lambda network_id, vnode: states.get(vnode))
+            loaded = self.load(net, lambda network_id, vnode: states.get(vnode))
             await loaded.ready()
             return loaded
         finally:  # this host does not store the commit
             if net.network_id != self.stays_on_disk:
-                await self._blobs.release(fetched, net.network_id)
+                await self.blobs.release(fetched, net.network_id)
 
     async def _check_digest(self, net: HostedNetwork, states: States) -> None:
         """Refuses a release with BAD_REQUEST unless its weights have the digest that it pins.
@@ -301,7 +294,7 @@ class Serving:
         """
         from p2pnet.vnode.stored_weights import hash_states, in_order_of_names  # needs numpy
 
-        digest, fetch = hashlib.sha256(), self._blobs.fetch
+        digest, fetch = hashlib.sha256(), self.blobs.fetch
         where = net.network_id, net.state_url, net.guard
         for vnodes in in_order_of_names(states):
             found = {vnode: await fetch(states[vnode], *where) for vnode in vnodes}
