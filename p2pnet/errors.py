@@ -24,6 +24,9 @@ RemoteError against the peer and continues; a LocalError is this node's own.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 
 class P2PNetError(Exception):
     """The base class. `str(error)` is one sentence for users."""
@@ -111,6 +114,15 @@ class RolledBackError(RemoteError):
 
 class UnreachableError(RemoteError):
     """No connection, or no answer before the timeout: try again, or run `p2pnet doctor`."""
+
+
+@contextmanager
+def reraised(caught: type[P2PNetError], *, as_: type[P2PNetError]) -> Iterator[None]:
+    """Changes an error's type but not its text: malformed input from a user is a UsageError."""
+    try:
+        yield
+    except caught as error:
+        raise as_(str(error)) from None
 
 
 def root_of(error: BaseException) -> BaseException:

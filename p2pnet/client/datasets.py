@@ -31,6 +31,7 @@ from p2pnet.errors import (
     RemoteError,
     UnreachableError,
     UsageError,
+    reraised,
 )
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.hops.tensors import Array
@@ -120,13 +121,11 @@ async def sign(
     with waiting("the data to be divided into shards"):
         fields, now_ms = await cancellable(_describe, samples, source, tokenizer), wall_ms()
     expires_at_ms = 0 if name else now_ms + NAMELESS_KEPT_MS
-    try:
+    with reraised(MalformedError, as_=UsageError):
         about = records_pb2.Dataset(
             name=name, created_at_ms=now_ms, expires_at_ms=expires_at_ms, **fields
         )
         return sign_dataset(owner, about)
-    except MalformedError as error:
-        raise UsageError(str(error)) from None
 
 
 async def upload(session: Session, dataset: OpenDataset, samples: Samples) -> None:

@@ -31,6 +31,7 @@ from p2pnet.errors import (
     ResourceError,
     UnreachableError,
     UsageError,
+    reraised,
 )
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Hops
@@ -290,10 +291,8 @@ class Session(Transfers):
             except UnreachableError as error:
                 problem = error
             await retries.wait(problem)
-            try:
+            with reraised(RefusedError, as_=UsageError):
                 network = await self.locate(network)
-            except RefusedError as error:
-                raise UsageError(str(error)) from None
 
     async def status(self, network: NetworkInfo) -> orchestrator_pb2.StatusReply:
         """Returns the network's status: from its orchestrator, or its log if that lacks a quorum.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import Enum, auto
 
 from p2pnet.base.redaction import redacted
-from p2pnet.errors import RefusedError
+from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.v1 import common_pb2
 
 REASON_CHARS_MAX = 200
@@ -72,6 +74,15 @@ def refused(error: Exception) -> RefusedError:
         return error
     detail = str(error) or "the operation timed out"
     return RefusedError(clip(detail), code=FAILED)
+
+
+@contextmanager
+def refused_as(code: common_pb2.RefusalCode, caught: type[P2PNetError]) -> Iterator[None]:
+    """Turns an error of that type into a refusal with that code and the same text."""
+    try:
+        yield
+    except caught as error:
+        raise RefusedError(str(error), code=code) from None
 
 
 def bad_request(detail: str) -> RefusedError:

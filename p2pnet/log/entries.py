@@ -17,7 +17,7 @@ from p2pnet.base import keys
 from p2pnet.base.checked_messages import CheckedMessages
 from p2pnet.base.keys import parse_canonical
 from p2pnet.base.versioned_files import unusable
-from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError, SpecError
+from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError, SpecError, reraised
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import check_forwarded, governed
 from p2pnet.records.access import ANYONE, Access
@@ -112,10 +112,8 @@ def open_access(signed: common_pb2.Signed, network_id: str, owner: bytes) -> tup
     else:
         _check_owner(keys.ACCESS, signed, terms.network_id, network_id, owner)
     access = access_in(signed)
-    try:
+    with reraised(SpecError, as_=MalformedError):
         access.check()
-    except SpecError as error:
-        raise MalformedError(str(error)) from None
     return terms.issued_at_ms, access
 
 

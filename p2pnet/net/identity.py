@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import secrets
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,10 +32,8 @@ def load_or_create(path: Path) -> KeyPair:
     Raises:
         ResourceError: the file cannot be read or written, is damaged, or readable by others.
     """
-    try:
+    with suppress(FileNotFoundError):
         return load(path)
-    except FileNotFoundError:
-        pass
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         if why := why_exposed(path.parent):

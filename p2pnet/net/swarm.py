@@ -26,6 +26,7 @@ from p2pnet.errors import (
     ResourceError,
     UnreachableError,
     UsageError,
+    reraised,
 )
 from p2pnet.net import multiaddr
 from p2pnet.net.connection_limits import group_of
@@ -486,10 +487,8 @@ async def _listeners(host: str, port: int, *, or_any: bool) -> list[trio.SocketL
 
 
 def _parse_user_addr(addr: str) -> multiaddr.Endpoint:
-    try:
+    with reraised(MalformedError, as_=UsageError):
         return multiaddr.parse(addr)
-    except MalformedError as error:
-        raise UsageError(str(error)) from None
 
 
 def _reason(error: OSError) -> str:

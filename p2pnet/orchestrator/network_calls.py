@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import suppress
 from functools import partial
 
 from google.protobuf.message import DecodeError
@@ -13,7 +13,7 @@ from p2pnet.base.keys import peer_id_of
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, NOT_GRANTED, STALE_TERM
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, NOT_GRANTED, STALE_TERM, refused_as
 from p2pnet.hops.timings import TRAIN_TIMEOUT_S
 from p2pnet.log.history import History, check_entry
 from p2pnet.log.jobs import open_job, void_job
@@ -107,7 +107,7 @@ class NetworkCalls:
 
     async def _cancel(self, request: pb.CancelRequest, caller: Caller) -> pb.CancelReply:
         def authorize(log: History) -> None:
-            with _refused_as(NOT_GRANTED):
+            with refused_as(NOT_GRANTED, RemoteError):
                 check_entry(new_closing(log, self._swarm.keypair, request.cancellation), log)
 
         network_id = _network_id_in(log_pb2.Cancellation, request.cancellation)
@@ -119,7 +119,7 @@ class NetworkCalls:
     async def _access(self, request: pb.AccessRequest, caller: Caller) -> pb.AccessReply:
         def authorize(log: History) -> None:
             if not log.contains(request.terms):
-                with _refused_as(BAD_REQUEST):
+                with refused_as(BAD_REQUEST, RemoteError):
                     check_entry(new_access_entry(log, self._swarm.keypair, request.terms), log)
 
         network_id = _network_id_in(log_pb2.AccessTerms, request.terms)
@@ -171,7 +171,7 @@ class NetworkCalls:
         assert log.genesis is not None
         assert log.parsed_manifest is not None
         network_id, owner = log.network_id, log.parsed_manifest.owner
-        with _refused_as(BAD_REQUEST):
+        with refused_as(BAD_REQUEST, RemoteError):
             signer, terms = open_job(signed, network_id)
             if terms.HasField("begin") or terms.HasField("run"):
                 by_spec = Permissions.of(network_id, owner, from_json(log.genesis.graph))
@@ -235,15 +235,6 @@ class NetworkCalls:
         if why := network.core.training.why_no_feeder():
             raise RefusedError(why, code=NO_ACCESS)
         return allowed
-
-
-@contextmanager
-def _refused_as(code: common_pb2.RefusalCode) -> Iterator[None]:
-    """Gives an invalid statement the code that a controller would."""
-    try:
-        yield
-    except RemoteError as error:
-        raise RefusedError(str(error), code=code) from None
 
 
 def _network_id_in(

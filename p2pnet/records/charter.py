@@ -19,7 +19,7 @@ from typing import Any
 
 from p2pnet.base import keys
 from p2pnet.base.keys import peer_id_of
-from p2pnet.errors import MalformedError, SpecError
+from p2pnet.errors import MalformedError, SpecError, reraised
 from p2pnet.records.access import ANYONE, Access
 from p2pnet.records.manifest import TRUSTED_MAX, check_name, check_network_id, network_id_of
 from p2pnet.v1.common_pb2 import Signed
@@ -100,10 +100,8 @@ def _check_before(manifest: ServiceManifest, before: Governors) -> None:
 
 
 def _check_use(charter: Charter) -> None:
-    try:
+    with reraised(SpecError, as_=MalformedError):
         access_of(charter).check()
-    except SpecError as error:
-        raise MalformedError(str(error)) from None
     _check_datasets(charter)
     if charter.HasField("release"):
         release = charter.release

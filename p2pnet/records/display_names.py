@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.errors import MalformedError, UsageError, reraised
 from p2pnet.records import service
 from p2pnet.v1.records_pb2 import ServiceManifest, SignedService
 
@@ -25,9 +25,7 @@ def choose(peer: KeyPair, name: str, now_ms: int) -> SignedService:
         name=service.CHOSEN_NAME, version=now_ms, threshold=1, governors=[peer.public_key],
         issued_at_ms=now_ms, says=name,
     )  # fmt: skip
-    try:
+    with reraised(MalformedError, as_=UsageError):
         service.check_manifest(manifest)
-    except MalformedError as error:
-        raise UsageError(str(error)) from None
     payload = manifest.SerializeToString(deterministic=True)
     return SignedService(payload=payload, signatures=[service.sign(payload, peer)])

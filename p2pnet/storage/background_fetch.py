@@ -18,7 +18,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal_message
 from p2pnet.errors import LocalError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import NO_MEMORY
+from p2pnet.hops.refusals import NO_MEMORY, refused_as
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.manifest import check_network_id
 from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
@@ -78,10 +78,8 @@ class BackgroundFetcher:
             raise RefusedError(why, code=NO_MEMORY)
         if request.states and request.network_id not in self._fetching:
             data = seal(_KIND, _VERSION, request.SerializeToString(deterministic=True))
-            try:
+            with refused_as(NO_MEMORY, ResourceError):
                 await asyncio.to_thread(write_private, self._directory / request.network_id, data)
-            except ResourceError as error:
-                raise RefusedError(str(error), code=NO_MEMORY) from None
             self._fetch_later(request)
         return data_pb2.KeepStatesReply()
 

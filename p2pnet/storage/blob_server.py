@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 from p2pnet.base.core import add_count, keep_latest
 from p2pnet.errors import NotFoundError, RefusedError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, STATE_LOST
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, STATE_LOST, refused_as
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.storage import transfers
 from p2pnet.storage.blob_access import BlobAccess
@@ -59,10 +59,8 @@ class BlobServer:
         await self._access.check(request.digest, request.network_id, caller)
         # Verified once for a download: a caller whose result is wrong starts again from 0.
         open_blob = self._store.open_unverified if request.offset else self._store.open
-        try:
+        with refused_as(STATE_LOST, NotFoundError):
             file = await asyncio.to_thread(open_blob, request.digest.hex())
-        except NotFoundError as error:
-            raise RefusedError(str(error), code=STATE_LOST) from None
         with file:
             async for chunk in transfers.chunks_of_file(file, request, caller.timeout_s):
                 yield chunk
@@ -161,10 +159,8 @@ class BlobServer:
     async def _digests_of(self, digest: bytes) -> list[bytes]:
         async with self._hashing.setdefault(digest, asyncio.Lock()):
             found = self._digests.get(digest, [])
-            try:
+            with refused_as(STATE_LOST, NotFoundError):
                 found = found or await asyncio.to_thread(self._store.chunk_digests, digest.hex())
-            except NotFoundError as error:
-                raise RefusedError(str(error), code=STATE_LOST) from None
             keep_latest(self._digests, digest, found, BLOBS_MAX)
             return found
 

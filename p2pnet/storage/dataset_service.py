@@ -24,7 +24,7 @@ from p2pnet.base.keys import peer_id_of
 from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import CLOSED, NO_MEMORY, NOT_GRANTED, STATE_LOST, refusal
+from p2pnet.hops.refusals import CLOSED, NO_MEMORY, NOT_GRANTED, STATE_LOST, refusal, refused_as
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop
 from p2pnet.records.keyspace import by_distance, dataset_key
@@ -181,10 +181,8 @@ class DatasetService:
     async def _drop(
         self, request: data_pb2.DropDatasetRequest, caller: Caller
     ) -> data_pb2.DropDatasetReply:
-        try:
+        with refused_as(NOT_GRANTED, P2PNetError):
             await self._give_up(request.drop)
-        except P2PNetError as error:
-            raise RefusedError(str(error), code=NOT_GRANTED) from None
         return data_pb2.DropDatasetReply()
 
     async def _give_up(self, drop: common_pb2.Signed) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from p2pnet.base.keys import sha256
@@ -104,10 +105,8 @@ async def serve(
                 await _release(session, network, asked)
                 network, asked, hosts = released, [], []
                 recipients = Recipients(session, network.manifest)
-            try:
+            with suppress(RemoteError):  # assume that the hosts have not changed
                 hosts = [row.peer_id for row in await session.where_is(network)] or hosts
-            except RemoteError:
-                pass  # assume that the hosts have not changed
             avoid = {peer: until for peer, until in avoid.items() if until > now()}
             volunteers = [
                 Volunteer(

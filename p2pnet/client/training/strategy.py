@@ -18,7 +18,7 @@ from p2pnet.data.arrays import Samples
 from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import batches
 from p2pnet.data.fitting import fit
-from p2pnet.errors import BatchError, NotFoundError, UnreachableError, UsageError
+from p2pnet.errors import BatchError, NotFoundError, UnreachableError, UsageError, reraised
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
@@ -94,10 +94,8 @@ async def fetch_job_data(network: NetworkHandle, dataset_id: str) -> Samples:
 
 def fit_job_data(graph: CompiledGraph, data: Samples, batch_size: int) -> tuple[Array, Array]:
     """Converts a job's dataset for the network. Raises BatchError if it can never fit."""
-    try:
+    with reraised(UsageError, as_=BatchError):
         x, y = fit(graph, data.x, data.y)
         inputs, target = (np.repeat(array[:1], batch_size, axis=0) for array in (x, y))
         validate_batch(graph, inputs, target)
-    except UsageError as error:
-        raise BatchError(str(error)) from None
     return x, y

@@ -12,6 +12,7 @@ and as the gRPC target "relay:HOST:PORT". Versions without tunnels skip both.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
 import trio
 
@@ -78,10 +79,8 @@ async def open_stream(
 
 
 async def _request(stream: trio.SocketStream, target: str) -> None:
-    try:
+    with suppress(MalformedError, trio.BrokenResourceError):
         await stream.send_all(f"CONNECT {target} HTTP/1.1\r\nHost: {target}".encode() + _END)
         if await read_head(stream) == ACCEPTED:
             return
-    except (MalformedError, trio.BrokenResourceError):
-        pass
     raise UnreachableError("the node at this address does not relay for that peer")

@@ -28,7 +28,7 @@ from p2pnet.base import clock
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.clock import Causality
 from p2pnet.base.keys import KeyPair, sha256, short
-from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, UnreachableError
+from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, UnreachableError, reraised
 from p2pnet.net.identity import SERVER_NAME, pem_of
 from p2pnet.net.nat import tunnel
 from p2pnet.net.network import NEXT_DIAL_S
@@ -340,10 +340,8 @@ class TcpDialer:
         raise UnreachableError(failures or f"{_who(contact)} has no address for gRPC")
 
     async def _reach_target(self, contact: PeerContact, target: str) -> tuple[Channel, _Session]:
-        try:
+        with reraised(MalformedError, as_=UnreachableError):  # the other targets may be valid
             uri = target_uri(address := target.removeprefix(tunnel.TARGET_PREFIX))
-        except MalformedError as error:  # the other targets may be valid
-            raise UnreachableError(str(error)) from None
         if address == target:
             channel, session = await self._reach(contact, uri, f"at {target}")
             channel.target = target

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 
 import trio
 
@@ -71,13 +72,11 @@ class DialBack:
         answers: list[Sequence[int]] = []
 
         async def ask(peer_id: str) -> None:
-            try:
+            with suppress(RemoteError):  # the peer runs an older version, or is gone
                 reply = await self._network.request(
                     peer_id, REACH_PROTOCOL, request, timeout_s=ASK_PEER_S
                 )
                 answers.append(parse_message(reach_pb2.ReachReply, reply).reached)
-            except RemoteError:  # the peer runs an older version, or is gone
-                pass
 
         async with trio.open_nursery() as nursery:
             for peer_id in self._pick_testers():

@@ -11,6 +11,7 @@ import logging
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -76,11 +77,9 @@ class PortForwarder:
             )
 
     async def _forward(self, peer_id: str, caller: trio.SocketStream) -> None:
-        try:
+        with suppress(UnreachableError, OSError):  # the caller sees a closed connection
             async with await self._dial(peer_id) as peer:
                 await join(caller, peer)
-        except (UnreachableError, OSError):
-            pass  # the caller sees a closed connection
 
     async def _dial(self, peer_id: str) -> trio.SocketStream:
         """Connects over the best route that currently works."""

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, fields
 
 from p2pnet.base import versioned_files
 from p2pnet.base.keys import sha256, short
-from p2pnet.errors import LocalError, MalformedError, RefusedError
+from p2pnet.errors import LocalError, MalformedError, RefusedError, reraised
 from p2pnet.hops import refusals
 from p2pnet.log.entries import parse_entry, placement_of
 from p2pnet.log.history import History
@@ -69,11 +69,9 @@ def unseal_position(
     kept = versioned_files.unseal_message(
         kept_pb2.KeptStanding, _KIND, _VERSION, data, RECORD_BYTES_MAX
     )
-    try:
+    with reraised(MalformedError, as_=LocalError):
         check_network_id(network_id)
         claim = parse_entry(kept.newest).claim if kept.HasField("newest") else None
-    except MalformedError as error:
-        raise LocalError(str(error)) from None
     if kept.network_id != network_id:
         raise LocalError("its content belongs to another network than its file name")
     found = {f.name: getattr(kept, _STORED_AS.get(f.name, f.name)) for f in fields(LogPosition)}

@@ -17,7 +17,7 @@ from typing import Self
 
 from p2pnet.base.core import Tick
 from p2pnet.errors import LocalError, RefusedError, RemoteError
-from p2pnet.hops.refusals import BAD_REQUEST, FAILED, NOT_GRANTED, NOT_IN_SERVICE
+from p2pnet.hops.refusals import BAD_REQUEST, FAILED, NOT_GRANTED, NOT_IN_SERVICE, refused_as
 from p2pnet.log.entries import parse_entry, placement_of
 from p2pnet.log.timings import ALLOCATE_WAIT_S, PREFETCH_WAIT_S, QUIET_BEATS, QUIET_S
 from p2pnet.v1 import common_pb2
@@ -133,12 +133,6 @@ class Tenancy:
                 assert not net.position.closed
                 assert net.tenant.term == net.position.term > net.spent
                 assert net.tenant.claimant == net.position.claimant
-
-    def dump(self) -> dict[str, bytes]:
-        """The records on disk, by network id."""
-        return {
-            id_: net.kept.seal(net.log.claim) for id_, net in self._networks.items() if net.kept
-        }
 
     @classmethod
     def load(cls, limits: Limits, records: Mapping[str, bytes]) -> Self:
@@ -315,10 +309,8 @@ class Tenancy:
         is_newest = net is not None and caller == net.position.claimant
         if is_newest and (final or self.tenant(event.network_id) is not None):
             return [m.Reply(ask)]  # if not hosted, only a fresh read reveals newer claims
-        try:
+        with refused_as(NOT_GRANTED, RemoteError):
             shown = claim_in(event.claim, event.network_id, caller)
-        except RemoteError as error:
-            raise RefusedError(str(error), code=NOT_GRANTED) from None
         if net is not None and not is_newest and shown.epoch <= net.position.term:
             raise net.log.stale()
         return self._ask_log(call, event.network_id, shown.manifest, final)
