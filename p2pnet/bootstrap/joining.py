@@ -45,6 +45,7 @@ MEMBERS_KEY = record_key("/p2pnet/members")
 ENOUGH_PROVIDERS = 16  # with this many live providers, others need not provide the key
 TRIES_AT_ONCE = 8
 CONNECT_S = 5.0
+JOIN_DIAL_TIMEOUT_S = 5.0
 RENDEZVOUS_TIMEOUT_S = 10.0
 ALONE_MIN_S = 2.0  # the first backoff between lookups while no other member is known
 JOIN_RETRY_MAX_S = 60.0  # the longest backoff
@@ -78,7 +79,7 @@ class Rendezvous:
         if self.shared:
             self._needed.set()
 
-    async def join_through(self, addr: str, timeout_s: float) -> str:
+    async def join_through(self, addr: str) -> str:
         """Connects to the peer at a multiaddr with /p2p/, and through it to members.
 
         Returns that peer's id.
@@ -86,8 +87,8 @@ class Rendezvous:
         Raises:
             RemoteError: the peer cannot be reached, or is a member that sends an invalid reply.
         """
-        peer_id = await self.network.identify(addr, timeout_s=timeout_s)
-        supported = await self.network.protocols(peer_id, timeout_s=timeout_s)
+        peer_id = await self.network.identify(addr, timeout_s=JOIN_DIAL_TIMEOUT_S)
+        supported = await self.network.protocols(peer_id, timeout_s=JOIN_DIAL_TIMEOUT_S)
         if not supported or GOSSIP in supported:
             await self.gossip.sync_with(peer_id)
             await self.dht.meet(peer_id, (parse(addr).where,))
@@ -152,7 +153,6 @@ class Rendezvous:
         return tuple(m.peer_id for m in self.gossip.members() if m.state.live and m.peer_id != ours)
 
 
-JOIN_DIAL_TIMEOUT_S = 5.0
 TRY_TIMEOUT_S = 15.0  # for a whole attempt: connecting, syncing members, entering the DHT
 LOOK_RETRY_MIN_S = 5.0  # a lookup of introductions takes seconds of CPU
 INTRODUCTIONS_S = 90.0  # for looking up introductions and trying them
@@ -265,7 +265,7 @@ class Joining:
                 now = self.now()
                 first.keep(self._bootstrap, now)
                 for addr in first.due(now, lambda addr: self._is_live(parse(addr).peer_id)):
-                    nursery.start_soon(self._try, first, addr, self._start_from)
+                    nursery.start_soon(self._try, first, addr, self.rendezvous.join_through)
                 for peer_id in before.due(now, self._needless):
                     nursery.start_soon(self._try, before, peer_id, self._revisit)
                 left.keep(self._left, now + RETURN_S)
@@ -321,9 +321,6 @@ class Joining:
         self.progress.reached = len(self._reached.keys() - self._near.keys() - self._left.keys())
         self.tried.set()  # one peer is enough to learn about the others
 
-    async def _start_from(self, addr: str) -> None:
-        await self.rendezvous.join_through(addr, JOIN_DIAL_TIMEOUT_S)
-
     async def _revisit(self, peer_id: str) -> None:
         if (record := self._left.get(peer_id) or self._known.get(peer_id)) is None:
             raise UnreachableError("this peer was evicted from the list of former members")
@@ -365,7 +362,7 @@ class Joining:
         try:
             with trio.move_on_after(TRY_TIMEOUT_S):
                 await self.network.connect(one.peer_id, where, timeout_s=JOIN_DIAL_TIMEOUT_S)
-                await self.rendezvous.join_through(one.addrs[0], JOIN_DIAL_TIMEOUT_S)
+                await self.rendezvous.join_through(one.addrs[0])
                 met.append(one.peer_id)
                 self._note_reached(name)
         except (RemoteError, CancelledByUs) as error:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pnet.base.text import counted
 from p2pnet.cli.options import AnyPath, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled
 from p2pnet.errors import UsageError
@@ -159,8 +160,8 @@ def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
         yield from _workers_text(found)
     if epoch := found.get("epoch"):
         yield (
-            f"An epoch of {_samples(epoch['samples'])} ({epoch['tokens']:,} tokens) takes about "
-            f"{format_duration(epoch['seconds'])}."
+            f"An epoch of {counted(epoch['samples'], 'sample')} ({epoch['tokens']:,} tokens) takes "
+            f"about {format_duration(epoch['seconds'])}."
         )
 
 
@@ -189,7 +190,7 @@ def _training_text(found: dict[str, Any]) -> Iterator[str]:
         yield f"  ... and {len(hosts) - _ROWS_MAX} more; --json shows all"
     yield (
         f"About {format_rate(training['tokens_per_s'])} tokens/s: a step of "
-        f"{_samples(found['batch_size'])} of {training['sample_tokens']:,} tokens takes "
+        f"{counted(found['batch_size'], 'sample')} of {training['sample_tokens']:,} tokens takes "
         f"{format_duration(training['step_s'])}."
     )
     yield from _rounds_text(found)
@@ -222,10 +223,6 @@ def _workers_text(found: dict[str, Any]) -> Iterator[str]:
     if workers and workers["offered"] > 1:
         advice = f": {workers['advice']}" if workers["advice"] else ""
         yield f"A step uses {workers['used']} of a host's {workers['offered']} cores{advice}."
-
-
-def _samples(count: int) -> str:
-    return f"{count:,} sample{'s' * (count != 1)}"
 
 
 def _advice(found: dict[str, Any]) -> str:

@@ -12,7 +12,7 @@ from p2pnet.base.tasks import ask_each
 from p2pnet.client.networks import NetworkInfo, access_of, check_owner
 from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import governed, why_not_closed
@@ -86,13 +86,10 @@ def issue_ticket(
     check_owner(network, owner, "issue tickets")
     if not 0 < for_s <= TICKET_MS_MAX // 1000:
         raise UsageError(f"a ticket is for up to {TICKET_MS_MAX // 86_400_000} days")
+    _check_peer_id(peer_id)
     now_ms = wall_ms()
     until_ms = now_ms + round(for_s * 1000)
-    try:
-        return new_ticket(owner, network.network_id, peer_id, uses, until_ms, now_ms)
-    except MalformedError:
-        _check_peer_id(peer_id)
-        raise
+    return new_ticket(owner, network.network_id, peer_id, uses, until_ms, now_ms)
 
 
 async def revoke_tickets(

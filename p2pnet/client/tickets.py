@@ -11,9 +11,9 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from p2pnet.base.datadir import write_whole
+from p2pnet.base.datadir import write_private
 from p2pnet.base.keys import sha256
-from p2pnet.errors import LocalError, NewerError, RemoteError, ResourceError, UsageError
+from p2pnet.errors import LocalError, NewerError, RemoteError, UsageError
 from p2pnet.log.tickets import Ticket, open_ticket
 from p2pnet.net import identity
 from p2pnet.net.rpc.authentication import TICKETS_MAX
@@ -80,10 +80,5 @@ def keep(data_dir: Path, text: str, wall_ms: int) -> Ticket:
             f"{data_dir / FOLDER} has {len(others)} tickets already, the most that can be used: "
             "delete one that you no longer need"
         )
-    folder = data_dir / FOLDER
-    try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except OSError as error:
-        raise ResourceError(f"{folder} cannot be created: {error.strerror}") from error
-    write_whole(folder / sha256(data).hex()[:16], text.strip().encode() + b"\n")
+    write_private(data_dir / FOLDER / sha256(data).hex()[:16], text.strip().encode() + b"\n")
     return ticket

@@ -350,7 +350,7 @@ class Kademlia:
             addrs = known.addrs if known and known.addrs else event.addrs or proved
             self._seen(self._contact(peer_id, addrs, event.holder, event.addr, now), now)
             if request.probe == "admission" and self.local.table.get(peer_id) is None:
-                self._reject(peer_id, now + _REJECTED_S)
+                keep_latest(self._rejected_until, peer_id, now + _REJECTED_S, _REJECTED_MAX)
         if search is not None and search in self._running:
             self._advance(search, asks, now)
 
@@ -374,7 +374,7 @@ class Kademlia:
                     self._probe(contact.info, now, "last chance")
                 return
         if request.probe == "admission":
-            self._reject(peer_id, now + _PROBE_RETRY_S)
+            keep_latest(self._rejected_until, peer_id, now + _PROBE_RETRY_S, _REJECTED_MAX)
         self.local.silent(request.peer, now)
 
     # Admission to the routing table
@@ -390,9 +390,6 @@ class Kademlia:
             self._seen(contact, now)
         elif self.wants(peer_id) and len(self.requests.probed) < _PROBES_MAX:
             self._probe(PeerInfo(peer_id, event.addrs), now, "admission")
-
-    def _reject(self, peer_id: str, until: float) -> None:
-        keep_latest(self._rejected_until, peer_id, until, _REJECTED_MAX)
 
     def _probe(self, peer: PeerInfo, now: float, probe: Probe = None) -> None:
         # kad-dht has deprecated PING, and a lookup is what the peer must be able to answer.

@@ -159,7 +159,7 @@ class News(Sender):
         sends: list[ev.Send] = []
         for peer_id in self._table.sample(self._rng, self._config.fanout, ev.State.ALIVE):
             if not self._pending.full:
-                data = self._builder.news(Kinds.KIND_NEWS)
+                data = self._builder.news()
                 if data is not None:
                     sends.append(self._pending.send(Purpose.NEWS, peer_id, data, now))
         return sends

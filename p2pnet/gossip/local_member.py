@@ -6,7 +6,6 @@ import math
 
 from p2pnet.gossip.dissemination import News, Purpose, Sender, Shared
 from p2pnet.gossip.gossip_events import Departed, Description, DuplicateIdentity, Effect, State
-from p2pnet.gossip.messages import Kinds
 from p2pnet.gossip.statements import (
     INCARNATION_MAX,
     MemberRecord,
@@ -173,7 +172,7 @@ class LocalMember(Sender):
         self._sequence += 1
         effects = self._spread(now)
         for peer_id in dict.fromkeys(notified):
-            data = self._builder.news(Kinds.KIND_NEWS, (me,))
+            data = self._builder.news((me,))
             if data is not None:
                 effects.append(self._pending.send(Purpose.FAREWELL, peer_id, data, now))
         return [*effects, *self.departed()]

@@ -54,7 +54,6 @@ class Message:
     member_records: tuple[common_pb2.Signed, ...]
     accusations: tuple[common_pb2.Signed, ...]
     detail: str
-    client: bool
     summary: Summary
     result: SyncResult
     coordinate: Coordinate | None
@@ -78,7 +77,6 @@ def read_message(data: bytes) -> Message:
         member_records=tuple(message.adverts),
         accusations=tuple(message.accusations),
         detail="".join(c if c.isprintable() else "?" for c in message.detail[:DETAIL_CHARS_MAX]),
-        client=message.client,
         summary=_read_summary(message.summary) if message.HasField("summary") else _NO_SUMMARY,
         result=message.result,
         coordinate=read_coordinate(message.coordinate) if message.HasField("coordinate") else None,
@@ -297,11 +295,11 @@ class MessageBuilder:
         self._add_news(batch, self.config.piggyback_bytes_max)
         return self._serialise(kind, batch, coordinate=here)
 
-    def news(self, kind: Kind, first: Iterable[str] = ()) -> bytes | None:
+    def news(self, first: Iterable[str] = ()) -> bytes | None:
         """A message with the members `first` and as much news as fits; None if it is empty."""
         batch = self._batch(*first)
         self._add_news(batch, batch.left_bytes)
-        return self._serialise(kind, batch) if batch else None
+        return self._serialise(Kinds.KIND_NEWS, batch) if batch else None
 
     def accusation(self, accusation: OpenAccusation) -> bytes:
         batch = self._batch()

@@ -257,10 +257,6 @@ class OpenAccusation:
     failed: bool
     raw: bytes = field(repr=False)
 
-    @property
-    def signed(self) -> common_pb2.Signed:
-        return common_pb2.Signed.FromString(self.raw)
-
 
 def build_member_record(
     keypair: keys.KeyPair,

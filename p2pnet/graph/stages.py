@@ -48,7 +48,6 @@ class Stage:
 
     Attributes:
         learns: whether it has a backward pass.
-        has_loss: whether it contains a loss, which weights a micro-batch by its size.
         elsewhere: the external system that computes it; "": the host itself.
     """
 
@@ -56,7 +55,6 @@ class Stage:
     inputs: tuple[InputEdge, ...]
     outputs: tuple[OutputEdge, ...]
     learns: bool
-    has_loss: bool
     elsewhere: str = ""
 
     @property
@@ -112,7 +110,7 @@ def _stage(graph: CompiledGraph, nodes: tuple[str, ...]) -> Stage:
     )
     has_loss = any(TARGET in graph.node(node).inputs for node in nodes)
     learns = has_loss or any(edge.brings_gradient for edge in outputs)
-    return Stage(nodes, inputs, outputs, learns, has_loss, neighbour_of(graph.node(nodes[0]).type))
+    return Stage(nodes, inputs, outputs, learns, neighbour_of(graph.node(nodes[0]).type))
 
 
 def sums_of(graph: CompiledGraph, stage: Stage) -> list[tuple[int, ...]]:
@@ -139,7 +137,7 @@ def part_stage(graph: CompiledGraph, part: GraphPart) -> Stage:
     """The stage for training a subgraph on its own; the caller consumes each output once."""
     stage = _stage(graph, part.nodes)
     outputs = tuple(OutputEdge(node, graph.loss.id, 0, True) for node in part.outputs)
-    return Stage(stage.nodes, stage.inputs, outputs, True, False)
+    return Stage(stage.nodes, stage.inputs, outputs, True)
 
 
 def inference_stages_of(graph: CompiledGraph, here: Collection[str]) -> tuple[Stage, ...]:
@@ -151,5 +149,5 @@ def inference_stages_of(graph: CompiledGraph, here: Collection[str]) -> tuple[St
         if nodes:
             inputs = tuple(edge for edge in stage.inputs if edge.node not in losses)
             outputs = tuple(edge for edge in stage.outputs if edge.consumer not in losses)
-            stages.append(Stage(nodes, inputs, outputs, False, False, stage.elsewhere))
+            stages.append(Stage(nodes, inputs, outputs, False, stage.elsewhere))
     return tuple(stages)

@@ -277,19 +277,15 @@ class Responder:
             raise MalformedError(f"the caller keeps sending {len(self._refused)} refused requests")
         try:
             limit_bytes, room = self._bytes_max(request), self._room
+            if limit_bytes is None:
+                limit_bytes, room = UNKNOWN_BYTES_MAX, self._unknown
+            if size_bytes > min(limit_bytes, PAYLOAD_BYTES_MAX):
+                detail = f"a payload of {size_bytes} bytes is over the limit of {limit_bytes}"
+                raise RefusedError(detail, code=TOO_LARGE)
+            if not room.take(1, 0):
+                raise RefusedError(NO_ROOM, code=BUSY)
         except RefusedError as error:
             self._refuse(id, size_bytes, cast("common_pb2.RefusalCode", error.code), str(error))
-            self._drain(id, data)
-            return None
-        if limit_bytes is None:
-            limit_bytes, room = UNKNOWN_BYTES_MAX, self._unknown
-        if size_bytes > min(limit_bytes, PAYLOAD_BYTES_MAX):
-            detail = f"a payload of {size_bytes} bytes is over the limit of {limit_bytes}"
-            self._refuse(id, size_bytes, TOO_LARGE, detail)
-            self._drain(id, data)
-            return None
-        if not room.take(1, 0):
-            self._refuse(id, size_bytes, BUSY, NO_ROOM)
             self._drain(id, data)
             return None
         timeout_s, assembly = frame.timeout_ms / 1000, Assembly(size_bytes)

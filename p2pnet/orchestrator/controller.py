@@ -475,4 +475,4 @@ class Controller:
             term = network.history.term if code == CLOSED else network.term
             network.out += [network.release(host, term) for host in network.current_hosts]
         network.emit("closed" if code == CLOSED else event, reason=reason, peer=orchestrator)
-        network.out.append(m.Stopped(code, reason, orchestrator))
+        network.out.append(m.Stopped(code, reason))

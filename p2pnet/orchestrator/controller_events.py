@@ -324,13 +324,12 @@ class EmitEvent:
 class Stopped:
     """This node no longer orchestrates the network: stop renewing its records.
 
-    `code` is STALE_TERM if `orchestrator` has claimed it, CLOSED if its owner has closed it,
+    `code` is STALE_TERM if another orchestrator has claimed it, CLOSED if its owner has closed it,
     DRAINING after a handover, and FAILED if it could not be started.
     """
 
     code: int
     reason: str
-    orchestrator: str = ""
 
 
 Effect = (

@@ -101,20 +101,20 @@ async def test_members_meet_through_a_non_member() -> None:
     async with a_world() as world:
         nodes = [await world.node(n) for n in (1, 2, 3)]
         for node in nodes:
-            await node.rendezvous.join_through(world.stock_addr, 5)
+            await node.rendezvous.join_through(world.stock_addr)
         await until_they_see(*nodes)
         late = await world.node(4)
-        await late.rendezvous.join_through(world.stock_addr, 5)
+        await late.rendezvous.join_through(world.stock_addr)
         assert nodes[0].network.peer_id in late.living(), "without waiting for the next lookup"
 
 
 async def test_a_client_finds_members_and_is_not_found() -> None:
     async with a_world() as world:
         node = await world.node(1)
-        await node.rendezvous.join_through(world.stock_addr, 5)
+        await node.rendezvous.join_through(world.stock_addr)
         await trio.sleep(5)
         client = await world.node(2, client=True)
-        await client.rendezvous.join_through(world.stock_addr, 5)
+        await client.rendezvous.join_through(world.stock_addr)
         assert client.living() == [node.network.peer_id]
         await trio.sleep(100)
         found = await node.dht.providers(MEMBERS_KEY)
@@ -125,12 +125,12 @@ async def test_no_lookup_is_made_when_bootstrap_peers_are_members() -> None:
     async with a_world() as world:
         first, second = await world.node(1), await world.node(2)
         addr = f"{first.network.addrs()[0]}/p2p/{first.network.peer_id}"
-        await second.rendezvous.join_through(addr, 5)
+        await second.rendezvous.join_through(addr)
         await trio.sleep(100)
         await until_they_see(first, second)
         assert await second.dht.providers(MEMBERS_KEY) == []
         with pytest.raises(UnreachableError):
-            await first.rendezvous.join_through(addr.replace("4001", "4009"), 5)
+            await first.rendezvous.join_through(addr.replace("4001", "4009"))
 
 
 async def test_number_of_providers_is_bounded(
@@ -141,7 +141,7 @@ async def test_number_of_providers_is_bounded(
     async with a_world() as world:
         nodes = [await world.node(n, shared=True) for n in range(1, 5)]
         for node in nodes:
-            await node.rendezvous.join_through(world.stock_addr, 5)
+            await node.rendezvous.join_through(world.stock_addr)
             await trio.sleep(10)
         await until_they_see(*nodes)
         found = sorted(peer.peer_id for peer in await nodes[0].dht.providers(MEMBERS_KEY))

@@ -13,6 +13,7 @@ import log_helpers as given
 from fuzz.mutations import mutated, scrambled
 from fuzz.parsers import Parser, Read, disk_frame, signed_of, stateless, written
 from google.protobuf.message import DecodeError, Message
+from log_helpers import dump
 
 from p2pnet.base import keys
 from p2pnet.base.clock import Causality
@@ -221,11 +222,11 @@ def start_log_replica(rng: Random) -> Read:
     def read(data: bytes) -> None:
         kind = data[0] % len(REQUESTS) if data else 0
         request = parsed(type(REQUESTS[kind]), data[1:])
-        before = log_replica.dump() if rng.random() < 0.02 else None
+        before = dump(log_replica) if rng.random() < 0.02 else None
         try:
             effects = log_replica.handle(Requested(WRITER.peer_id, request), 0.0)
         except (MalformedError, ForgedError, RefusedError):
-            assert before is None or before == log_replica.dump()
+            assert before is None or before == dump(log_replica)
             raise
         assert [isinstance(effect, Reply) for effect in effects].count(True) == 1
         log_replica.check()

@@ -151,7 +151,7 @@ def test_non_canonical_statement_is_malformed() -> None:
 
 def test_accusation_round_trips_and_names_its_author() -> None:
     built = build_accusation(ALICE, BOB.peer_id, incarnation=4, failed=True)
-    assert open_accusation(built.signed) == built
+    assert open_accusation(common_pb2.Signed.FromString(built.raw)) == built
     assert (built.accuser, built.subject) == (ALICE.peer_id, BOB.peer_id)
     forged = gossip_pb2.Accusation(accuser=BOB.peer_id, subject=keypair(3).peer_id, incarnation=1)
     with pytest.raises(ForgedError):

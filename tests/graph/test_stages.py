@@ -52,7 +52,6 @@ def test_network_on_one_host_is_one_stage() -> None:
     assert stage.inputs == (InputEdge("a", 0, "x", False), InputEdge("loss", 1, "y", False))
     assert stage.outputs == ()
     assert stage.learns
-    assert stage.has_loss
 
 
 def test_residual_block_is_split_at_a_remote_input() -> None:

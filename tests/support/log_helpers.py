@@ -10,7 +10,9 @@ from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, log_replicas_of_next
 from p2pnet.log.new_entries import new_claim, new_commit
+from p2pnet.log.replication import replica
 from p2pnet.log.replication.quorum import majority, prove, vote
+from p2pnet.log.replication.replica_store import decided_record
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 
@@ -119,3 +121,18 @@ def resign(
 
 def slot_of(signed: common_pb2.Signed) -> int:
     return int(parse_entry(signed).slot)
+
+
+def dump(core: replica.LogReplica) -> dict[tuple[str, int], bytes]:
+    """What a replica's effects so far should have left on disk, by (network id, slot)."""
+    records = {
+        (network_id, replica._TOMBSTONE): gone.record() for network_id, gone in core._gone.items()
+    }
+    if core._floor is not None:
+        records[replica._FLOOR] = replica._floor_record(core._floor)
+    for network_id, log in sorted(core._logs.items()):
+        for signed, proof in log.since(1):
+            records[network_id, parse_entry(signed).slot] = decided_record(signed, proof)
+        if log.promised is not None:
+            records[network_id, log.history.next_slot] = log.open_record()
+    return records

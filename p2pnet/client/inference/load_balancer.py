@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from p2pnet.base.core import add_count, keep_latest
+
 FAILURE_LATENCY_S = 10.0
 _LATENCY_DECAY = 0.95  # a route's latency estimate decays by this when another is chosen
 _ROUTES_MAX = 256
@@ -31,20 +33,16 @@ class LoadBalancer:
         for route in routes:
             if route != routes[chosen] and route in self._took_s:
                 self._took_s[route] *= _LATENCY_DECAY
-        self._asked[routes[chosen]] = self._asked.get(routes[chosen], 0) + 1
+        add_count(self._asked, routes[chosen], 1)
         return chosen
 
     def ended(self, route: str, took_s: float) -> None:
         """Records a request's latency. Pass FAILURE_LATENCY_S for a failure."""
         if took_s < FAILURE_LATENCY_S:
             took_s /= self._asked[route]  # concurrent requests queue behind each other
-        self._asked[route] -= 1
-        if not self._asked[route]:
-            del self._asked[route]
-        before = self._took_s.pop(route, took_s)
-        self._took_s[route] = took_s if took_s >= FAILURE_LATENCY_S else (before + took_s) / 2
-        while len(self._took_s) > _ROUTES_MAX:
-            del self._took_s[next(iter(self._took_s))]
+            took_s = (self._took_s.get(route, took_s) + took_s) / 2
+        add_count(self._asked, route, -1)
+        keep_latest(self._took_s, route, took_s, _ROUTES_MAX)
 
     def _wait(self, route: str, unknown_s: float) -> tuple[float, int]:
         asked = self._asked.get(route, 0)

@@ -140,12 +140,9 @@ def _memory() -> Iterable[Finding]:
 
 
 def _port() -> Finding:
-    async def listen() -> int:
-        (listener, *others) = await trio.open_tcp_listeners(0)
-        port = int(listener.socket.getsockname()[1])
-        for opened in (listener, *others):
-            await opened.aclose()
-        return port
+    async def listen() -> None:
+        for listener in await trio.open_tcp_listeners(0):
+            await listener.aclose()
 
     try:
         trio.run(listen)

@@ -78,11 +78,10 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """The slot's entry. If it is not `ours`, another proposer won the slot."""
+    """The slot's entry. It is another proposer's if that one won the slot."""
 
     entry: common_pb2.Signed
     proof: log_pb2.Proof
-    ours: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,7 +313,7 @@ class Proposer:
         # Former replicas learn that the log has moved, and may then evict it.
         former = [replica for replica in self._history.deciders if replica not in old]
         return [
-            Decided(entry, proof, ours=entry.payload == self._entry.payload),
+            Decided(entry, proof),
             *(Send(replica, tail) for replica in (*old, *former) if replica not in new),
             *(Send(replica, everything) for replica in new),
         ]

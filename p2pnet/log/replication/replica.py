@@ -172,20 +172,6 @@ class LogReplica:
 
     # --- durable state ---
 
-    def dump(self) -> dict[tuple[str, int], bytes]:
-        """The durable state after all effects so far, by (network id, slot)."""
-        records = {
-            (network_id, _TOMBSTONE): gone.record() for network_id, gone in self._gone.items()
-        }
-        if self._floor is not None:
-            records[_FLOOR] = _floor_record(self._floor)
-        for network_id, log in sorted(self._logs.items()):
-            for signed, proof in log.since(1):
-                records[network_id, parse_entry(signed).slot] = decided_record(signed, proof)
-            if log.promised is not None:
-                records[network_id, log.history.next_slot] = log.open_record()
-        return records
-
     @classmethod
     def load(cls, key: KeyPair, records: Mapping[tuple[str, int], bytes]) -> Self:
         """Restores a replica from the output of `dump`, or from its persisted effects.

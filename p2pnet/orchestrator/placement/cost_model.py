@@ -321,13 +321,10 @@ def predict(
     assignments: Mapping[str, str],
     *,
     batch_size: int,
-    current: Mapping[str, str] | None = None,
     micro_batches: int = 0,
 ) -> Prediction:
     """Predicts the step time of one placement; see `Forecast`."""
-    forecast = Forecast(
-        graph, hosts, batch_size=batch_size, current=current, micro_batches=micro_batches
-    )
+    forecast = Forecast(graph, hosts, batch_size=batch_size, micro_batches=micro_batches)
     return forecast.step(assignments)
 
 

@@ -169,11 +169,6 @@ class Host:
         networks = self._serving.networks
         return networks if networks and may_compute(self._swarm, self._limits.me, wall_ms()) else ()
 
-    @property
-    def fingerprint(self) -> str:
-        """This machine's rounding fingerprint; "" until it has computed. Thread-safe."""
-        return self.compute.fingerprint
-
     def working_for(self) -> list[HostedHere]:
         """The networks that this node currently computes for."""
         here = [(hosted.net, hosted.vnodes, hosted.step) for hosted in self._hosted.present()]

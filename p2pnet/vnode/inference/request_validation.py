@@ -10,12 +10,11 @@ from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
 from p2pnet.graph.stages import Stage
-from p2pnet.hops.refusals import refusal
+from p2pnet.hops.refusals import BAD_REQUEST, refusal
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.training.step_events import misfit
 
 ID_BYTES_MAX = 64
-BAD_REQUEST = common_pb2.REFUSAL_CODE_BAD_REQUEST
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,7 +68,7 @@ async def test_a_gpu_and_a_cpu_verify_each_others_steps(tmp_path: Path, add_gpu:
         network = await submit(session, swarm["a"].peer_id, check="all", nodes=DROPOUT)
         assert not (await train(session, network, 4)).recoveries
         assert gpu.steps == 4
-        assert gpu.fingerprint not in ("", swarm["a"].host.fingerprint)
+        assert gpu.fingerprint not in ("", swarm["a"].host.compute.fingerprint)
         assert not swarm.emitted("condemned")
 
 
@@ -98,7 +98,7 @@ async def test_a_volunteer_counts_with_its_gpu_and_after_it_is_full(
         run_out_of_memory(monkeypatch, 10)
         await train_rounds(network, 3)
         assert (compute.device, counted(swarm)[-1]) == ("cpu", "axy")
-        assert compute.fingerprint == swarm["a"].host.fingerprint
+        assert compute.fingerprint == swarm["a"].host.compute.fingerprint
         assert not any(event["reason"] for event in swarm.emitted("repeated"))
 
 

@@ -146,4 +146,4 @@ async def test_machines_whose_replicas_would_diverge_are_not_combined(tmp_path: 
         assert not swarm.emitted("disputed")
         assert swarm.emitted("repeated")
         hosts = {location.host for location in (await session.status(network)).locations}
-        assert len({swarm.nodes[host].host.fingerprint for host in hosts}) == 1
+        assert len({swarm.nodes[host].host.compute.fingerprint for host in hosts}) == 1

@@ -8,6 +8,7 @@ from typing import Any
 
 import log_helpers as given
 import pytest
+from log_helpers import dump
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
@@ -123,7 +124,7 @@ def test_promise_is_binding_and_reports_the_accepted_entry() -> None:
 def test_decided_entry_is_reported_and_the_next_slot_opens() -> None:
     log_replica, history = log_replica_of(K1), log_of(A, commits=3)
     assert ask(log_replica, learn(A, history))[1] == [
-        Persist(NETWORK, slot, log_replica.dump()[NETWORK, slot]) for slot in range(1, 5)
+        Persist(NETWORK, slot, dump(log_replica)[NETWORK, slot]) for slot in range(1, 5)
     ]
     reply, _ = ask(log_replica, prepare(B, 9, slot=2))
     assert (reply.decided, reply.entry) == (True, history.entries[1])
@@ -154,9 +155,9 @@ def test_replica_state_survives_a_restart() -> None:
     ):
         for kept in ask(log_replica, event)[1]:
             disk[kept.network_id, kept.slot] = kept.data
-    assert disk == log_replica.dump()
+    assert disk == dump(log_replica)
     again = LogReplica.load(PAIRS[K1], disk)
-    assert again.dump() == disk
+    assert dump(again) == disk
     reply, _ = ask(again, prepare(A, 3, slot=4))
     assert (reply.promised, to_key(reply.ballot)) == (False, (4, B.peer_id))
     assert to_key(reply.accepted) == (3, A.peer_id)
@@ -166,7 +167,7 @@ def test_replica_state_survives_a_restart() -> None:
 def test_error_names_the_damaged_record(damage: str) -> None:
     log_replica = log_replica_of(K1)
     ask(log_replica, learn(A, log_of(A, commits=2)))
-    disk = log_replica.dump()
+    disk = dump(log_replica)
     if damage == "bytes":
         disk[NETWORK, 2] = b"\xff" + disk[NETWORK, 2]
     elif damage == "gap":
@@ -183,7 +184,7 @@ def test_replica_refuses_invalid_requests() -> None:
     ask(log_replica, learn(A, history))
     later = log_of(A, commits=1)
     later.term = 5
-    before = log_replica.dump()
+    before = dump(log_replica)
     for event, kind, words in [
         (accept(A, 1, new_commit(later, A, 40, given.states())), ForgedError, "the last is 1"),
         (accept(B, 1, new_commit(history, B, 40, given.states())), ForgedError, "holds the claim"),
@@ -202,7 +203,7 @@ def test_replica_refuses_invalid_requests() -> None:
         with pytest.raises(kind, match=words):
             log_replica.handle(event, 0.0)
         log_replica.check()
-        assert log_replica.dump() == before
+        assert dump(log_replica) == before
 
 
 def test_only_granted_peers_may_write() -> None:
@@ -271,7 +272,7 @@ def test_log_cannot_be_extended_without_a_quorum(
     """An orchestrator with the owner's grant signs arbitrary claims for itself."""
     history, log_replica = log_of(A), log_replica_of(K1)
     ask(log_replica, learn(A, history))
-    before = log_replica.dump()
+    before = dump(log_replica)
     request = log_pb2.LearnRequest(network_id=NETWORK, entries=[fake])
     if proof is None:
         words = "one proof each"
@@ -279,7 +280,7 @@ def test_log_cannot_be_extended_without_a_quorum(
         request.proofs.append(proof)
     with pytest.raises(RemoteError, match=words):
         log_replica.handle(Requested(A.peer_id, request), 0.0)
-    assert log_replica.dump() == before
+    assert dump(log_replica) == before
     # A replica that reports it as decided does not mislead a proposer either.
     proposer = Proposer(
         B.peer_id,
@@ -398,7 +399,7 @@ def test_quorum_decides_an_entry_and_new_replicas_get_the_whole_log() -> None:
     proposer = Proposer(A.peer_id, history, entry, rng=random.Random(1), proofs=proofs)
     result = run_quietly(proposer, log_replicas)
     assert isinstance(result, Decided)
-    assert (result.entry, result.ours) == (entry, True)
+    assert result.entry == entry
     check_proof(result.proof, entry, (K1, K2))
     for log_replica in log_replicas.values():
         known = log_replica.history(NETWORK)
@@ -455,7 +456,7 @@ def test_late_proposer_adopts_the_accepted_entry() -> None:
     )
     result = run_quietly(proposer, log_replicas)
     assert isinstance(result, Decided)
-    assert (result.entry, result.ours) == (theirs, False)
+    assert result.entry == theirs
 
 
 @pytest.mark.parametrize("order", [(K1, K2), (K2, K1)])

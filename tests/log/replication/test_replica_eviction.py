@@ -8,6 +8,7 @@ from typing import Any
 
 import log_helpers as given
 import pytest
+from log_helpers import dump
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError
@@ -54,7 +55,7 @@ class DurableReplica:
                 for name in [name for name in self.disk if name[0] == effect.network_id]:
                     if name[1]:
                         del self.disk[name]
-        assert self.disk == self.core.dump()
+        assert self.disk == dump(self.core)
         reply = effects[-1]
         assert isinstance(reply, Reply)
         return reply.message

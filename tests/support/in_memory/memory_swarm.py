@@ -159,7 +159,7 @@ class Node(SimulatedPNode):
             memory_bytes=self.advertised_bytes,
             memory_used_bytes=used,
             neighbours=() if self.neighbours is None else self.neighbours.kinds(),
-            fingerprint=self.host.fingerprint,
+            fingerprint=self.host.compute.fingerprint,
             authorities=self.authorities
             or authorities_of(self.credentials, self.peer_id, wall_ms()),
             credentials=self.credentials,

@@ -81,5 +81,5 @@ async def emulate_rounding(swarm: MemorySwarm, **machines: str) -> None:
         swarm[name].host.compute.within = MACHINES[machine]  # type: ignore[attr-defined]
     for node in swarm.nodes.values():
         await node.host.compute.ensure_fingerprint()
-    kinds = {node.host.fingerprint for node in swarm.nodes.values()}
+    kinds = {node.host.compute.fingerprint for node in swarm.nodes.values()}
     assert len(kinds) == 1 + len(machines)

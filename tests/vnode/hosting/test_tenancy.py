@@ -69,6 +69,11 @@ def request_for(log: Log, claim: common_pb2.Signed, /, **changes: Any) -> pnode_
     return pnode_pb2.AllocateRequest(**(fields | changes))
 
 
+def dump(core: Tenancy) -> dict[str, bytes]:
+    """The records that should be on disk, by network id."""
+    return {id_: net.kept.seal(net.log.claim) for id_, net in core._networks.items() if net.kept}
+
+
 class Rig:
     """A `Tenancy` whose log reads are answered from local logs when the test chooses."""
 
@@ -97,7 +102,7 @@ class Rig:
             elif isinstance(effect, Reply):
                 assert effect.ask not in self.replies, "answered twice"
                 self.replies[effect.ask] = effect.refused
-        assert self.core.dump() == self.disk
+        assert dump(self.core) == self.disk
         self.effects += effects
         return effects
 
@@ -365,7 +370,7 @@ def test_former_host_remembers_the_network_after_a_restart() -> None:
     rig.restart()
     assert rig.core.claims() == [(claim, False)]
     assert called(rig, log, 0) == ("STALE_EPOCH", 1, keypair_of(ME).peer_id)
-    assert rig.core.dump() == rig.disk
+    assert dump(rig.core) == rig.disk
     # It does so until a newer claim moves all VNodes elsewhere.
     newer = log.claim("rival", AWAY)
     shown = rig.ask(
@@ -427,7 +432,7 @@ def test_damaged_record_is_ignored() -> None:
     data = rig.disk.pop(log.network_id)
     for damaged in (b"", data[:-1], bytes([data[-1] ^ 1]) + data[1:]):
         core = Tenancy.load(rig.limits, {log.network_id: damaged, "nonsense": data})
-        assert not core.dump()
+        assert not dump(core)
     rig.restart()
     assert rig.code(rig.allocate(log, first, "rival")) == "STALE_EPOCH", "the log tells"
 
@@ -813,7 +818,7 @@ def test_full_disk_refuses_the_allocation() -> None:
     assert rig.core.handle(NotPersisted(log.network_id), rig.now) == [End(log.network_id, VNODES)]
     rig.core.check()
     assert not rig.core.tenants()
-    assert not rig.core.dump()
+    assert not dump(rig.core)
     assert ask not in rig.replies
     assert rig.code(rig.allocate(log, log.claim("boss", HERE))) == ""
 

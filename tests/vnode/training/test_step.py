@@ -249,7 +249,6 @@ def test_local_learning_runs_ahead_of_decisions_and_changes_nothing(seed: int) -
                     tuple(replace(edge, wants_gradient=False) for edge in stage.inputs),
                     tuple(replace(edge, brings_gradient=False) for edge in stage.outputs),
                     learns=False,
-                    has_loss=stage.has_loss,
                 )
                 for stage in stages
             ]
@@ -400,14 +399,12 @@ STAGE = Stage(
     (InputEdge("v", 0, "a", True), InputEdge("v", 1, "x", False)),
     (OutputEdge("v", "w", 1, True),),
     learns=True,
-    has_loss=False,
 )
 LOSS = Stage(
     ("v",),
     (InputEdge("v", 0, "p", True), InputEdge("v", 1, "y", False)),
     (),
     learns=True,
-    has_loss=True,
 )
 
 
