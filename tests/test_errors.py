@@ -45,7 +45,8 @@ def test_every_error_has_one_responsible_party() -> None:
         assert issubclass(kind, LocalError) == (kind in OURS)
         assert issubclass(kind, RemoteError) == (kind in THEIRS)
         assert issubclass(kind, UsageError) == (kind in USERS)
-    defined = [value for value in vars(errors).values() if isinstance(value, type)]
+    classes = [value for value in vars(errors).values() if isinstance(value, type)]
+    defined = [kind for kind in classes if issubclass(kind, BaseException)]
     known = (P2PNetError, RemoteError, UsageError, *OURS, *THEIRS, *USERS)
     assert sorted(map(str, defined)) == sorted({*map(str, known)})
 
