@@ -28,7 +28,7 @@ class Health:
         broken: called with `needs_restart` whenever an import fails.
 
     Attributes:
-        build: the digest of the running code; "" before `start`.
+        build: the digest of the running code; "" before `pin_source`.
         errors, last_error: the number of unexpected exceptions since the start, and the latest.
         needs_restart: why the node can no longer host, or "".
     """
@@ -37,17 +37,21 @@ class Health:
         self.build = ""
         self.errors, self.last_error, self.needs_restart = 0, "", ""
         self._broken = broken
+        self._stamp: object = None
         self._handler: logging.Handler | None = None
         self._tasks = TaskSet("watching for updates")
 
-    async def start(self) -> None:
-        """Pins the source code and starts watching for updates."""
-        stamp = source_code.installed_stamp()
+    def pin_source(self) -> None:
+        """Reads all source files, before `start`. A virus scanner can make that slow."""
+        self._stamp = source_code.installed_stamp()
         self.build = source_code.pin()
+
+    async def start(self) -> None:
+        """Starts watching for errors and updates."""
         loop = asyncio.get_running_loop()
         self._handler = _Tracebacks(lambda error: loop.call_soon_threadsafe(self._failed, error))
         logging.getLogger().addHandler(self._handler)
-        self._tasks.spawn(self._watch(stamp))
+        self._tasks.spawn(self._watch(self._stamp))
 
     async def close(self) -> None:
         """Stops watching."""

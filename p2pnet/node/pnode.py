@@ -160,7 +160,8 @@ class PNode:
     # The life cycle, in order
 
     async def listen(self, ports: Ports) -> None:
-        """Starts the gRPC server for peers, on the previous run's port if that is free."""
+        """Pins the source code, and starts the peers' gRPC server, on its last port if free."""
+        self._health.pin_source()
         node, config = self._node, self._config
         wanted = replace(parse(config.listen[0]), port=config.grpc_port).where
         port = parse(await ports.reuse("grpc", wanted)).port
