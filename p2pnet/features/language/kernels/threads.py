@@ -17,7 +17,8 @@ from p2pnet.platforms.clocks import CPU_TIME_STEP_S
 # Of launches, between decisions: several of the scheduler's time slices, and of the clock's steps.
 MEASURE_WINDOW_S = max(0.06, 16 * CPU_TIME_STEP_S)
 RUNNING_MIN = 0.7  # the share of that time for which the caller must have a CPU
-THREADS_RETRY_S, THREADS_RETRY_MAX_S = 0.12, 2.0  # of launches, until more threads are tried again
+# Of launches, until more threads are tried again, which costs a window if the CPUs are still busy.
+THREADS_RETRY_S, THREADS_RETRY_MAX_S = 2 * MEASURE_WINDOW_S, 33 * MEASURE_WINDOW_S
 
 
 class ThreadGovernor:

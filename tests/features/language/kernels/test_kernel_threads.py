@@ -33,9 +33,9 @@ def launches(governor: ThreadGovernor, cores: int, free: int, seconds: float) ->
 def test_threads_give_way_to_load_and_return_after_it(cores: int, free: int, wanted: int) -> None:
     governor = ThreadGovernor()
     assert set(launches(governor, cores, cores, 1)) == {cores}
-    loaded = launches(governor, cores, free, 30)
+    loaded = launches(governor, cores, free, 500 * threads.MEASURE_WINDOW_S)
     assert loaded[wanted] > 0.94 * loaded.total()
-    launches(governor, cores, cores, threads.THREADS_RETRY_MAX_S + 0.5)
+    launches(governor, cores, cores, threads.THREADS_RETRY_MAX_S + 8 * threads.MEASURE_WINDOW_S)
     assert set(launches(governor, cores, cores, 1)) == {cores}
 
 
