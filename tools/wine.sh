@@ -38,7 +38,7 @@ setup() {
     --platform win-64 --channel conda-forge python=3.12
   local target=(--quiet --python-version 3.12 --python-platform windows)
   cd "$root"
-  echo pytest hypothesis transformers | tr ' ' '\n' |
+  printf 'pytest\nhypothesis\n' |
     uv pip compile "${target[@]}" pyproject.toml - -c constraints.txt -o "$home/requirements.txt"
   uv pip install "${target[@]}" --target "$site" --no-deps -r "$home/requirements.txt"
 

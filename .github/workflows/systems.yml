@@ -20,7 +20,7 @@ jobs:
         with:
           python-version: "3.12"
           activate-environment: true
-      - run: uv pip install -c constraints.txt -e . pytest hypothesis transformers
+      - run: uv pip install -c constraints.txt -e . pytest hypothesis
       - run: python -m pytest "@tests/platforms/portable.txt"
 
   install:

@@ -96,6 +96,9 @@ class Windows(Linux):
     def __enter__(self) -> Windows:
         self.env["PYTHONPATH"] = self.path(ROOT)
         self.env["WINE_MACHINE"] = str(self._swarm.directory / "wine")
+        # Unlike Windows, Wine sends part of a message if the buffer is full, on which gRPC aborts.
+        roomy = "sysctl", "-qw", f"net.ipv4.tcp_wmem=4096 {64 << 20} {64 << 20}"
+        subprocess.run(self._internet.command(self._host, *roomy), check=True)
         # Wine's server opens all sockets, so it must start on this host. It ends with this program.
         assert self._start("-c", "print('on'); input()").next_line(SLOW_S)
         return self

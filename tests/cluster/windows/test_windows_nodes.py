@@ -70,6 +70,7 @@ def wait_for_credit(observer: Linux, volunteer: Linux, *kinds: str) -> None:
 
     def credit() -> np.ndarray:
         threading.Event().wait(LOOKS_EVERY_S)
+        assert volunteer.node.popen.poll() is None, volunteer.node.describe()
         rows = {row["peer_id"]: row for row in observer.ask("credits", "tuned")}
         return np.array([rows.get(volunteer.peer_id, {}).get(kind, 0) for kind in kinds])
 
