@@ -3,6 +3,14 @@
 It trains the same inner loop of the language model NAME, from its last commit, on the code paths
 of several CPU types. It prints each update's relative distance from this CPU's, as a verifier
 measures it. It needs a running node, and does not change the network. See docs/rounds.md.
+
+The largest distances found, with AVX2 against SSE code paths:
+
+    adapter of SmolLM2-135M, rate 0.002, batches of one   2.1 % after 30 steps, 2.4 % after 100
+    pre-training a Llama of 1M parameters                 0.1 % after 30, 1.2 % after 300
+    the same with Muon and 0.26M                          0.14 % after 30, 0.73 % after 100
+
+An update from other samples is 116 % away. AVX-512, ARM and GPUs are not measured.
 """
 
 from __future__ import annotations

@@ -1,7 +1,15 @@
 """`python -m benchmarks.local_learning`: compares local learning rules with backpropagation.
 
-Runs in plain torch on one thread. It measures the accuracy and cost of each kind of auxiliary head;
-see docs/local_learning.md.
+Runs in plain torch on one thread. It measures the accuracy and cost of each kind of auxiliary head.
+Held-out accuracy in %, of three seeds:
+
+                            chain   linear head   mlp head
+    digits.yaml             96.9    96.9          97.3
+    MLP, 6 hidden layers    94.3    97.3          98.1
+    ResNet                  99.8    99.3          99.2
+    transformer             44.7    41.4          43.1
+
+The MLP gains only because backpropagation learns slowly in so few steps.
 """
 
 from __future__ import annotations
@@ -382,7 +390,7 @@ FORWARD_FORWARD = {"digits.yaml": (128, 64), "MLP, 6 hidden": (128,) * 6}
 
 
 def main() -> None:
-    """Prints the table of docs/local_learning.md."""
+    """Prints each network's accuracy and cost."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--steps", type=int, help="default: what each network needs")

@@ -1,7 +1,7 @@
 """`python -m benchmarks.one_pack`: how much faster several workers train a single pack.
 
 A case has a published model's layer shapes, but fewer layers and a vocabulary that is smaller by
-that factor. Its weights are random. Each case takes under a minute. See docs/performance.md.
+that factor. Its weights are random. Each case takes under a minute.
 """
 
 from __future__ import annotations

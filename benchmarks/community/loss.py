@@ -3,6 +3,14 @@
 The shipped planner, inner loop and outer step run in one process, without transfers. The community
 has the defaults of `import --from-scratch`; one machine has the best settings that were found for
 it. `python -m benchmarks.community.loss --help` runs single jobs, for tuning.
+
+With `4500 --model large --batch 4 --machines 8` (1M parameters), 31 rounds of 35 steps reach a
+loss of 1.413; one machine reaches 1.433 in 2,250 steps, and 1.375 in 3,375. So the eight need 2.4
+times fewer sequential steps, or 1.9 times less time if a round costs 10 more steps.
+
+On one machine, Muon takes that model to 2.25 in 250 steps, and AdamW to 2.57, each at its default
+rate. In rounds, with `1500 --batch 4 --corpus prose --seed 1 --machines 8`, Muon reaches 1.91, at
+half its rate 1.84, and AdamW 2.28.
 """
 
 from __future__ import annotations

@@ -376,7 +376,11 @@ def usual_momentum(optimizer: str) -> float:
 
 
 def usual_warmup(steps: int, optimizer: str) -> int:
-    """The default of `Settings.round_warmup`. Adam benefits from it, also as part of Muon."""
+    """The default of `Settings.round_warmup`.
+
+    Adam, also as part of Muon, is reset in every round. Without a warm-up it would weight a round's
+    first gradients several times, and its last ones barely.
+    """
     return min(steps // 5, 20) if optimizer in ("Adam", "AdamW", MUON) else 0
 
 

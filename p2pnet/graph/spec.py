@@ -60,7 +60,7 @@ from p2pnet.graph.draft import (
 from p2pnet.records.access import Access
 
 # Kinds of heads: one or two layers after a LayerNorm, for images also after pooling to 2 x 2.
-# docs/local_learning.md has measurements of these and others.
+# `benchmarks.local_learning` has measurements of these and others.
 HEADS = ("linear", "mlp")
 MLP_HIDDEN = 128
 

@@ -20,7 +20,7 @@ from p2pnet.v1 import vnode_pb2
 DATA_BYTES_MAX = 1 << 20  # per frame
 HEAD_BYTES_MAX = 256 << 10  # per frame, without its data
 
-CHUNK_BYTES = 512 << 10  # measured: docs/performance.md
+CHUNK_BYTES = 512 << 10  # `benchmarks.runtime.bulk` measures the throughput
 EXCHANGES_MAX = 256  # concurrent requests per peer
 PAYLOAD_BYTES_MAX = 256 << 20
 QUOTA_BYTES = 320 << 20  # received from one peer and not yet released; above one payload

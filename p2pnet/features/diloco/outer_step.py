@@ -44,7 +44,7 @@ NORM_MAX = 2.0  # a pseudo-gradient's norm is clipped to this multiple of the ot
 # are 0.01, 0.1 and 0.38.
 DISTANCE_MAX = 0.15
 # Strangers may use all of it for manipulation, so it is only twice the largest distance that
-# `benchmarks.cpu_tolerance` has found; see docs/rounds.md.
+# `benchmarks.cpu_tolerance` has found.
 COMMUNITY_DISTANCE_MAX = 0.05
 # From `perturbed` weights, which is less than a CPU changes.
 STABLE_DISTANCE_MAX = COMMUNITY_DISTANCE_MAX / 2
@@ -96,7 +96,8 @@ def peers_factor(peers: int, optimizer: str = "") -> float:
     """Returns the factor of the inner learning rate in a packed network: the fourth root.
 
     Averaging cancels noise like a larger batch, which allows at most the square root. Muon gets
-    that up to a factor of 2.
+    that up to a factor of 2. Between two outer steps each peer must be stable alone. A larger outer
+    rate instead lowered the loss less, in small experiments with 8 peers.
     """
     usual = math.sqrt(math.sqrt(peers))  # unlike pow, equal on all machines
     return max(usual, min(2.0, math.sqrt(peers))) if optimizer == MUON else usual

@@ -31,7 +31,8 @@ FLOPS_PER_BYTE, FLOPS_PER_VALUE = 100, 130
 # Assumed load per VNode of another network; member records only give their number.
 OTHERS_NS = 3_000_000
 # Fixed latency of sending an activation to another host and its gradient back, excluding round trip
-# and transfer; and the CPU time that this costs on each host (docs/performance.md).
+# and transfer; and the CPU time that this costs on each host. A measured hop takes 0.58 ms with
+# 1 KiB, and 1.1 ms with 128 KiB each way.
 EDGE_NS = 1_000_000
 EDGE_CPU_NS = 600_000
 CPU_BYTES_PER_S = 700_000_000

@@ -1,6 +1,7 @@
 """R32: honest volunteers are never penalized, however slow, paused, different or outdated.
 
 The shipped controller runs among modelled workers: see `year_community` and `year_workers`.
+That leaves out arithmetic, transfers, Paxos, gossip, the DHT, datasets and releases.
 
 Short form: 9 volunteers for 6 days with four jobs; one machine joins 4 others. Full form: 50
 volunteers for a year; machines of each kind join 1, 4 and 16 others.
