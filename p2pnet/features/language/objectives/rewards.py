@@ -21,7 +21,7 @@ from p2pnet.features.language.objectives.answers import SPACE
 from p2pnet.features.language.objectives.patterns import Check, PatternCompiler, parse_json
 from p2pnet.features.language.text.reasoning import THINK, THINK_END
 
-REWARD_CHARS_MAX, TERMS_MAX = 4096, 8
+REWARD_CHARS_MAX, TERMS_MAX, LABELS_MAX = 4096, 8, 100
 REPLY_CHARS_MAX = 1 << 16  # a longer reply scores 0
 SCHEMA_FILE_BYTES_MAX = 1 << 16
 CATALOGUE = "number, exact, choice, choice:LABEL,LABEL, pattern:REGEX, json or json:SCHEMA_FILE"
@@ -128,8 +128,8 @@ def _term(name: str, argument: str | None, compiler: PatternCompiler) -> _Term |
 
 def _choice(listed: str | None) -> _Term:
     labels = [label.strip(SPACE) for label in listed.split(",")] if listed else []
-    if listed and (len(labels) < 2 or not all(labels)):
-        raise UsageError("choice takes two or more labels, as in choice:yes,no")
+    if listed and not (2 <= len(labels) <= LABELS_MAX and all(labels)):
+        raise UsageError(f"choice takes 2 to {LABELS_MAX} labels, as in choice:yes,no")
     longest_first = sorted(labels, key=len, reverse=True)
     return _Term(
         lambda reply, label: answers.final_choice(_conclusion(reply), longest_first) == label,

@@ -79,7 +79,7 @@ def test_sum_is_normalized_and_has_its_schema_inlined(tmp_path):
         ("number+exact", "repeat --reward"),
         ("0*number", "weights above 0"),
         ("number:1", "is not a reward"),
-        ("choice:yes", "two or more labels"),
+        ("choice:yes", "2 to 100 labels"),
         ("number\n" * 9, "too long"),
         (r"pattern:(a)\1", "invalid: backreferences are not supported"),
         ("pattern:((a{20}){20}){20}", "too large"),
