@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pnet.errors import UsageError
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 
 
@@ -21,11 +22,11 @@ class Faults(Breakpoints):
         self._false_updates = false_updates
         self._lie = "", 0
 
-    def make_runner(self, *args: Any) -> Any:
+    def make_runner(self, graph: CompiledGraph, vnodes: Sequence[str], device: str) -> Any:
         """Creates a stage runner that can be made faulty. Imports torch."""
-        from p2pnet.features.demo.faulty_hosts import faulty_runner
+        from p2pnet.features.demo.faulty_hosts import FaultyRunner
 
-        return faulty_runner(lambda: self._lie)(*args)
+        return FaultyRunner(graph, vnodes, device, lambda: self._lie)
 
     def pseudo_gradient(self, update: bytes, *, has_standing: bool) -> bytes:
         """Reverses the update, if this host is to return false ones."""
@@ -36,8 +37,6 @@ class Faults(Breakpoints):
 
     def tell(self, lie: str, from_step: int) -> None:
         """Corrupts results from a step on, or stops if `lie` is "". Raises UsageError."""
-        from p2pnet.features.demo.faulty_hosts import CORRUPTIONS
-
-        if lie and lie not in CORRUPTIONS:
-            raise UsageError(f"there is no fault {lie[:64]!r}: use {', '.join(CORRUPTIONS)}")
+        if lie not in ("", "larger"):
+            raise UsageError(f"there is no fault {lie[:64]!r}: use larger")
         self._lie = lie, from_step

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from corruptions import faulty_runner
 from job_swarm import FedSwarm, ended
 from round_jobs import ROUND, STEPS, assert_job_succeeds, data, start_job
 from rounding_emulation import emulate_rounding
 from virtual_time import InlineCompute
 
-from p2pnet.features.demo.faulty_hosts import faulty_runner
 from p2pnet.features.diloco import audit, outer_step
 from p2pnet.features.diloco.verified_rounds import RoundVerification
 from p2pnet.features.diloco.worker import DilocoWorker

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from corruptions import CORRUPTIONS, faulty_runner
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from scale import first
@@ -20,7 +21,6 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.audits import Audit, AuditedRun
 from p2pnet.client.training.network_data import NetworkData
 from p2pnet.errors import UsageError
-from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 from p2pnet.features.verification import audit
 from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.log import compaction

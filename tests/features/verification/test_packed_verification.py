@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from corruptions import faulty_runner
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from packed_network import batch, packed_graph, reference_digest, reference_weights, submit, train
@@ -21,7 +22,6 @@ from p2pnet.client.training.batches import validate_batch
 from p2pnet.client.training.network_data import NetworkData
 from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import UsageError
-from p2pnet.features.demo.faulty_hosts import faulty_runner
 from p2pnet.features.verification import audit
 from p2pnet.features.verification.attempts import TensorOrder
 from p2pnet.features.verification.step_verification import StepVerification

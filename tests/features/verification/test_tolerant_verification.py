@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from corruptions import CORRUPTIONS, faulty_runner
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from rounding_emulation import emulate_rounding
@@ -16,7 +17,6 @@ from small_network import Trained, plain_weights, submit, train
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.weights import fetch_weights
-from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 from p2pnet.hops.frames import Request
 from p2pnet.hops.tensors import Array, encode
 from p2pnet.net.rpc.methods import Caller

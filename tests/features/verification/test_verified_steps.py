@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from corruptions import CORRUPTIONS, faulty_runner
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from scale import cases, first
@@ -15,7 +16,6 @@ from small_network import batch, plain, submit, train
 
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import BatchError, P2PNetError
-from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
