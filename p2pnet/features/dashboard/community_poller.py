@@ -19,16 +19,16 @@ from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import dataset_json
 from p2pnet.client.networks import describe, runs_in
 from p2pnet.client.session import Session
-from p2pnet.client.signed_lists import find_names
+from p2pnet.client.signed_lists import find_all, find_names
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard import community_view
 from p2pnet.features.dashboard.community_state import CommunityState
 from p2pnet.features.dashboard.local_view import REST, pick, repeat
 from p2pnet.features.dashboard.watcher import Board
-from p2pnet.features.governance import communities, credits
-from p2pnet.features.governance.overview import overview
+from p2pnet.features.governance import charters, communities, credits
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import user_of
+from p2pnet.records.release_numbers import numbered
 from p2pnet.v1.gossip_pb2 import Advert
 
 LOCAL_EVERY_S = 2.0
@@ -117,13 +117,14 @@ class CommunityPoller:
         return known | invitation | community_view.summary_of(community, live, self._me, wall_ms())
 
     async def _decisions(self, community: Community) -> dict[str, Any]:
-        found = await overview(self._session, community.community_id)
+        lists, state = await charters.find_charter(self._session, community.community_id)
+        versions = await find_all(self._session, lists, charters.current_version(state))
         return {
             "releases": [
                 community_view.release_of(row) | pick(row, "proposed_at_ms why number current")
-                for row in found["releases"]
+                for row in map(charters.release_json, reversed(numbered(versions)))
             ],
-            "proposals": list(map(community_view.proposal_of, found["proposals"])),
+            "proposals": list(map(community_view.proposal_of, charters.proposals_json(state))),
         }
 
     async def _networks(self, community: Community) -> list[str] | None:

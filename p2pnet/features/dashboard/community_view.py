@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pnet.features.dashboard.local_view import pick
@@ -18,7 +17,6 @@ from p2pnet.records.community import Community
 from p2pnet.v1.gossip_pb2 import Advert
 
 CONTRIBUTORS_MAX = 100
-_COUNTS = "steps", "flops_per_sample", "samples", "replays"
 _SHELL_WORD = re.compile(r"\w[\w.-]*")
 
 Row = Mapping[str, Any]
@@ -82,27 +80,21 @@ def proposal_of(proposal: Row) -> dict[str, Any]:
     }
 
 
-def trainers_of(credits: Iterable[Row], me: str) -> dict[str, Any]:
-    """Ranks peers by their credits in all networks: the first, and this node wherever it is."""
-    totals: dict[str, Counter[str]] = {}
-    names: dict[str, str] = {}
-    for row in credits:
-        totals.setdefault(row["peer_id"], Counter()).update({k: row.get(k, 0) for k in _COUNTS})
-        names[row["peer_id"]] = row["name"] or ""
-    shares = dict(zip(totals, shares_of(list(totals.values())), strict=True))
-    ranked = sorted(totals, key=lambda peer: (-shares[peer], peer))
+def trainers_of(credits: Sequence[Row], me: str) -> dict[str, Any]:
+    """Ranks the peers of `community_credits`: the first, and this node wherever it is."""
+    shares = zip(credits, shares_of(credits), strict=True)
+    ranked = sorted(shares, key=lambda pair: (-pair[1], pair[0]["peer_id"]))
     rows = [
         {
-            "id": peer,
-            "name": names[peer],
-            "share": round(shares[peer], 4),
-            **pick(totals[peer], "steps samples replays"),
+            "id": row["peer_id"],
+            "name": row["name"] or "",
+            "share": round(share, 4),
+            **pick(row, "steps samples replays"),
         }
-        for place, peer in enumerate(ranked)
-        if place < CONTRIBUTORS_MAX or peer == me
+        for place, (row, share) in enumerate(ranked)
+        if place < CONTRIBUTORS_MAX or row["peer_id"] == me
     ]
-    in_rounds = any(sums["samples"] for sums in totals.values())
-    return {"rows": rows, "count": len(ranked), "in_rounds": in_rounds}
+    return {"rows": rows, "count": len(ranked), "in_rounds": any(row["samples"] for row in credits)}
 
 
 def datasets_of(

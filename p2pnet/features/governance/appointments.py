@@ -95,12 +95,6 @@ class Directory:
         found += [(key, GOVERNOR) for key in self._unique(self._users, users)]
         return [(replace(key, names=(names.get(key.peer_id, ""),)), role) for key, role in found]
 
-    def names(self) -> dict[str, str]:
-        """The names of the trusted nodes and governors that have one, by peer id."""
-        ids = (*self._community.trusted, *self._community.governors)
-        found = self._unique((*self._nodes, *self._users), ids)
-        return {key.peer_id: key.name for key in found if key.name}
-
     def _among(self, known: Iterable[NamedKey], ids: Sequence[str]) -> list[NamedKey]:
         """These keys under all their names: a user may run several nodes, or none now."""
         signed = self._community.terms.names

@@ -151,6 +151,14 @@ def changes_json(was: Service | None, service: Service) -> dict[str, Any]:
     return {key: {"is": before, "would_be": after} for key, (before, after) in found.items()}
 
 
+def release_json(found: NumberedRelease) -> dict[str, Any]:
+    """Returns a release as in `p2pnet charter show`, with its number and its first decision."""
+    assert found.decision.charter is not None
+    decided = {"proposed_at_ms": found.decision.version, "why": found.decision.charter.why}
+    numbers = {"number": found.number, "current": found.is_current}
+    return numbers | charters.release_shown(found.release) | decided
+
+
 def history_json(lists: Sequence[Service]) -> list[dict[str, Any]]:
     """Returns all decisions, oldest first, as `p2pnet charter history --json` prints them."""
     earlier = [*lists[1:], None]

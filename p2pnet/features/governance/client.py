@@ -38,6 +38,7 @@ from p2pnet.features.governance.charter_actions import Governed, Stage
 from p2pnet.features.governance.community_logs import look_up_latest
 from p2pnet.log.frozen import pin_of
 from p2pnet.records.charter import LAPSE_MS, Changes, is_release, release_shown
+from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id, open_manifest
 from p2pnet.records.release_numbers import NumberedRelease, number_in, number_of, select
 from p2pnet.records.service import parse_public_key
@@ -146,9 +147,7 @@ class Governance(Connected):
 
     async def charter_history(self, charter: str = "") -> list[dict[str, Any]]:
         """Lists all decisions, including those before a fork, as `p2pnet charter history`."""
-        lists, state = await with_timeout(
-            charters.find_charter(self.session, await self._charter_id(charter))
-        )
+        lists, state = await self._find_lists(charter)
         last = charters.current_version(state)
         return charters.history_json(await with_timeout(find_all(self.session, lists, last)))
 
@@ -167,14 +166,10 @@ class Governance(Connected):
         If the default charter is a fork, this warns of proposals in the original charter that await
         your signature.
         """
-        lists, state = await with_timeout(
-            charters.find_charter(self.session, await self._charter_id(charter))
-        )
-        original = (
-            None
-            if charter
-            else await with_timeout(charters.forked_from(self.session, lists, state))
-        )
+        lists, state = await self._find_lists(charter)
+        original = None
+        if not charter:
+            original = await with_timeout(charters.forked_from(self.session, lists, state))
         if original is not None and charters.awaits(original, self.owner()):
             logger.warning(
                 "%s, which you have forked, has proposals for you to sign: `p2pnet proposals "
@@ -414,9 +409,8 @@ class Governance(Connected):
         work = copy_network(session, me, trained, name, step)
         copy, at = await with_timeout(work, WEIGHTS_TIMEOUT_S)
         origin = charters.origin_of(original.charter_id, trained, at, credits)
-        begun = (await with_timeout(charters.begin_fork(session, me, original, copy, origin)))[
-            "charter"
-        ]
+        first = await with_timeout(charters.begin_fork(session, me, original, copy, origin))
+        begun = first["charter"]
         await self._choose(begun)
         await self._govern(copy, begun)
         made = {"charter": begun, "network_id": copy.network_id, "name": name, "step": at}
@@ -452,9 +446,12 @@ class Governance(Connected):
     async def _choose(self, charter_id: str) -> None:
         charters.choose(self._data_dir, charter_id, (await self.session.info()).community)
 
-    async def _find_charter(self, given: str) -> Governed:
+    async def _find_lists(self, given: str) -> tuple[ListStore, Governed]:
         charter_id = await self._charter_id(given)
-        return (await with_timeout(charters.find_charter(self.session, charter_id)))[1]
+        return await with_timeout(charters.find_charter(self.session, charter_id))
+
+    async def _find_charter(self, given: str) -> Governed:
+        return (await self._find_lists(given))[1]
 
     async def _propagate(self, proposal: dict[str, Any]) -> dict[str, Any]:
         """Returns a proposal, after writing it to the charter's networks if it is decided."""

@@ -12,9 +12,8 @@ from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import MEM_SCHEME
 from p2pnet.data.token_shards import holds_tokens, token_info
-from p2pnet.features.governance.charters import find_releases
+from p2pnet.features.governance.charters import find_releases, release_json
 from p2pnet.features.governance.credits import credited_names
-from p2pnet.features.governance.overview import release_json
 from p2pnet.features.governance.succession import lineage_of, manifest_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.credits import credits

@@ -16,7 +16,6 @@ from __future__ import annotations
 import base64
 import json
 import os
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +26,7 @@ from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import decode_text
 from p2pnet.errors import RemoteError, ResourceError, UsageError
 from p2pnet.records import service as core
+from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import merge_signatures
 from p2pnet.records.service import parse_public_key, to_json
 from p2pnet.v1 import records_pb2
@@ -34,7 +34,6 @@ from p2pnet.v1 import records_pb2
 T = TypeVar("T")
 
 SERVICE_FILE_BYTES_MAX = 64 << 10
-_ID = re.compile(r"[0-9a-f]{32}")
 _FIELDS = {
     "name", "version", "threshold", "governors", "networks", "owners", "issued_at_ms",
     "signatures",
@@ -55,7 +54,7 @@ def read_pin(text: str) -> Pin:
     Raises:
         UsageError: it is neither a service id nor a valid file.
     """
-    if _ID.fullmatch(text):
+    if is_network_id(text):
         return Pin(text)
     path = Path(text)
     if not os.path.isfile(path):  # `Path` raises an error for a name that is too long

@@ -55,11 +55,12 @@ def test_a_score_that_json_cannot_hold_is_absent(loss: float) -> None:
 
 
 def credit(peer_id: str, **counts: int) -> dict[str, Any]:
-    return {"peer_id": peer_id, "name": None, "steps": 1, "flops_per_sample": 1, **counts}
+    usual = {"steps": 1, "flops_per_sample": 1, "samples": 0, "replays": 0}
+    return {"peer_id": peer_id, "name": None, **usual, **counts}
 
 
-def test_trainers_are_ranked_by_their_samples_in_all_networks() -> None:
-    credits = [credit("a", samples=20), credit("b", samples=20, replays=2), credit("b", samples=40)]
+def test_trainers_are_ranked_by_their_samples() -> None:
+    credits = [credit("a", samples=20), credit("b", samples=60, replays=2)]
     rows = community_view.trainers_of([*credits, credit("host")], "a")["rows"]
     assert [(row["id"], row["share"], row["replays"]) for row in rows] == [
         ("b", 0.75, 2), ("a", 0.25, 0), ("host", 0, 0),

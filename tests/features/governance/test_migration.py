@@ -22,7 +22,6 @@ from p2pnet.client import AsyncNetwork
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.features.demo.faults import Faults
 from p2pnet.features.governance import charters, migration, releases
-from p2pnet.features.governance.overview import overview
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore
@@ -120,8 +119,8 @@ async def test_founder_adds_two_nodes_and_can_then_be_lost(
         await club.train(resume=False)
         assert sum(row["steps"] for row in await new.credits()) > credits[0]["steps"]
         await founder.propose(release="latest")  # of the successor
-        listed = (await overview(founder.session, club.id))["releases"]
-        assert [(row["step"], bool(row["score"])) for row in listed] == [(14, False), (7, True)]
+        listed = await founder.releases()
+        assert [(row["step"], bool(row["score"])) for row in listed] == [(7, True), (14, False)]
         assert await club.bob.verify_release(step=STEP) == signed
 
 
@@ -216,9 +215,7 @@ async def test_governors_are_added_by_name_and_a_removed_one_owns_nothing(tmp_pa
             await club.train(resume=False)
         with pytest.raises(NotFoundError, match="no proposal is open"):
             await bob.sign()
-        assert (await overview(bob.session, club.id))["governors"] == [
-            {"peer_id": key, "name": "z"}
-        ]
+        assert (await bob.community())["governors"] == [{"key": key, "name": "z"}]
 
 
 @pytest.mark.more

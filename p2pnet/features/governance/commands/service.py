@@ -45,7 +45,7 @@ def key(file: Path | None, data_dir: Path, as_json: bool) -> None:
 
     JSON: {"governor", "file"}.
     """
-    show_key(_key_file(file, data_dir), "governor", as_json)
+    show_key(file or data_dir / "governor", "governor", as_json)
 
 
 @service.command()
@@ -125,7 +125,7 @@ def sign(file: Path, key_file: Path | None, data_dir: Path, as_json: bool) -> No
     from p2pnet.net import identity
     from p2pnet.records.service import open_draft, to_json
 
-    path = _key_file(key_file, data_dir)
+    path = key_file or data_dir / "governor"
     if not os.path.isfile(path):
         raise UsageError(f"no key at {path}: create one with `p2pnet service key`")
     signed = service_file.with_signature(service_file.read(file), identity.load_or_create(path))
@@ -185,10 +185,6 @@ def show(what: str, common: CommonOptions) -> None:
                     "with `p2pnet join --service`"
                 )
     common.print(shown, _text(shown))
-
-
-def _key_file(file: Path | None, data_dir: Path) -> Path:
-    return data_dir / "governor" if file is None else file
 
 
 def _text(shown: dict[str, Any]) -> Iterator[str]:
