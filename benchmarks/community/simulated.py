@@ -16,7 +16,8 @@ from benchmarks.community import costs
 from benchmarks.community.swarm import Setup, Swarm
 from benchmarks.community.workload import BATCH, llama
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
-from p2pnet.features.sim.scenarios.distribution import BLOCKS, base_seconds
+from p2pnet.features.sim.scenarios.distribution import BLOCKS
+from p2pnet.features.sim.scenarios.distribution import SCENARIO as DISTRIBUTION
 
 COMMUNITY, ONE = "community", "one machine"
 TOKENS, TOKENS_PER_S, CORES = 1024, 404.0, 8  # of a sample; of each machine
@@ -134,7 +135,10 @@ def measure(directory: Path, run: Run) -> Results:
 def measure_base(directory: Path, run: Run) -> Results:
     """Sends an 8B model in int4 from one trusted node to all."""
     volunteers, layers = run.size((100, 2 if run.quick else 4), (4, 1))
-    hours = {COMMUNITY: summarize([base_seconds(volunteers, layers) / 3600])}
+    report = DISTRIBUTION.play(volunteers, 0, {"layers": layers, "faulty": 0, "killed": 0})
+    # Extrapolated to all layers: volunteers fetch the states one after the other.
+    seconds = float(report.figures["last s"]) * BLOCKS / layers
+    hours = {COMMUNITY: summarize([seconds / 3600])}
     name = f"simulated, an 8B base reaches {volunteers} volunteers"
     line = Line(name, "hours", hours, ours=COMMUNITY, goal=Goal(value_max=2.5))
     return Results([line], [f"extrapolated from {layers} of its {BLOCKS} layers"])

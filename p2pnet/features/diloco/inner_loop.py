@@ -137,10 +137,8 @@ class InnerLoop:
         """
         run_for, objective = self._compute.run_for, start.objective
         start = replace(start, graph=_with_planned_warmup(start.graph, assignment.steps))
-        graph, progress = (
-            outer_step.local_graph(start.graph, peer, start.step),
-            progress or Progress(),
-        )
+        graph = outer_step.local_graph(start.graph, peer, start.step)
+        progress = progress or Progress()
         began = loop_time()
         batches = await asyncio.to_thread(_batches, graph, len(data[0]), assignment)
         trainer = fixed = await self._trainer(graph, start.states, start.step)

@@ -71,11 +71,8 @@ class Participants:
     def poll(self, peer: str, request: RoundRequest) -> None:
         """Sends a request, whose reply the peer's next poll waits for."""
         worker, network = self.by_peer[peer], self._network
-        worker.is_polled, worker.invited, worker.at = (
-            True,
-            not worker.why,
-            network.now + BUSY_POLL_S,
-        )
+        worker.is_polled, worker.invited = True, not worker.why
+        worker.at = network.now + BUSY_POLL_S
         request.keepers.extend(network.history.log_replicas)
         self.tell(peer, request)
 

@@ -99,10 +99,8 @@ class Workload:
     ) -> Workload:
         """The workload of a network's job; `kind` describes a packed network's samples."""
         vnodes = graph.vnodes()
-        steps, values = (
-            graph.rounds * (not graph.plans_steps),
-            sum(map(graph.gradient_values, vnodes)),
-        )
+        steps = 0 if graph.plans_steps else graph.rounds
+        values = sum(map(graph.gradient_values, vnodes))
         if not graph.is_packed:
             slots = min(TRAINERS_MAX, max(1, batch_size // graph.micro_batches))
             return cls(samples, batch_size, batch_size, slots, steps, values, is_divided=True)

@@ -131,9 +131,8 @@ def open_update(
 
 # The state machine of a round
 
-STRAGGLER_PATIENCE = (
-    1.0  # scales the wait for stragglers: their share of the work, times the time so far
-)
+# Scales the wait for stragglers: their share of the work, times the time so far.
+STRAGGLER_PATIENCE = 1.0
 ROUND_GRACE_S = 5.0
 ROUND_STALL_S = 600.0  # without a micro-batch, or an answer
 RESTARTS_MAX = 8  # of a peer in a round; otherwise it could pretend to make progress for ever
@@ -420,9 +419,8 @@ class Round:
         """Gives trainers a moment to finish the outer step, which saves them a download."""
         pending = sum(peer not in self._absent and peer not in votes for peer in self.counted)
         if sum(vote.digest == digest for vote in votes.values()) > 1:
-            wait_s = (now - self.began) * pending / len(
-                self.counted
-            ) * STRAGGLER_PATIENCE + ROUND_GRACE_S
+            wait_s = (now - self.began) * pending / len(self.counted) * STRAGGLER_PATIENCE
+            wait_s += ROUND_GRACE_S
             self._until = min(self._until, now + wait_s)
         return [] if pending and now < self._until else self._commit(digest, votes)
 

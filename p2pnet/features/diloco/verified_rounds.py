@@ -23,10 +23,8 @@ from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.draft import UPDATES_VERIFIED_MIN
 from p2pnet.v1 import common_pb2
 
-VERIFIER_PATIENCE, VERIFIER_GRACE_S = (
-    8.0,
-    60.0,
-)  # a verifier gets this multiple of the author's time, plus a grace
+# A verifier gets this multiple of the author's time, plus a grace.
+VERIFIER_PATIENCE, VERIFIER_GRACE_S = 8.0, 60.0
 OTHER_RESULT = "a verifier got a different result"
 OTHER_ROUNDING = "a peer that rounds differently cannot reproduce it"
 

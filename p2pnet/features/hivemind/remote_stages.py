@@ -115,10 +115,8 @@ class RemoteStages(RemoteLayers):
     ) -> Array:
         """Calls an expert, with retries for EXPERT_PATIENCE_S; returns one tensor of that shape."""
         loop = asyncio.get_running_loop()
-        until, backoff = (
-            loop.time() + EXPERT_PATIENCE_S,
-            Backoff(EXPERT_RETRY_S, EXPERT_RETRY_MAX_S),
-        )
+        until = loop.time() + EXPERT_PATIENCE_S
+        backoff = Backoff(EXPERT_RETRY_S, EXPERT_RETRY_MAX_S)
         kind, expert = self._kind(node), str(node.config["uid"])
         while True:
             try:

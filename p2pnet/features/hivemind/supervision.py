@@ -11,28 +11,20 @@ import os
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, P2PNetError, UsageError, root_of
 from p2pnet.v1 import control_pb2
 
+if TYPE_CHECKING:
+    from p2pnet.features.hivemind.swarm.daemon_shell import Daemon
+
 logger = logging.getLogger(__name__)
 
 SUPERVISE_EVERY_S = 2.0
 NODE_INFO_S = 5.0
-
-
-class Reachable(Protocol):
-    """The part of `Daemon` that the supervisor needs."""
-
-    @property
-    def is_up(self) -> bool:
-        """Whether the swarm can be reached."""
-
-    async def up(self) -> None:
-        """Waits until the swarm can be reached."""
 
 
 class NodeMonitor:
@@ -89,7 +81,7 @@ class NodeMonitor:
 
 
 async def supervise(
-    name: str, begin: Callable[[], Coroutine[Any, Any, None]], node: NodeMonitor, swarm: Reachable
+    name: str, begin: Callable[[], Coroutine[Any, Any, None]], node: NodeMonitor, swarm: Daemon
 ) -> None:
     """Runs a task and restarts it with backoff, waiting while the node or the swarm is down."""
     backoff = Backoff(rng=random.Random(os.urandom(8)))

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import snapshot
 from p2pnet.dht import wire as kad_wire
-from p2pnet.dht.extra_holders import ExtraHolders
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.errors import MalformedError
@@ -33,11 +32,8 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
 
     protocol = DHT_PROTOCOL
 
-    def __init__(
-        self, machine: Machine, *, save_s: float | None = None, extra: ExtraHolders | None = None
-    ) -> None:
+    def __init__(self, machine: Machine, *, save_s: float | None = None) -> None:
         super().__init__(machine)
-        self._extra = extra or ExtraHolders()
         self._then: dict[int, Callable[[ev.Result], None]] = {}
         self._makers: dict[bytes, Callable[[], OpenRecord]] = {}
         self._save_s = save_s
@@ -118,7 +114,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         machine = self.machine
         rng = machine.world.rng_of("dht", machine.number, machine.boots)
         self.core = Kademlia(machine.peer_id, rng, open_record, server=True)
-        self.core.local.extra = self._extra
         kept = self.machine.disk.get(_FILE)
         if kept is not None:
             for part in snapshot.parse(kept, lambda: self.machine.wall_ms, open_record):

@@ -45,12 +45,8 @@ class Scheduler:
         rng: random.Random,
     ) -> None:
         self.followers: dict[str, None] = {}
-        self._network, self._roster, self._verification, self._rng = (
-            network,
-            roster,
-            verification,
-            rng,
-        )
+        self._network, self._roster = network, roster
+        self._verification, self._rng = verification, rng
         self._followers_max = 2 * TRAINERS_MAX
         self._rejected = 0.0
         self._outpaced: frozenset[str] = frozenset()

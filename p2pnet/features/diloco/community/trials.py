@@ -44,12 +44,8 @@ class Trials:
         rng: random.Random,
     ) -> None:
         self.running: dict[str, Trial] = {}
-        self._network, self._roster, self._verification, self._rng = (
-            network,
-            roster,
-            verification,
-            rng,
-        )
+        self._network, self._roster = network, roster
+        self._verification, self._rng = verification, rng
         self._waiting: dict[str, None] = {}
         self._round, self._begun = -1, 0  # how many have begun during that round
 

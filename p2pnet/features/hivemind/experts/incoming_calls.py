@@ -28,17 +28,10 @@ _CODEBOOK_MAX = 256  # floats
 class Message(Protocol):
     """hivemind's `runtime_pb2.Tensor`."""
 
-    @property
-    def buffer(self) -> bytes: ...
-
-    @property
-    def size(self) -> Sequence[int]: ...
-
-    @property
-    def dtype(self) -> str: ...
-
-    @property
-    def compression(self) -> int: ...
+    buffer: bytes
+    size: Sequence[int]
+    dtype: str
+    compression: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,7 +77,7 @@ class Daemon:
         self._rng = random.Random(os.urandom(8))
         self._backoff = Backoff(rng=self._rng)
         self._listen: tuple[str, ...] = ()
-        self._handlers: dict[str, Any] = {}  # by class name, which is in their protocol ids
+        self._handler: Any = None
         self._link: DaemonLink | None = None
         # our part of the DHT, kept while the daemon is down
         self._held: BoundedStorage | None = None
@@ -192,13 +192,11 @@ class Daemon:
     async def serve(self, handler: Any) -> None:
         """Answers peers' calls with a hivemind `ServicerBase`, also after restarts.
 
-        If the daemon is down, this begins when it is up. Replaces a handler of the same class.
+        If the daemon is down, this begins when it is up. Replaces an earlier handler.
         """
-        name = type(handler).__name__
-        old = self._handlers.pop(name, None)
-        self._handlers[name] = handler
+        old, self._handler = self._handler, handler
         if (link := self._link) is not None:
-            with contextlib.suppress(DaemonError):  # it died; the restart adds the handlers
+            with contextlib.suppress(DaemonError):  # it died; the restart adds the handler
                 await link.serve(handler, instead_of=old)
 
     async def _run_once(self) -> None:
@@ -211,10 +209,10 @@ class Daemon:
         try:
             node = await swarm_shell.join(daemon, self._settings.initial_peers, self._held)
             link = DaemonLink(daemon, node)
-            served: list[Any] = []
-            while new := [one for one in self._handlers.values() if one not in served]:
-                await link.serve(new[0])
-                served.append(new[0])
+            served = None
+            while served is not self._handler:  # it may be replaced meanwhile
+                served = self._handler
+                await link.serve(served)
             await self._run_while_up(link)
         finally:
             await daemon.stop()

@@ -51,15 +51,11 @@ class BlockEncoder(ABC):
 
     def _add(self, part: Part) -> Iterator[Event]:
         """The events for the next part of the reply."""
-        call, is_reasoning = (
-            part if isinstance(part, CallPart) else None,
-            isinstance(part, Reasoning),
-        )
+        call = part if isinstance(part, CallPart) else None
+        is_reasoning = isinstance(part, Reasoning)
         last = self.blocks[-1] if self.blocks else None
-        if not last or (last.call and last.call.id, last.is_reasoning) != (
-            call and call.id,
-            is_reasoning,
-        ):
+        kind = call and call.id, is_reasoning
+        if not last or (last.call and last.call.id, last.is_reasoning) != kind:
             yield from self._close()
             self.blocks.append(Block(len(self.blocks), call, is_reasoning))
             yield from self.opened(self.blocks[-1])

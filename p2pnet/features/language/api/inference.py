@@ -76,10 +76,8 @@ class Generation:
         tokenizer, context = generator.tokenizer, generator.context
         if isinstance(params, ChatRequest):
             grammar = params.grammar_with_tools(tokenizer.calls)
-            prompts, tokens = (
-                [self._conversation(params, grammar)],
-                params.longest(context, context),
-            )
+            prompts = [self._conversation(params, grammar)]
+            tokens = params.longest(context, context)
         else:
             grammar = params.reply_grammar()
             prompts = params.texts(tokenizer, context)

@@ -24,7 +24,7 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.core import keep_latest
 from p2pnet.base.tasks import all_of
-from p2pnet.client.http_server import listen, run_app, url_of
+from p2pnet.client.http_server import run_app
 from p2pnet.client.networks import runs_in
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.features.language.api import inference, sse
@@ -46,8 +46,6 @@ from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import is_network_id
-
-__all__ = ["Api", "listen", "serve", "url_of"]
 
 logger = logging.getLogger(__name__)
 

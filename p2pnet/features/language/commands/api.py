@@ -30,8 +30,9 @@ def api(address: str, token: str, origins: tuple[str, ...], common: CommonOption
     import asyncio
 
     from p2pnet.api.async_client import AsyncClient
+    from p2pnet.client.http_server import listen, url_of
     from p2pnet.features.language.api.access import Access
-    from p2pnet.features.language.api.server import listen, serve, url_of
+    from p2pnet.features.language.api.server import serve
 
     access = Access(token, origins)
     source_code.pin()

@@ -230,9 +230,8 @@ def _negated(update: bytes) -> bytes:
 
 
 def _negated_codes(packed: Any) -> Any:
-    count = (
-        len(packed) - packed_bytes(4, INT8_CODEC) + 1
-    )  # the simulated network's tensors are one block
+    # The simulated network's tensors are one block.
+    count = len(packed) - packed_bytes(4, INT8_CODEC) + 1
     values = unpack(packed.data, INT8_CODEC, np.dtype("<f4"), 4 * count)
     return np.frombuffer(pack(-values, INT8_CODEC), np.uint8)
 

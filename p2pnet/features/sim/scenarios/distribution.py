@@ -205,12 +205,3 @@ SCENARIO = Scenario(
         "killed": 0.05,
     },
 )
-
-
-def base_seconds(volunteers: int = 100, layers: int = BLOCKS, seed: int = 0) -> float:
-    """The time until the last volunteer has an 8B base, with no faults; infinity if one has not.
-
-    With fewer `layers` it is extrapolated: volunteers fetch the states one after the other.
-    """
-    report = SCENARIO.play(volunteers, seed, {"layers": layers, "faulty": 0, "killed": 0})
-    return float(report.figures["last s"]) * BLOCKS / layers

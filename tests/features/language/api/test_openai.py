@@ -17,12 +17,13 @@ from lazy_imports import lazy_import
 from pydantic import BaseModel
 from scripted_model import Script, tokenizer_files
 
+from p2pnet.client.http_server import listen, url_of
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.anthropic import MessagesRequest
 from p2pnet.features.language.api.openai import ChatRequest
 from p2pnet.features.language.api.responses import ResponsesRequest
-from p2pnet.features.language.api.server import listen, serve, url_of
+from p2pnet.features.language.api.server import serve
 from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.features.language.models.config_json import POOLING
