@@ -1,4 +1,10 @@
-"""Communities in the simulator: too large or too slow for real nodes. Times are virtual."""
+"""Communities in the simulator: too large or too slow for real nodes. Times are virtual.
+
+For the 100M model, each machine trains 404 tokens per second on 8 cores, in a job of 2 billion
+tokens. The figure is that of three rounds (`--quick`: two) after the first ones, and the first
+volunteers have standing from the start. A tiny model's bytes count 2,000 times on a link, and
+chunks and polls are up to eight times coarser than on real nodes.
+"""
 
 from __future__ import annotations
 
