@@ -66,7 +66,7 @@ export function drawCurves(card, {id, training}) {
   const curves = rounds ? [
     ["Reward", column(rounds, 1), scores.map(([step, loss]) => [step, loss == null ? null : 1 - loss]), 1],
     ["Tokens a reply", column(rounds, 2), []],
-    ["Share of groups without signal", column(rounds, 3), [], 1],
+    ["Groups without signal", column(rounds, 3), [], 1],
   ] : [["Loss", column(steps, 1), column(scores, 1)], ["Accuracy", column(steps, 2), column(scores, 2), 1]];
   card.querySelectorAll(".curves > figure").forEach((element, at) => {
     const [what, trained = [], unseen = [], top] = curves[at] ?? [];

@@ -9,19 +9,26 @@ from test_migration import founded
 from p2pnet.client.callbacks import Callback
 from p2pnet.errors import UsageError
 from p2pnet.features.governance.commands.releases import _release_text
+from p2pnet.features.language.kernels import codegen, matmul
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
+PLAIN_CPU = codegen.Cpu("generic", ("+avx", "+fma", "+f16c"))
 PROMPTS = [{"prompt": f"{number}?"} for number in range(20)]
 
 
-async def test_reward_is_the_share_of_right_greedy_replies(tmp_path):
-    async with imported(tmp_path) as (_, model):
+@pytest.mark.more
+async def test_reward_is_the_share_of_right_greedy_replies_on_any_cpu(tmp_path, monkeypatch):
+    async with imported(tmp_path / "this") as (_, model):
         rows = []
         for number, row in enumerate(PROMPTS):
             messages = [{"role": "user", "content": row["prompt"]}]
             reply = "".join([text async for text in model.chat(messages, tokens=6, temperature=0)])
             rows.append(row | {"answer": reply if number % 4 else "wrong"})
+    if codegen.this_cpu().has("avx", "fma", "f16c"):
+        for module in (codegen, matmul):
+            monkeypatch.setattr(module, "this_cpu", lambda: PLAIN_CPU)
+    async with imported(tmp_path / "other") as (_, model):
         found = await model.evaluate(rows, reward="exact", reply_length=6)
         figures = "samples", "reward", "accuracy", "loss", "reply_length", "cut_off", "perplexity"
         assert [found[key] for key in figures] == [20, 0.75, 0.75, 0.25, 6, 1, None]
