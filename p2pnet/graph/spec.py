@@ -168,7 +168,7 @@ except ImportError:
 
 SHIPPED = "digits"
 SPEC_BYTES_MAX = 1 << 20
-NESTING_MAX = 16
+SPEC_DEPTH_MAX = 16
 _FENCE = re.compile(r"^```[a-z]*\s*$", re.MULTILINE)
 _DEFAULTS = Settings()
 
@@ -376,8 +376,8 @@ def _check_events(text: str) -> None:
             depth += 1
         elif isinstance(event, yaml.CollectionEndEvent):
             depth -= 1
-        if depth > NESTING_MAX:
-            raise SpecError(f"the YAML is nested deeper than {NESTING_MAX} levels")
+        if depth > SPEC_DEPTH_MAX:
+            raise SpecError(f"the YAML is nested deeper than {SPEC_DEPTH_MAX} levels")
 
 
 # --- the mapping --------------------------------------------------------------

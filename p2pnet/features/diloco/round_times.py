@@ -10,7 +10,7 @@ from statistics import median
 from p2pnet.features.diloco.round_sizes import Conditions
 from p2pnet.hops.peers import MemberView
 
-ROUNDS_KEPT = 5
+ROUNDS_TIMED = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class RoundTimes:
 
     def __init__(self) -> None:
         self._reports: list[tuple[float, float]] = []  # speed, and the time besides training
-        self._rounds: deque[_Round] = deque(maxlen=ROUNDS_KEPT)
+        self._rounds: deque[_Round] = deque(maxlen=ROUNDS_TIMED)
 
     def reported(self, samples: int, seconds: float, elapsed_s: float) -> None:
         """Takes a peer's inner loop, which took `seconds` of the `elapsed_s` until its report."""

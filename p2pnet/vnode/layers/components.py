@@ -19,7 +19,7 @@ from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.buffers import Buffers
-from p2pnet.vnode.layers.devices import CPU, is_out_of_memory, moved
+from p2pnet.vnode.layers.devices import CPU_DEVICE, is_out_of_memory, moved
 from p2pnet.vnode.layers.frozen_weights import load_frozen, unfilled
 from p2pnet.vnode.layers.input_validation import InputValidator, dtype_and_shape
 from p2pnet.vnode.layers.modules import Embedding, module_factory
@@ -93,7 +93,7 @@ class InferenceComponent:
         self.draws = any(self.config.get(key, 0.0) for key in ("p", "dropout"))
         on_cpu = type in _ON_CPU or self.config.get("function") == "cumsum"
         on_cpu |= type in _RECURRENT and self.draws
-        self.device = CPU if on_cpu else torch.device(device)
+        self.device = CPU_DEVICE if on_cpu else torch.device(device)
         self.kernels = kernels and self.device.type == "cpu"
         create = module_factory(type)
         with torch.random.fork_rng(devices=[]), self._memory():

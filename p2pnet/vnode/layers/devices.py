@@ -19,7 +19,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from p2pnet.hops.tensors import Array
 
-CPU = torch.device("cpu")
+CPU_DEVICE = torch.device("cpu")
 _UPLOADS: Any = WeakTensorKeyDictionary()  # a node has one GPU
 _aten: Any = torch.ops.aten
 
@@ -61,7 +61,7 @@ def copied(array: Array) -> Tensor:
 
 def moved(tensor: Tensor, device: torch.device) -> Tensor:
     """A tensor on a device. One of the host's is uploaded only once, so it must not change."""
-    if device == CPU or not tensor.is_cpu:
+    if device == CPU_DEVICE or not tensor.is_cpu:
         return tensor.to(device)
     if tensor not in _UPLOADS:
         _UPLOADS[tensor] = tensor.detach().to(device)
@@ -74,7 +74,7 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
     """Draws dropout masks from a seed, on the CPU, so that all devices can verify each other."""
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)
-        if device == CPU:
+        if device == CPU_DEVICE:
             yield
             return
         with sdpa_kernel(SDPBackend.MATH), _MasksFromCpu():  # type: ignore[no-untyped-call]
@@ -93,4 +93,4 @@ class _MasksFromCpu(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 
 def _mask(like: Tensor, kept: float = 0.5) -> Tensor:
-    return torch.empty_like(like, device=CPU).bernoulli_(kept)
+    return torch.empty_like(like, device=CPU_DEVICE).bernoulli_(kept)

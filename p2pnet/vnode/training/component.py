@@ -31,7 +31,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.layers.buffers import Buffers
 from p2pnet.vnode.layers.components import InferenceComponent
-from p2pnet.vnode.layers.devices import CPU, moved, seeded
+from p2pnet.vnode.layers.devices import CPU_DEVICE, moved, seeded
 from p2pnet.vnode.layers.head_loss import head_loss
 from p2pnet.vnode.layers.input_validation import dtype_and_shape
 from p2pnet.vnode.layers.modules import LocalHead
@@ -107,7 +107,7 @@ class Component(InferenceComponent):
         self.module.requires_grad_(not frozen)
         self._buffers = Buffers(self.module, 0 if frozen else spread)
         self._optimizer = Optimizer(optimizer, optimizer_config or {}, decay, hidden, exact=exact)
-        self._optimizer_device = CPU if exact else self.device
+        self._optimizer_device = CPU_DEVICE if exact else self.device
         self._passes: dict[Hashable, _Pass] = {}
 
     @property
@@ -181,7 +181,7 @@ class Component(InferenceComponent):
             [False] * len(inputs) if self._no_gradient else wants_gradient or [True] * len(inputs)
         )
         # A pack's positions and target stay on the host, which reads them.
-        devices = [self.device] * (len(inputs) - 1) + [CPU if extra else self.device]
+        devices = [self.device] * (len(inputs) - 1) + [CPU_DEVICE if extra else self.device]
         leaves = [
             moved(tensor, device).detach().requires_grad_(want and tensor.is_floating_point())
             for tensor, device, want in zip(inputs, devices, wanted, strict=True)
@@ -279,7 +279,9 @@ class Component(InferenceComponent):
 
     def held_buffers(self) -> dict[str, Tensor]:
         """Copies of the buffers as changed by forward passes since the last `apply`."""
-        return {name: tensor.to(CPU, copy=True) for name, tensor in self._buffers.held.items()}
+        return {
+            name: tensor.to(CPU_DEVICE, copy=True) for name, tensor in self._buffers.held.items()
+        }
 
     def apply(
         self,
@@ -332,7 +334,8 @@ class Component(InferenceComponent):
         for name, kept in self._optimizer.state.items():
             tensors |= {f"{OPTIMIZER}{name}.{key}": tensor for key, tensor in kept.items()}
         return {
-            name: tensor.detach().to(CPU, copy=copy).numpy() for name, tensor in tensors.items()
+            name: tensor.detach().to(CPU_DEVICE, copy=copy).numpy()
+            for name, tensor in tensors.items()
         }
 
     def load(self, tensors: Mapping[str, Array], step: int, *, may_rest: bool = False) -> None:

@@ -38,7 +38,7 @@ REPLAY_LIMIT, OVERLAPPED_REPLAY_LIMIT = 1.5, 2.25
 
 
 def result_of(signed: common_pb2.Signed, unit: pnode_pb2.Unit, peer: str, group: str) -> Result:
-    """A verified unit as a result. Raises MalformedError if what it states is impossible."""
+    """Converts an opened update. Raises MalformedError if its metrics are impossible."""
     is_possible = (
         signed.ByteSize() <= UPDATE_BYTES_MAX
         and max(len(unit.fingerprint), len(unit.software)) <= FINGERPRINT_CHARS_MAX
@@ -63,7 +63,7 @@ def result_of(signed: common_pb2.Signed, unit: pnode_pb2.Unit, peer: str, group:
 
 
 def blind(update: Result) -> pnode_pb2.Unit:
-    """What a verifier is told of an update: the inner loop, but nothing that came of it."""
+    """What a verifier is told of an update: the inner loop's inputs, without its results."""
     unit = pnode_pb2.Unit.FromString(update.signed.payload)
     return pnode_pb2.Unit(
         base=unit.base,

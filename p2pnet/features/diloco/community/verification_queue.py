@@ -461,7 +461,7 @@ class VerificationQueue:
         return not task.verifiers or bool(task.excused) or task.is_disputed
 
     def _referee_for(self, task: Task, result: Result, ready: Mapping[str, str], now: float) -> str:
-        """The trusted node that is done first; if blame is likely, one like a result's author."""
+        """Picks the least busy trusted node; if blame is likely, one with the author's build."""
         queues, may_blame = self._queues(now), task.is_disputed or not task.verifiers
 
         def rank(peer: str) -> tuple[object, ...]:

@@ -36,7 +36,6 @@ Updates = Mapping[str, bytes]  # their digests, by author
 class CommittedRound:
     """A round that a log has committed, and when."""
 
-    network_id: str
     step: int
     updates: Updates
     at_s: float
@@ -223,7 +222,7 @@ class Observer:
         if updates is None:
             self.violated("a false sum is committed", f"step {commit.step}")
             updates = {}
-        self.rounds.append(CommittedRound(log.network_id, commit.step, updates, self._world.now))
+        self.rounds.append(CommittedRound(commit.step, updates, self._world.now))
         base = base_in(log, log.before)
         if any(self._bases.get(digest, base) != base for digest in updates.values()):
             self.violated("a round does not follow from the last commit", f"step {commit.step}")
