@@ -31,12 +31,12 @@ RANK = 8
 _ADAPTER = ("--adapter", f"r={RANK}")
 _SPEED = "tokens/CPU s"
 _GIB = 1 << 30
-_WAIT_S = 1800.0  # for an import or an epoch
+WAIT_S = 1800.0  # for an import or an epoch
 
 
 @dataclass(frozen=True)
-class _Data:
-    """An .npz file of samples, and their number of tokens without padding."""
+class Data:
+    """A file of samples, and their number of tokens without padding."""
 
     path: Path
     batch_size: int
@@ -44,7 +44,7 @@ class _Data:
 
 
 @dataclass
-class _Measured:
+class Measured:
     """The CPU time of each measured epoch, and the peak memory."""
 
     tokens: int
@@ -62,7 +62,7 @@ class _Measured:
         return summarize([self.peak_bytes / _GIB])
 
 
-class _Trainers(OneCpu):
+class Trainers(OneCpu):
     """Nodes that each contribute `gib` of memory, and the commands that a user types."""
 
     def __init__(self, processes: Processes, directory: Path, nodes: int, gib: float) -> None:
@@ -77,9 +77,9 @@ class _Trainers(OneCpu):
         return self._processes.start([*map(str, command), "--json"], ROOT)
 
     def import_model(self, path: object, *options: object) -> None:
-        self.p2pnet("import", path, "--name", "model", *options).line(_WAIT_S)
+        self.p2pnet("import", path, "--name", "model", *options).line(WAIT_S)
 
-    def train(self, data: _Data, epochs: int, *options: str) -> _Measured:
+    def train(self, data: Data, epochs: int, *options: str) -> Measured:
         """Trains for a first epoch, which loads the model, and then for `epochs` measured ones."""
         for node in self.nodes:
             node.resident_bytes()  # resets its peak
@@ -88,7 +88,7 @@ class _Trainers(OneCpu):
             "--epochs", 1 + epochs, *options,
         )  # fmt: skip
         used_s, client_bytes = [], 0
-        while (row := json.loads(client.line(_WAIT_S))).get("event") != "done":
+        while (row := json.loads(client.line(WAIT_S))).get("event") != "done":
             if "event" not in row:
                 used_s.append(cpu_s_of([client, *self.nodes]))
             with suppress(OSError, IndexError):  # it may have just ended
@@ -97,21 +97,21 @@ class _Trainers(OneCpu):
             raise Failed(f"`p2pnet train` reported {len(used_s)} epochs, not {1 + epochs}")
         cpu_s = np.diff(used_s).clip(min=0.01)  # the resolution of a process's CPU time
         peak_bytes = client_bytes + sum(node.peak_bytes() for node in self.nodes)
-        return _Measured(data.tokens, cpu_s.tolist(), peak_bytes)
+        return Measured(data.tokens, cpu_s.tolist(), peak_bytes)
 
 
 def measure_small(directory: Path, run: Run) -> Results:
     """An adapter of SmolLM2-135M, on batches of mixed and of equal lengths."""
-    model, remark = _smol(directory, run)
+    model, remark = smol(directory, run)
     mean, sigma = run.size(400, 20), 0.6
     quantiles = (statistics.NormalDist(-(sigma**2) / 2, sigma).inv_cdf(n / 8) for n in (1, 3, 5, 7))
     lengths = [round(mean * math.exp(quantile)) for quantile in quantiles]
     mixed, equal = _data(directory / "mixed", lengths), _data(directory / "equal", [mean] * 4)
     with Processes(directory) as processes:
         rival = _rival(processes, model, RANK)
-        swarm = _Trainers(processes, directory, 1, 8)
+        swarm = Trainers(processes, directory, 1, 8)
         swarm.import_model(model)
-        rival.line(_WAIT_S)
+        rival.line(WAIT_S)
         found = [
             {P2PNET: swarm.train(data, run.rounds, *_ADAPTER), PEFT: _train(rival, data, run)}
             for data in (mixed, equal)
@@ -135,11 +135,11 @@ def measure_1b(directory: Path, run: Run) -> Results:
         ours = {}
         for gib in run.size((8, 3), (3,)):
             (own := directory / str(gib)).mkdir()
-            swarm = _Trainers(processes, own, 1, gib)
+            swarm = Trainers(processes, own, 1, gib)
             swarm.import_model(model, "--weights", "int4", "--context", 1024)
             ours[gib] = swarm.train(data, run.rounds, *_ADAPTER)
             swarm.end()
-        rival.line(_WAIT_S)
+        rival.line(WAIT_S)
         theirs = _train(rival, data, run)
     lines = []
     for gib, measured in ours.items():
@@ -160,7 +160,7 @@ def measure_8b(directory: Path, run: Run, nodes: int = 1) -> Results:
     # `--memory` does not count the node's process and the client.
     gib, goal = (7.5, Goal(value_max=8.0)) if nodes == 1 else (4, None)
     with Processes(directory) as processes:
-        swarm = _Trainers(processes, directory, nodes, gib)
+        swarm = Trainers(processes, directory, nodes, gib)
         swarm.import_model(model, "--context", 512)
         model.unlink()
         began = time.perf_counter()
@@ -185,10 +185,10 @@ def measure_full(directory: Path, run: Run) -> Results:
     data = _data(directory / "data", lengths, batch_size=8, prompts=False)
     with Processes(directory) as processes:
         rival = _rival(processes, model, 0)
-        swarm = _Trainers(processes, directory, 1, 8)
+        swarm = Trainers(processes, directory, 1, 8)
         options = "--from-scratch", "--optimizer", "AdamW"  # as the rival has
         swarm.import_model(model / "config.json", *options, "--tokenizer", model)
-        rival.line(_WAIT_S)
+        rival.line(WAIT_S)
         found = {P2PNET: swarm.train(data, run.rounds), TORCH: _train(rival, data, run)}
     return Results(
         [
@@ -199,7 +199,7 @@ def measure_full(directory: Path, run: Run) -> Results:
     )
 
 
-def _smol(directory: Path, run: Run) -> tuple[Path, str]:
+def smol(directory: Path, run: Run) -> tuple[Path, str]:
     """The small model's directory, and a sentence on which weights it has."""
     if not (run.smoke or run.random_weights):
         with suppress(Skipped):
@@ -208,16 +208,14 @@ def _smol(directory: Path, run: Run) -> tuple[Path, str]:
     return model, f"Random weights in the shape of {models.SMOL}, which was not downloaded."
 
 
-def _data(
-    stem: Path, lengths: Sequence[int], batch_size: int = 0, *, prompts: bool = True
-) -> _Data:
+def _data(stem: Path, lengths: Sequence[int], batch_size: int = 0, *, prompts: bool = True) -> Data:
     """Writes random samples, by default one batch. With `prompts`, first halves are not trained."""
     tokens = np.random.default_rng(0).integers(1, 500, (len(lengths), max(lengths) + 1))
     y = tokens[:, 1:].copy()
     for targets, length in zip(y, lengths, strict=True):
         targets[: prompts * length // 2] = targets[length:] = IGNORED
     np.savez(stem, x=tokens[:, :-1], y=y)
-    return _Data(stem.with_suffix(".npz"), batch_size or len(lengths), sum(lengths))
+    return Data(stem.with_suffix(".npz"), batch_size or len(lengths), sum(lengths))
 
 
 def _rival(processes: Processes, model: Path, rank: int) -> Process:
@@ -225,19 +223,19 @@ def _rival(processes: Processes, model: Path, rank: int) -> Process:
     return processes.start(command, ROOT)
 
 
-def _train(rival: Process, data: _Data, run: Run) -> _Measured:
+def _train(rival: Process, data: Data, run: Run) -> Measured:
     """Measures the rival, after a warm-up on a few tokens."""
     given = {"data": str(data.path), "batch_size": data.batch_size}
-    rival.ask("epoch", _WAIT_S, warm_up=True, **given)
+    rival.ask("epoch", WAIT_S, warm_up=True, **given)
     rival.resident_bytes()  # resets its peak
-    cpu_s = [rival.ask("epoch", _WAIT_S, **given)["cpu_s"] for _ in range(run.rounds)]
-    return _Measured(data.tokens, cpu_s, rival.peak_bytes())
+    cpu_s = [rival.ask("epoch", WAIT_S, **given)["cpu_s"] for _ in range(run.rounds)]
+    return Measured(data.tokens, cpu_s, rival.peak_bytes())
 
 
-def _speed(name: str, found: dict[str, _Measured], goal: Goal) -> Line:
+def _speed(name: str, found: dict[str, Measured], goal: Goal) -> Line:
     return Line(name, _SPEED, {who: one.speed for who, one in found.items()}, [*found][-1], goal)
 
 
-def _peak(name: str, found: dict[str, _Measured], goal: Goal | None) -> Line:
+def _peak(name: str, found: dict[str, Measured], goal: Goal | None) -> Line:
     figures = {who: one.peak for who, one in found.items()}
     return Line(name, "GiB", figures, TORCH if TORCH in found else PEFT, goal)
