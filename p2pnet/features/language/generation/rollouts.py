@@ -202,14 +202,16 @@ class _Batch:
                 waiting.appendleft((prompt, group[most:], count))
             branch = _Branch(group[:most], {}, count, reply_bytes)
             while self._branches and not _fit([*self._branches, branch], room_bytes):
-                yield self._decode()
+                self._decode()
+                yield
             branch = replace(branch, caches=_copied(shared))
             for cache in branch.caches.values():
                 cache.tokens_max = len(prompt) + count
             logits = yield from self._prefill(prompt[len(prefix) :], branch.caches)
             self._branches += self._advance(branch, logits)
         while self._branches:
-            yield self._decode()
+            self._decode()
+            yield
 
     def _reply_bytes(self, tokens: int) -> int:
         """The caches of a sequence, and its logits with their temporary copies."""
