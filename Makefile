@@ -1,11 +1,12 @@
 # make demo      a local swarm trains a network and survives three kills
 # make test      lint, types, import rules and the fast tests
 # make more      the slower tests: more cases, more processes
-# make release-check  what is too slow for CI: releases, mutants, more seeds, soak, other-cpus, core, s3, windows, bench
+# make release-check  what is too slow for CI: releases, mutants, more seeds, soak, other-cpus, core, s3, trl, windows, bench
 # make coverage  branch coverage of the fast tests, in build/coverage; ARGS="-m '' tests/log"
 # make other-cpus     the numeric tests on other CPUs' code paths
 # make core      the core's tests, with every feature package deleted
 # make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
+# make trl       compares the gradients of DPO and GRPO with TRL's
 # make windows   the portable tests, and communities with Windows nodes, under Wine (Debian, as root)
 # make pythons   `make test` with every supported Python, from conda-forge (micromamba)
 # make bar       every test at full size, including docs/reliability.md: hours; ARGS='-k r18'
@@ -25,6 +26,7 @@ NEIGHBOUR := $(VENV)/.neighbour
 SPHINX := $(VENV)/.sphinx
 PROGRAMS := build/programs
 S3 := build/s3
+TRL := build/trl
 WINDOWS := build/windows
 DIAGRAMS := $(VENV)/diagrams/node_modules
 
@@ -46,7 +48,7 @@ S3_TESTS = tests/net/test_object_store.py tests/log/test_network_log.py \
 # They run on Linux, and start Windows nodes. `make release-check` selects them by their marker.
 WINDOWS_NODES = tests/cluster/windows
 
-.PHONY: demo test more coverage release-check core other-cpus s3 windows pythons lint bar soak bench programs \
+.PHONY: demo test more coverage release-check core other-cpus s3 trl windows pythons lint bar soak bench programs \
   gpu dist docs clean setup
 
 demo: $(READY)
@@ -63,7 +65,7 @@ more: $(NEIGHBOUR)
 release-check: $(NEIGHBOUR) $(PROGRAMS)/.ready $(WINDOWS)/.ready
 	$(TOGETHER) -m 'release and not alone'
 	$(BIN)/pytest -m 'release and alone'
-	$(MAKE) other-cpus core s3 windows WINDOWS_NODES=
+	$(MAKE) other-cpus core s3 trl windows WINDOWS_NODES=
 	$(MAKE) bench ARGS=--smoke
 
 coverage: $(NEIGHBOUR)
@@ -92,6 +94,9 @@ s3: $(READY)
 	PATH="$$PATH:$(CURDIR)/$(S3)/bin" $(BIN)/python tests/support/compose_s3.py $(BIN)/pytest \
 	  $(S3_TESTS)
 
+trl: $(TRL)/.ready
+	PYTHONPATH=$(TRL) $(BIN)/pytest tests/features/language/objectives/test_objective_gradients.py
+
 windows: $(WINDOWS)/.ready
 	tools/wine.sh python -m pytest -q @tests/platforms/portable.txt
 	$(if $(WINDOWS_NODES),$(BIN)/pytest $(WINDOWS_NODES))
@@ -117,7 +122,7 @@ bar: $(READY)
 soak: $(READY)
 	@PYTHONPATH=tests:tests/cluster:tests/support $(BIN)/python -m soak $(ARGS)
 
-bench: $(READY) $(NEIGHBOUR)
+bench: $(READY) $(NEIGHBOUR) $(TRL)/.ready
 	@$(BIN)/python -m benchmarks $(ARGS)
 
 programs: $(PROGRAMS)/.ready
@@ -149,6 +154,12 @@ $(READY): pyproject.toml constraints.txt setup.py bootstrap_peers.txt $(wildcard
 $(NEIGHBOUR): $(READY) tools/install-hivemind.sh
 	sh tools/install-hivemind.sh $(VENV)
 	@touch $(NEIGHBOUR)
+
+# Outside the environment, where other libraries would find and load pandas and datasets.
+$(TRL)/.ready: $(READY)
+	$(BIN)/pip install --quiet --upgrade --no-deps --target $(TRL) trl==1.20.0 datasets==5.2.0 \
+	  dill==0.4.1 multiprocess==0.70.19 pandas xxhash
+	@touch $@
 
 # In a separate environment, as they need other versions of p2pnet's dependencies.
 $(PROGRAMS)/.ready: $(READY)

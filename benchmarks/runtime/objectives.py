@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summari
 from benchmarks.systems import ROOT
 
 TRL = "TRL"
+_INSTALLED = ROOT / "build/trl"  # by `make`
 _LR, _GROUP = 1e-5, 8
 _MEMORY_GIB = 8
 _COIN = "^[^e]*(e[^e]*e[^e]*)*$"  # an even number of e's, so that nearly every group has a signal
@@ -86,7 +86,7 @@ def _measure(
     rival: Mapping[str, Any],
 ) -> tuple[list[Measured], Measured, str]:
     """Runs p2pnet's jobs and then TRL's. Returns their measurements, and a remark."""
-    if not find_spec("trl"):
+    if not (_INSTALLED / "trl").exists():
         raise Skipped("TRL is not installed: run `make trl`")
     model, remark = smol(directory, run)
     data = Data(directory / "data.jsonl", len(rows), len(rows))
@@ -100,8 +100,10 @@ def _measure(
             for adapter, flags in zip(adapters, jobs, strict=True)
         ]
         swarm.end()
-        command = sys.executable, "-m", "benchmarks.peers.trl_trainer", str(model), str(RANK)
-        trl = processes.start(command, ROOT)
+        python = "env", f"PYTHONPATH={_INSTALLED}", sys.executable, "-m"
+        trl = processes.start(
+            [*python, "benchmarks.peers.trl_trainer", str(model), str(RANK)], ROOT
+        )
         version = json.loads(trl.line(WAIT_S))["version"]
         settings = {"output_dir": str(directory / "trl"), "learning_rate": _LR}
         settings |= {"num_train_epochs": run.rounds, **rival["settings"]}
