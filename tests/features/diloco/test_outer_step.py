@@ -15,9 +15,9 @@ from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import inner_loop
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.outer_step import (
-    alone,
     apply_outer_step,
     encode_pseudo_gradient,
+    local_graph,
     trained,
     weights_of,
 )
@@ -53,7 +53,7 @@ def weights(states: Mapping[str, bytes]) -> dict[str, Array]:
 
 
 def update(peer: str, before: Mapping[str, bytes], after: Mapping[str, bytes]) -> bytes:
-    return encode_pseudo_gradient(alone(GRAPH, peer, 0), before, after, 0)
+    return encode_pseudo_gradient(local_graph(GRAPH, peer, 0), before, after, 0)
 
 
 def test_pseudo_gradient_and_outer_step_do_not_copy_whole_states() -> None:
@@ -126,7 +126,7 @@ def test_statistics_are_averaged() -> None:
         {"id": "fc1", "type": "Linear", "config": {"in_features": 6, "out_features": 3}},
         {"id": "norm", "type": "BatchNorm1d", "config": {"num_features": 3}},
     ])  # fmt: skip
-    here = LocalTrainer(alone(graph, "", 0), {}, 0).states()
+    here = LocalTrainer(local_graph(graph, "", 0), {}, 0).states()
     assert trained(graph) == ("fc1", "norm", "loss")
     updates = {}
     for peer, count in (("a", 1), ("b", 3)):
@@ -134,7 +134,7 @@ def test_statistics_are_averaged() -> None:
         tensors["buffer.running_mean"] += np.float32(count)
         tensors["buffer.num_batches_tracked"] += count
         after = here | {"norm": encode_state(tensors, 0)}
-        updates[peer] = count, encode_pseudo_gradient(alone(graph, peer, 0), here, after, 0)
+        updates[peer] = count, encode_pseudo_gradient(local_graph(graph, peer, 0), here, after, 0)
     norm = decode_state(apply_outer_step(graph, here, updates, 30)[0]["norm"])[0]
     assert norm["buffer.running_mean"].tolist() == [2.5] * 3
     assert norm["buffer.num_batches_tracked"] == 3
@@ -144,7 +144,7 @@ def test_inner_loop_depends_on_weights_samples_and_peer_id() -> None:
     here = states(0)
 
     def unit(peer: str) -> bytes:
-        graph = alone(GRAPH, peer, 6)
+        graph = local_graph(GRAPH, peer, 6)
         trainer = LocalTrainer(graph, here, 0)
         for step in range(GRAPH.rounds):
             x, y = batch(step + 1)
@@ -163,7 +163,7 @@ def test_inner_loop_warms_up_adam_in_each_round(
         rounds={"warmup": warmup}, cut_every=30, optimizer={"type": "AdamW", "lr": 0.01},
         nodes=[{"id": "fc", "type": "Linear", "config": {"in_features": 6, "out_features": 3}}],
     )  # fmt: skip
-    here, (x, y) = LocalTrainer(alone(graph, "", 0), {}, 0).states(), batch(1)
+    here, (x, y) = LocalTrainer(local_graph(graph, "", 0), {}, 0).states(), batch(1)
     made: list[Mapping[str, bytes]] = []
     monkeypatch.setattr(
         inner_loop.outer_step, "encode_pseudo_gradient", lambda *given: made.append(given[2])
