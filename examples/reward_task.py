@@ -1,4 +1,4 @@
-"""Writes questions whose answer is a number, to show that GRPO teaches a model to answer them.
+"""Writes questions about colors, to show that GRPO teaches a model to answer them briefly.
 
     python examples/reward_task.py [SEED]
 
@@ -10,29 +10,22 @@ from __future__ import annotations
 import json
 import random
 import sys
+from itertools import product
 from pathlib import Path
 
-SIZES = {"problems.jsonl": 1000, "held_out.jsonl": 200}
+SIZES = {"problems.jsonl": 128, "held_out.jsonl": 100}
 NAMES = ("Anna", "Ben", "Clara", "David", "Emma", "Felix", "Greta", "Hugo")
-THINGS = ("apples", "books", "coins", "eggs", "hats", "keys", "pens", "shells")
-
-
-def problem(rng: random.Random) -> tuple[str, int]:
-    """A question about one of three amounts, and its answer."""
-    names, thing = rng.sample(NAMES, 3), rng.choice(THINGS)
-    amounts = dict(zip(names, rng.sample(range(2, 10), 3), strict=True))
-    facts = " ".join(f"{name} has {amount} {thing}." for name, amount in amounts.items())
-    asked = rng.choice(names)
-    return f"{facts} How many {thing} does {asked} have?", amounts[asked]
+COLORS = ("red", "blue", "green", "yellow", "black", "white")
+THINGS = ("car", "hat", "door", "bag", "cup", "shirt", "bike", "boat")
+QUESTION = "{} has a {} {}. What color is it? Answer with one word."
 
 
 def main(seed: int = 0) -> None:
-    rng, answers = random.Random(seed), dict[str, int]()
-    while len(answers) < sum(SIZES.values()):  # no question is in both files
-        answers.update([problem(rng)])
-    lines = [json.dumps({"prompt": key, "answer": value}) + "\n" for key, value in answers.items()]
+    facts = product(NAMES, COLORS, THINGS)
+    rows = [{"prompt": QUESTION.format(*fact), "answer": fact[1]} for fact in facts]
+    random.Random(seed).shuffle(rows)
     for name, size in SIZES.items():
-        Path(name).write_text("".join(lines.pop() for _ in range(size)))
+        Path(name).write_text("".join(json.dumps(rows.pop()) + "\n" for _ in range(size)))
         print(f"{name} has {size} problems.")
 
 

@@ -101,7 +101,7 @@ def training_options(
 )  # fmt: skip
 @click.option(
     "--reward", multiple=True,
-    help="For grpo: how replies are scored, as in `number`; docs/objectives.md has all rewards.",
+    help="For grpo: how replies are scored, as in `number`; docs/rewards.md has all rewards.",
 )  # fmt: skip
 @click.option(
     "--group-size", type=Integer(2), metavar="N", show_default="8",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,10 @@ from test_community_rounds import counted, quarantined, resign, rows, tamper
 from test_packed_rounds import slow_down
 
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.features.diloco.inner_loop import InnerLoop
+from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
+from p2pnet.features.diloco.outer_step import apply_outer_step
 from p2pnet.features.language.objectives import grpo
+from p2pnet.log.jobs import NO_TERMS
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -131,3 +134,26 @@ async def test_invalid_settings_are_refused(tmp_path: Path) -> None:
             with pytest.raises(UsageError, match=message):
                 await adapter.train(prompts(range(4)), **{**GRPO, **options})
         assert await adapter.job() is None
+
+
+@pytest.mark.more
+async def test_rollouts_depend_only_on_the_rounds_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not on the inner steps, which CPUs round differently, nor on a stability test's weights."""
+    train, totals = InnerLoop.train, []
+
+    async def repeated(self: InnerLoop, start: RoundStart, *given: Any) -> Any:
+        update, unit = await train(self, start, *given[:3])
+        others = (await train(self, replace(start, terms=NO_TERMS), *given[:3]))[1]
+        moved = apply_outer_step(start.graph, start.states, {"": (1, update)}, 1)[0]
+        for unperturbed in (start.states, None):
+            changed = replace(start, states=moved, unperturbed=unperturbed)
+            totals.append((await train(self, changed, *given[:3]))[1].rollouts == unit.rollouts)
+        totals.append(others.rollouts == unit.rollouts)
+        return update, unit
+
+    monkeypatch.setattr(InnerLoop, "train", repeated)
+    async with imported(tmp_path) as (_, base):
+        await (await base.adapter(2, rounds=6)).train(prompts(range(12)), lr=0.1, **GRPO)
+    assert totals == [True, False, True]

@@ -40,7 +40,11 @@ def write_model(path: Path) -> Path:
     path.mkdir(parents=True)
     tensors = {f"model.{name}.weight": array for name, array in weights.items()}
     save_file(tensors, path / "model.safetensors", {"format": "pt"})
-    for name, text in {**tokenizer_files(), "config.json": json.dumps(settings)}.items():
+    files = {**tokenizer_files(), "config.json": json.dumps(settings)}
+    tokenizer = json.loads(files["tokenizer.json"])
+    bpe = tokenizer["model"]  # GGUF needs a merge; UTF-8 never has the byte that it replaces
+    bpe["vocab"]["~~"], bpe["merges"] = bpe["vocab"].pop("\xff"), [["~", "~"]]
+    for name, text in {**files, "tokenizer.json": json.dumps(tokenizer)}.items():
         (path / name).write_text(text)
     return path
 

@@ -44,7 +44,7 @@ class PreferenceEncoder(RecordEncoder):
         self._too_long = Remark(SKIPPED, why)
 
     def _row(self, text: str) -> list[Sample]:
-        record, unused = parse_record(text)
+        record, unused = parse_record(text, prefers_pair=True)
         if not isinstance(record, Preference):
             raise UsageError("dpo needs chosen and rejected: add them, or leave out --objective")
         self.report.add_unused(unused)
@@ -81,6 +81,14 @@ class PreferenceEncoder(RecordEncoder):
         prompt = tokenizer.render(before, side.tools, settings)
         text = tokenizer.render(side.messages, side.tools, settings, prompt=False)
         return tokenizer.encode_rendered(prompt, limit), tokenizer.encode_rendered(text, limit)
+
+
+def is_preference(text: str) -> bool:
+    """Whether only DPO can train on a row."""
+    try:
+        return isinstance(parse_record(text)[0], Preference)
+    except (UsageError, SkippedError):
+        return False
 
 
 def pairs_of(x: Array, y: Array) -> list[tuple[Completion, Completion]]:

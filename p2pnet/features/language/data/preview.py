@@ -31,6 +31,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints import hub
 from p2pnet.features.language.checkpoints.gguf import GgufFile
 from p2pnet.features.language.checkpoints.model_files import read_text_files
+from p2pnet.features.language.data.preferences import is_preference
 from p2pnet.features.language.data.records import NEEDED_KEYS
 from p2pnet.features.language.data.report import Place, Report
 from p2pnet.features.language.data.samples import (
@@ -48,7 +49,7 @@ from p2pnet.features.language.objectives.rewards import parse_reward, reward_tex
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.log.jobs import GRPO
+from p2pnet.log.jobs import DPO, GRPO
 
 Shown = tuple[Place | None, Sequence[int] | Array, Sequence[bool] | Array | None]
 
@@ -79,6 +80,8 @@ async def preview(
     named, opened = parse_reference(whole), await _open(session, whole)
     source = opened if isinstance(opened, RecordSource) else None
     if source is not None:
+        if not reward and is_preference((await asyncio.to_thread(next, source.rows())).text):
+            rules = rules._replace(windows=False, objective=DPO)
         found = await tokenize(source, rules, cache)
     elif reward:
         raise UsageError(f"{ref} has no records: --reward needs rows of prompt and answer")

@@ -92,8 +92,12 @@ def form_of(keys: Collection[str]) -> tuple[str, ...]:
     return next((form for form in _FORMS if all(key in keys for key in form)), ())
 
 
-def parse_record(text: str, ignored: Collection[str] = ()) -> tuple[Record, list[str]]:
+def parse_record(
+    text: str, ignored: Collection[str] = (), *, prefers_pair: bool = False
+) -> tuple[Record, list[str]]:
     """Parses a row's JSON. Also returns the keys that were not read, such as those in `ignored`.
+
+    A row with both messages and a preference pair is a conversation, unless it `prefers_pair`.
 
     Raises:
         UsageError: it has none of the known forms.
@@ -107,7 +111,7 @@ def parse_record(text: str, ignored: Collection[str] = ()) -> tuple[Record, list
     items = given.items() if isinstance(given, dict) else ()
     row = {key.strip().lower(): value for key, value in items if not is_null(value)}
     form = form_of(row) or form_of([key.strip().lower() for key, _ in items])
-    if form not in _CONVERSATIONS and "rejected" in row and "chosen" in row:
+    if (prefers_pair or form not in _CONVERSATIONS) and "rejected" in row and "chosen" in row:
         form = _PREFERENCE
     if not form:
         has = ", ".join(list(row)[:8]) or ("nothing" if given == {} else type(given).__name__)

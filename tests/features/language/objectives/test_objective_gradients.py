@@ -115,10 +115,8 @@ class Models(AdapterPair):
         usual = {"use_cpu": True, "bf16": False, "gradient_checkpointing": False}
         args = getattr(trl, f"{kind}Config")(str(self.path / "trl"), **usual, **settings)
         tokenizer = AutoTokenizer.from_pretrained(self.path / "model")
-        return getattr(trl, f"{kind}Trainer")(
-            self.model, args=args, train_dataset=Dataset.from_list(rows), processing_class=tokenizer,
-            **more,
-        )  # fmt: skip
+        more |= {"train_dataset": Dataset.from_list(rows), "processing_class": tokenizer}
+        return getattr(trl, f"{kind}Trainer")(self.model, args=args, **more)
 
 
 @pytest.fixture
@@ -161,7 +159,7 @@ def test_grpo_on_aged_rollouts(models: Models, by_trl: bool) -> None:
 
     class Recording(Grpo):
         def weighted(self, graph: Any, sampled: Sequence[Group]) -> WeightedBatch:
-            (prompt, replies, rewards), *others, last = sampled
+            (prompt, replies, _), *others, last = sampled
             groups.append(Group(prompt, [*replies[:3]] * 2, [1.0, 0.0, 0.5] * 2))
             groups.extend([*others, last._replace(rewards=[1.0] * GROUP)])
             return super().weighted(graph, groups)

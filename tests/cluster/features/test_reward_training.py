@@ -1,0 +1,97 @@
+"""The guide to GRPO, typed in a community of three real nodes of which one cheats.
+
+The real model takes about ten CPU-minutes per seed: `pytest -s FILE -k smol`.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+from manual import ROOT, commands
+from objective_jobs import write_model
+from swarm import Node, Swarm, preloaded_fork_server, run
+
+from benchmarks.peers import llama_cpp
+from p2pnet.features.language.checkpoints import hub
+from p2pnet.features.language.objectives.rewards import parse_reward
+
+SMOL, GAIN, COMMAND_S = "HuggingFaceTB/SmolLM2-135M-Instruct", 0.25, 3600.0
+REWARD = "choice:red,blue,green,yellow,black,white"
+IN_FOLDER = "import os, runpy, sys; os.chdir(sys.argv.pop(1)); runpy.{}, run_name='__main__')"
+
+
+def follow_guide(folder: Path, seed: int, words: dict[str, str]) -> tuple[float, float]:
+    """Returns the held-out reward before and after. `words` replace those of the guide."""
+    task, *guide = (each.words for each in commands(ROOT / "docs" / "objectives.md"))
+    with Swarm(folder) as swarm:
+
+        def python(node: Node, call: str, *arguments: str) -> str:
+            env = {**swarm.env, "P2PNET_DATA_DIR": str(node.data_dir)}
+            command = (sys.executable, "-c", IN_FOLDER.format(call), str(folder), *arguments)
+            done = run(command, env, COMMAND_S, preloaded_fork_server())
+            assert done.rc == 0, done
+            return done.out
+
+        def p2pnet(node: Node, *typed: str) -> dict[str, float]:
+            given = (words.get(word, word) for word in typed)
+            printed = python(node, "run_module('p2pnet'", *given, "--json")
+            sys.stdout.write(f"{typed[0]}: {printed}")
+            return dict(json.loads(printed.splitlines()[-1]))
+
+        founder = swarm.join("--cpus", "1")
+        link = founder.client.create_community("club")["link"]
+        member = swarm.join(link, "--cpus", "1")
+        cheater = swarm.join(link, "--cpus", "1", "--false-updates", "with-standing")
+        python(founder, f"run_path({str(ROOT / task[1])!r}", str(seed))
+        importing, before, training, after, exporting = (each[1:] for each in guide[:5])
+        p2pnet(founder, *importing)
+        first = p2pnet(founder, *before)["reward"]
+        p2pnet(founder, *training, "--seed", str(seed))
+        found = swarm.cli("quarantine", "list", "brief", "--json", node=founder).json
+        assert [row["peer_id"] for row in found] == [cheater.peer_id]
+        last = p2pnet(founder, *after)["reward"]
+        p2pnet(member, *exporting)
+    return first, last
+
+
+def reward_in_llama_cpp(folder: Path, reward: str) -> float:
+    """The mean reward of the exported file's greedy replies."""
+    rows = [json.loads(line) for line in (folder / "held_out.jsonl").read_text().splitlines()]
+    score, opener, earned = parse_reward(reward), build_opener(ProxyHandler({})), 0.0
+    with llama_cpp._server(str(folder / "brief.gguf"), "--threads", "1") as port:
+        for row in rows:
+            messages = [{"role": "user", "content": row["prompt"]}]
+            body = json.dumps({"messages": messages, "max_tokens": 2, "temperature": 0}).encode()
+            with opener.open(f"http://127.0.0.1:{port}/v1/chat/completions", body, 120) as reply:
+                text = json.load(reply)["choices"][0]["message"]["content"]
+            earned += score(text, row["answer"])
+    return earned / len(rows)
+
+
+@pytest.mark.more
+def test_a_tiny_model_learns_to_begin_with_a_digit(tmp_path: Path) -> None:
+    """Its weights are random, so it could not learn colors so soon."""
+    reward = "pattern:^[0-9]"
+    words = {SMOL: str(write_model(tmp_path / "model")), REWARD: reward}
+    words |= {"r=8,lr=0.0005,rounds=4": "r=8,lr=0.01,rounds=4"}
+    words |= {"held_out.jsonl": "held_out.jsonl[:16]"}
+    before, after = follow_guide(tmp_path, 0, words)
+    assert after >= before + GAIN
+    if shutil.which(llama_cpp.SERVER):
+        assert reward_in_llama_cpp(tmp_path, reward) >= before + GAIN
+
+
+@pytest.mark.more
+@pytest.mark.release
+@pytest.mark.skipif(not shutil.which(llama_cpp.SERVER), reason="llama.cpp is not installed")
+@pytest.mark.parametrize("seed", [0, 1])
+def test_smol_gains_25_points(tmp_path: Path, seed: int) -> None:
+    before, after = follow_guide(tmp_path, seed, {SMOL: str(hub.download(SMOL))})
+    exported = reward_in_llama_cpp(tmp_path, REWARD)
+    sys.stdout.write(f"{before:.2f} before, {after:.2f} after, {exported:.2f} in llama.cpp\n")
+    assert min(after, exported) >= before + GAIN
