@@ -108,6 +108,7 @@ def _server(path: str, *options: str) -> Iterator[int]:
         yield port
     finally:
         server.kill()
+        server.wait()
 
 
 def main(model: str, path: str) -> None:

@@ -63,7 +63,7 @@ def reward_in_llama_cpp(folder: Path, reward: str) -> float:
     """The mean reward of the exported file's greedy replies."""
     rows = [json.loads(line) for line in (folder / "held_out.jsonl").read_text().splitlines()]
     score, opener, earned = parse_reward(reward), build_opener(ProxyHandler({})), 0.0
-    with llama_cpp._server(str(folder / "brief.gguf"), "--threads", "1") as port:
+    with llama_cpp._server(str(folder / "brief.gguf"), "--threads", "1", "--log-disable") as port:
         for row in rows:
             messages = [{"role": "user", "content": row["prompt"]}]
             body = json.dumps({"messages": messages, "max_tokens": 2, "temperature": 0}).encode()
