@@ -63,7 +63,7 @@ ADDRS_EVERY = 3  # rounds of maintenance, since listing the interfaces takes a m
 GOODBYE_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 5.0
 SHUTDOWN_GRACE_S = 0.5
-START_TIMEOUT_S = 20.0
+NODE_START_S = 120.0  # for each step; at low priority, a busy machine leaves a node little time
 
 
 async def run_node(config: NodeConfig, listener: NodeListener, stop: trio.Event) -> None:
@@ -106,7 +106,7 @@ async def run_node(config: NodeConfig, listener: NodeListener, stop: trio.Event)
         node = PNode(context, listener, closed, stack)
         if not config.client:
             await node.listen(ports)
-        await bridge.to_asyncio(node.serve_user, timeout_s=START_TIMEOUT_S)
+        await bridge.to_asyncio(node.serve_user, timeout_s=NODE_START_S)
         async with trio.open_nursery() as nursery:
             await node.start(nursery)
             await stop.wait()
@@ -167,7 +167,7 @@ class PNode:
         port = parse(await ports.reuse("grpc", wanted)).port
         first, *others = hosts_of(config.listen)
         grpc = await node.bridge.to_asyncio(
-            self._peer_server.start, f"{first}:{port}", *others, timeout_s=START_TIMEOUT_S
+            self._peer_server.start, f"{first}:{port}", *others, timeout_s=NODE_START_S
         )
         bound = (port for _, port in node.network.listening)
         picked = dict(zip(config.listen, bound, strict=False))  # a name may have two addresses
@@ -191,7 +191,7 @@ class PNode:
         node.peers.update(node.gossip.members())
         nursery.start_soon(self._watcher.run)
         if member:
-            await node.bridge.to_asyncio(self._roles.start, timeout_s=START_TIMEOUT_S)
+            await node.bridge.to_asyncio(self._roles.start, timeout_s=NODE_START_S)
             self._start_member_tasks(nursery)
         starts_new, neighbour = await node.discovery.start(nursery)
         await self._community.find_charter()
@@ -212,7 +212,7 @@ class PNode:
         if neighbour:
             self._listener.neighbour_joined(neighbour)
         nursery.start_soon(node.discovery.announce_neighbours, self._listener.neighbour_joined)
-        await node.bridge.to_asyncio(self._contribution.start, timeout_s=START_TIMEOUT_S)
+        await node.bridge.to_asyncio(self._contribution.start, timeout_s=NODE_START_S)
 
     async def leave(self) -> None:
         """Moves this node's work to other peers, announces its departure, and saves its state."""
