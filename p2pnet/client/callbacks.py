@@ -229,7 +229,8 @@ def all_callbacks(
 def epoch_line(row: Mapping[str, Any]) -> str:
     """Formats an epoch's metrics as one line."""
     # A job's first step is not timed, and may be a whole epoch.
-    speed = "" if row["samples_per_s"] is None else f", {row['samples_per_s']:.0f} samples/s"
+    rate = row["samples_per_s"]
+    speed = "" if rate is None else f", {rate:.{2 * (rate < 1)}f} samples/s"
     if row.get("tokens_per_s"):
         speed = f", {format_rate(row['tokens_per_s'])} tokens/s"
     return f"epoch {row['epoch']}: {_figures(row)}{speed}"
