@@ -83,6 +83,7 @@ async def find_charter(session: Session, charter_id: str) -> tuple[ListStore, Go
 
     Raises:
         NotFoundError: no online peer knows the charter.
+        UsageError: the id is a service's.
     """
     lists = await find(session, charter_id)
     state = Governed(lists, charter_id)
@@ -91,6 +92,8 @@ async def find_charter(session: Session, charter_id: str) -> tuple[ListStore, Go
             f"no online peer knows the charter {charter_id}: check the id, or try again when "
             "others are online"
         )
+    if any(each.charter is None for each in state.in_force):
+        raise UsageError(f"{charter_id} is a service, not a charter: see `p2pnet service show`")
     return lists, state
 
 

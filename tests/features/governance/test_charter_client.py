@@ -33,11 +33,12 @@ from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.features.governance import charters, releases
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.frozen import Pin
+from p2pnet.records import service
 from p2pnet.records.charter import Changes
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import Terms, open_manifest
 from p2pnet.v1 import control_pb2
-from p2pnet.v1.records_pb2 import Release
+from p2pnet.v1.records_pb2 import Release, SignedService
 from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -135,6 +136,15 @@ async def test_a_release_is_signed_exported_and_verified(tmp_path: Path) -> None
         write_weights(file, weights)
         with pytest.raises(UsageError, match=f"is not the release small-7: .* {signed} was signed"):
             await club.eve.verify_release(file, club.charter)
+
+
+async def test_the_id_of_a_service_is_not_a_charter(tmp_path: Path) -> None:
+    key, lists = keypair_of("ann"), ListStore()
+    payload = service.make_payload("plain", 1, [key.public_key], version=1)
+    lists.add(signed := SignedService(payload=payload, signatures=[service.sign(payload, key)]))
+    async with FedSwarm(tmp_path, "a") as swarm:
+        with pytest.raises(UsageError, match="is a service, not a charter"):
+            await User(swarm, "eve", lists).charter(service.open_service(signed).service_id)
 
 
 async def test_export_signs_with_the_release_key(tmp_path: Path) -> None:
