@@ -115,16 +115,21 @@ class NetworkInference(NetworkBase):
             UnreachableError: the network's hosts do not answer.
         """
         terms = reward_terms(reward, reply_length)
+        if not terms.kind and isinstance(data, TrainingData) and data.objective.reference_log_odds:
+            terms = data.objective  # the validation pairs of a DPO job, with its reference
         router = await self._router()
         step = await self._steps.finish() or int((await self.status()).committed_step)
         graph = await self.graph()
         x, y = await self._held_out(data, terms)
-        if terms.kind:
+        figures = dict.fromkeys(("perplexity", "mean_absolute_error", "confusion"))
+        if terms.reference_log_odds:
+            validate = wiring.load("objective validation")
+            score = await validate(self._network.session, terms, router, x, y, step)
+        elif terms.kind:
             score_replies = wiring.load("reward evaluation")
             score, *means = await score_replies(
                 self._network.session, terms, router, x, y, step, progress
             )
-            figures = dict.fromkeys(("perplexity", "mean_absolute_error", "confusion"))
             figures |= zip(("reward", "reply_length", "cut_off"), means, strict=True)
         else:
             errors = ErrorMetrics(graph)

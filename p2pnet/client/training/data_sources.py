@@ -78,6 +78,7 @@ class TrainingData:
         unread: why a table could not be read without a selection of columns, which the network's
             own column names may supply.
         files: the file of each sample, for images.
+        objective: see `read_for`.
 
     Args:
         needs_labels: False if only the samples are needed.
@@ -108,7 +109,7 @@ class TrainingData:
         self.names = NAMELESS
         self.unread: ColumnsError | None = None
         self.files: tuple[str, ...] = ()
-        self._objective = log_pb2.Objective()
+        self.objective = log_pb2.Objective()
         self._title = self._given  # for messages
         self._held_out, self._may_be_on_hub = held_out, False
         self._raw: Records | _Mixture | ImageFolder | Corpus | None = None
@@ -165,8 +166,8 @@ class TrainingData:
 
     def read_for(self, objective: log_pb2.Objective) -> None:
         """Makes its records the samples of this objective, from now on."""
-        if objective != self._objective:
-            self._objective, self._whole = objective, {}
+        if objective != self.objective:
+            self.objective, self._whole = objective, {}
         for part, _ in self._parts or ():
             part.read_for(objective)
 
@@ -257,7 +258,7 @@ class TrainingData:
             stored = await self._stored(session, graph)
             source = (await datasets.download(session, *stored))[:2]
         is_tokenized = self._is_stored and isinstance(source, tuple) and samples_of(*source)
-        if (kind := self._objective.kind) and not (
+        if (kind := self.objective.kind) and not (
             is_tokenized or isinstance(source, Records | _Mixture)
         ):
             raise UsageError(
@@ -270,7 +271,7 @@ class TrainingData:
             tokens = await language_data().tokenize_corpus(session, graph, source, length)
             source = tokens.x, tokens.y
         elif not isinstance(source, tuple):
-            source = await source.samples(session, graph, length, self._objective)
+            source = await source.samples(session, graph, length, self.objective)
         x, y = source[:2]
         by_share = self._share and slice(*(int(share * len(y)) for share in self._share))
         x, y = self._select(x, y, by_share or self._rows or slice(None))
@@ -293,7 +294,7 @@ class TrainingData:
         dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
         if holds_tokens(dataset.about):
             info = token_info(dataset.about)
-            await language_data().check_stored(session, graph, self.ref, info, self._objective.kind)
+            await language_data().check_stored(session, graph, self.ref, info, self.objective.kind)
             check_max_length(self.ref, info.totals.longest, self.max_length)
         return dataset, holders
 
@@ -368,7 +369,7 @@ class TrainingData:
         elif raw is not None:
             if graph is None:
                 raise _network_needed_error(self.ref)
-            self._use(await raw.samples(session, graph, 0, self._objective))
+            self._use(await raw.samples(session, graph, 0, self.objective))
 
     def _use(self, samples: Samples) -> None:
         self.arrays, self.names, self._raw = (samples.x, samples.y), samples.names, None
@@ -442,7 +443,7 @@ class TrainingData:
             tokenizer = ""
             if samples_of(x, y) is not None:
                 tokenizer = await language_data().vocabulary_id(session, graph)
-                tokenizer += self._objective.kind and f"_{self._objective.kind}"
+                tokenizer += self.objective.kind and f"_{self.objective.kind}"
             return await datasets.register(
                 session, owner, name, x, y, self.ref, tokenizer=tokenizer
             )

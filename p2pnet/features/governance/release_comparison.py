@@ -35,7 +35,7 @@ async def compare(
 
     Without `refs` it uses the validation data of the candidate's job, or else of the current
     release's. A failure is only reported then, since a broken release must stay replaceable.
-    If that job had a reward, both are scored by it.
+    If that job had a reward, both are scored by it; after DPO, both against its reference.
 
     Raises:
         UsageError, RemoteError: the candidate cannot be evaluated on `refs`.
@@ -100,6 +100,7 @@ async def _validation_data(
         jobs = jobs_before(await history_of(session, trained), release.step)
         if job := next((job for job in reversed(jobs) if job.validation), None):
             data = TrainingData(MEM_SCHEME + job.validation)
+            data.read_for(job.objective)
             return data, f"the validation data of {trained.name}", job.objective
     raise NotFoundError(NO_DATA)
 

@@ -1,4 +1,4 @@
-"""The guide to GRPO, typed in a community of three real nodes of which one cheats.
+"""Objectives on real nodes: DPO on one, and the guide to GRPO in a community with a cheater.
 
 The real model takes about ten CPU-minutes per seed: `pytest -s FILE -k smol`.
 """
@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import json
 import shutil
+import signal
 import sys
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from manual import ROOT, commands
-from objective_jobs import write_model
-from swarm import Node, Swarm, preloaded_fork_server, run
+from objective_jobs import pairs, write_model
+from record_samples import written
+from swarm import CLI_S, Node, Swarm, preloaded_fork_server, run
 
 from benchmarks.peers import llama_cpp
 from p2pnet.features.language.checkpoints import hub
@@ -95,3 +97,25 @@ def test_smol_gains_25_points(tmp_path: Path, seed: int) -> None:
     exported = reward_in_llama_cpp(tmp_path, REWARD)
     sys.stdout.write(f"{before:.2f} before, {after:.2f} after, {exported:.2f} in llama.cpp\n")
     assert min(after, exported) >= before + GAIN
+
+
+@pytest.mark.more
+def test_one_node_trains_on_preferences_and_resumes(tmp_path: Path) -> None:
+    data, held_out = (
+        str(written(tmp_path / name, *pairs(numbers)))
+        for name, numbers in (("a.jsonl", range(160)), ("b.jsonl", range(160, 162)))
+    )
+    model = str(write_model(tmp_path / "model"))
+    train = "train", model, "--adapter", "r=2,lr=0.002", "--data", data, "--batch-size", "1"
+    train += "--objective", "dpo", "--validate", held_out, "--validate-every", "10", "--json"
+    with Swarm(tmp_path) as swarm:
+        node = swarm.join()
+        assert " yes" in swarm.cli("data", "preview", model, data, node=node).out
+        first = swarm.process(*train, "--data-dir", str(node.data_dir))
+        loss = first.next_event("validated", CLI_S)["loss"]
+        first.signal(signal.SIGINT)
+        first.wait()
+        second = swarm.cli(*train, node=node)
+        assert "resumes an interrupted run after step" in second.err
+        *_, last = (line for line in second.lines if line.get("event") == "validated")
+        assert (last["step"], last["loss"] < loss < 0.69) == (160, True)

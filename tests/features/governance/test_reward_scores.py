@@ -3,7 +3,7 @@
 import shlex
 
 import pytest
-from objective_jobs import imported, write_model
+from objective_jobs import imported, pairs, write_model
 from test_migration import founded
 
 from p2pnet.client.callbacks import Callback
@@ -64,3 +64,22 @@ async def test_a_member_reproduces_the_reward_of_a_release(tmp_path):
     lines = list(_release_text(release))
     assert f"reward {found['reward']:.4g}" in lines[0]
     assert shlex.split(lines[-2])[-2:] == ["--reply-length=3", "--reward=pattern:[a-z]"]
+
+
+@pytest.mark.more
+async def test_a_release_after_dpo_is_compared_on_its_pairs(tmp_path):
+    async with founded(tmp_path, "a") as club:
+        base = await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
+        adapter = await base.adapter(2, lr=0.02)
+        await club.founder.propose(release="latest", of="tiny")
+        await adapter.train(
+            pairs(range(8)), objective="dpo", batch_size=2, validation=pairs(range(8, 11))
+        )
+        found = (await club.founder.propose(release="latest", of=adapter.name))["comparison"]
+        (score,) = (await adapter.job())["scores"]
+        assert found["candidate"]["loss"] == pytest.approx(score["loss"], abs=1e-3)
+        assert (found["current"]["loss"], found["worse"]) == (
+            pytest.approx(0.6931, abs=1e-3),
+            False,
+        )
+        await (await club.bob.network("club")).export(tmp_path / "release.gguf")
