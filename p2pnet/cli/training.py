@@ -30,6 +30,7 @@ from p2pnet.cli.output import ProgressBar, print_json
 from p2pnet.client.callbacks import Callback, epoch_line, format_rate, rollouts_line, score_line
 from p2pnet.client.training.pace import Pace
 from p2pnet.errors import UsageError
+from p2pnet.platforms.paths import has_separator
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client, Network
@@ -219,7 +220,7 @@ def train(
             if refs:
                 raise
             raise click.UsageError(f"Missing option '--data': {error}") from None
-        if adaptation is not None and "/" in name:  # which no network's name has
+        if adaptation is not None and has_separator(name):
             network = _import_base(client, Path(name), common.as_json)
         else:
             network = client.network(name)

@@ -29,3 +29,8 @@ def file_name(path: str) -> str:
         return _FORBIDDEN.sub("_", re.split(r"[/\\]", path.rstrip("/"))[-1])
     else:
         return Path(path).name
+
+
+def has_separator(name: str) -> bool:
+    """Whether a name is a path or a hub id, and so cannot be a network's."""
+    return "/" in name or (sys.platform == "win32" and "\\" in name)

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from p2pnet.client.training.language_data import is_checkpoint
 from p2pnet.data import corpus_files, token_cache
 from p2pnet.data.datasets import open_data
 from p2pnet.data.downloads import name_in
@@ -62,3 +63,8 @@ def test_tokens_stay_readable_when_their_entry_is_evicted(
     monkeypatch.setattr(token_cache, "CACHED_ENTRIES_MAX", 1)
     for tokens, key in ((cached(2), 2), (written, 1), (reopened, 1)):
         assert next(tokens.read(np.array([0]))).tokens.tolist() == [key] * 9
+
+
+def test_a_path_is_not_taken_for_a_networks_name(tmp_path: Path) -> None:
+    assert is_checkpoint(str(tmp_path / "model"))
+    assert not is_checkpoint("model")

@@ -23,6 +23,7 @@ from p2pnet.cli.node import saved_flags
 from p2pnet.cli.options import AnyPath, F, shows_all
 from p2pnet.cli.options import option as cli_option
 from p2pnet.errors import MalformedError, P2PNetError, UsageError
+from p2pnet.platforms.paths import has_separator
 
 CONFIG_FILE = "config.toml"
 CONFIG_BYTES_MAX = 1 << 20
@@ -104,7 +105,9 @@ class ConfigurableCommand(click.Command):
             return super().invoke(ctx)
         except P2PNetError as error:
             for setting in settings_of(ctx):
-                paths = [text for text in saved_flags.texts_of(setting.value) if "/" in text]
+                paths = [
+                    text for text in saved_flags.texts_of(setting.value) if has_separator(text)
+                ]
                 is_named = any(mark in str(error) for mark in (f"--{setting.key}", *paths))
                 if setting.source == REMEMBERED and is_named:
                     error.args = (f"{error}{_how_to_forget(setting.key)}",)

@@ -26,6 +26,7 @@ from p2pnet.graph.compiler import changed, from_json
 from p2pnet.graph.draft import PLANNED, WEIGHTS, Settings
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.frozen import frozen_states
+from p2pnet.platforms.paths import has_separator
 
 _SHORTEST = 128  # tokens; no shorter max_length is suggested
 _SHORT_CONTEXT = 4096
@@ -113,8 +114,10 @@ async def plan_adapter(
 
 
 async def _find(session: Session, name: str, context: int) -> _Model:
-    is_path = "/" in name or await asyncio.to_thread(lambda: Path(name).expanduser().exists())
-    network = None if "/" in name else await session.look_up(name)
+    is_path = has_separator(name) or await asyncio.to_thread(
+        lambda: Path(name).expanduser().exists()
+    )
+    network = None if has_separator(name) else await session.look_up(name)
     if network is not None:
         graph = from_json((await session.status(network)).graph)
         # A commit would make its hosts load the model.

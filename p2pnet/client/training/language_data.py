@@ -19,6 +19,7 @@ from p2pnet.data.token_shards import TokenInfo
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
+from p2pnet.platforms.paths import has_separator
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.v1 import log_pb2
 
@@ -104,7 +105,7 @@ def language_data() -> LanguageData:
 
 def is_checkpoint(model: str) -> bool:
     """Whether a model is named by a path or a hub id, rather than by its network."""
-    return "/" in model or model.endswith(".gguf") or Path(model, "config.json").exists()
+    return has_separator(model) or model.endswith(".gguf") or Path(model, "config.json").exists()
 
 
 def is_records(data: object) -> bool:

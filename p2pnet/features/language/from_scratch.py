@@ -19,6 +19,7 @@ from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.features.language.models.families import design
 from p2pnet.features.language.models.pretraining import pretraining_files
 from p2pnet.graph.compiler import from_json
+from p2pnet.platforms.paths import has_separator
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +72,7 @@ def _text_files(path: Path) -> dict[str, str]:
 
 async def _tokenizer_files(session: Session, name: str) -> dict[str, str]:
     files = await asyncio.to_thread(_text_files, Path(name))
-    if _TOKENIZER not in files and "/" not in name:
+    if _TOKENIZER not in files and not has_separator(name):
         network = await with_timeout(session.look_up(name))
         if network is not None:
             files = await files_of(session, from_json((await session.status(network)).graph))
