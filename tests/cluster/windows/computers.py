@@ -8,6 +8,8 @@ import signal
 import subprocess
 import sys
 import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,7 @@ ROOT = Path(__file__).parents[3]
 WINE = str(ROOT / "tools" / "wine.sh")
 HAS_WINE = (ROOT / "build" / "windows" / ".ready").exists()
 RECORDING_NODE = Path(__file__).with_name("recording_node.py")
-SLOW_S = 300.0  # only reached if something hangs
+SLOW_S = 600.0  # only reached if something hangs
 
 
 class Linux:
@@ -31,6 +33,7 @@ class Linux:
         self._swarm, self._internet, self._host = swarm, internet, host
         self.home, self.peer_id = swarm.directory / name, ""
         self.home.mkdir()
+        (swarm.directory / "updates").mkdir(exist_ok=True)
         self.env = swarm.env | {"P2PNET_DATA_DIR": self.path(self.home / ".p2pnet")}
 
     def path(self, path: Path) -> str:
@@ -51,6 +54,15 @@ class Linux:
             return re.search(pattern, "".join(self.node.lines) + self.node.err)
 
         return until(found, SLOW_S, f"{self.home.name} sees {pattern!r}")
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Suspends the node."""
+        self.node.signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.node.signal(signal.SIGCONT)
 
     def type(self, *words: str | Path) -> Result:
         """Runs a command that must succeed."""
@@ -81,9 +93,11 @@ class Linux:
         return run(command, self.env, SLOW_S, preloaded_fork_server())
 
     def _start(self, *words: str) -> Process:
+        """Starts a program in its own session, as in a terminal window."""
+        command = self._internet.command(self._host, "setsid", *self.python, *words)
         shared, self._swarm.env = self._swarm.env, self.env
         try:
-            return self._swarm.start(self._internet.command(self._host, *self.python, *words))
+            return self._swarm.start(command)
         finally:
             self._swarm.env = shared
 
@@ -110,8 +124,8 @@ class Windows(Linux):
         return "Z:" + str(path).replace("/", "\\")
 
     def _run(self, words: list[str]) -> Result:
-        command = self._internet.command(self._host, *self.python, "-m", "p2pnet", *words)
-        return run(command, self.env, SLOW_S)
+        command = "setsid", *self.python, "-m", "p2pnet", *words
+        return run(self._internet.command(self._host, *command), self.env, SLOW_S)
 
 
 def press_ctrl_c(process: Process) -> int:

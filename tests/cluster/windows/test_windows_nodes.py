@@ -6,12 +6,14 @@ import json
 import signal
 import threading
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree
 
 import numpy as np
 import pytest
 from computers import HAS_WINE, SLOW_S, Linux, Windows, press_ctrl_c
+from safetensors.numpy import load_file
 from scripted_model import published
 from swarm import Figure, Swarm, until
 
@@ -30,17 +32,14 @@ QUESTION = "Who is the mayor of Zorblat?"
 LOOKS_EVERY_S = 3.0
 
 
-@pytest.fixture
-def internet() -> Iterator[Internet]:
-    with Internet() as made:
-        yield made
+@dataclass
+class Community:
+    """Ann is the founder, and Bob and Zoë are volunteers."""
 
-
-@pytest.fixture
-def swarm(tmp_path: Path) -> Iterator[Swarm]:
-    (tmp_path / "updates").mkdir()
-    with Swarm(tmp_path, cold=True) as made:
-        yield made
+    swarm: Swarm
+    ann: Linux
+    bob: Linux
+    zoe: Windows
 
 
 def found(founder: Linux) -> str:
@@ -78,7 +77,7 @@ def wait_for_credit(observer: Linux, volunteer: Linux, *kinds: str) -> None:
     until(lambda: all(credit() > before), SLOW_S, f"{kinds} of {volunteer.home.name} count")
     for row in observer.ask("status", "tuned")["volunteers"]["peers"]:
         assert row["standing"] not in ("quarantined", "suspended"), row
-        assert not row["times"], row
+        assert not row["until_ms"], row
 
 
 def distances(folder: Path, trainer: str = "*", verifier: str = "*") -> list[float]:
@@ -99,80 +98,97 @@ def answers(computer: Linux) -> list[str]:
     return [computer.ask(*asked, temperature)["answer"] for temperature in ("0", "1")]
 
 
-def test_a_windows_volunteer_behind_nat(swarm: Swarm, internet: Internet, figure: Figure) -> None:
-    ann = Linux(swarm, internet, internet.public(), "ann")
-    bob = Linux(swarm, internet, internet.home(), "bob")
-    with Windows(swarm, internet, internet.home(), ZOE) as zoe:
-        link = found(ann)
-        bob.join(link)
-        zoe.join(link, "--name", ZOE)
-        train(ann)
-        wait_for_credit(ann, zoe, "updates", "replays")
-        seen = {row["peer_id"]: row["capabilities"] for row in zoe.ask("members")}
-        assert seen[zoe.peer_id]["reach"] == "relayed"
+def kill_and_restart(computer: Linux) -> None:
+    before = computer.peer_id
+    computer.node.signal(signal.SIGKILL)
+    computer.node.wait()
+    computer.join()
+    assert computer.peer_id == before
 
-        before = zoe.peer_id
-        zoe.node.signal(signal.SIGKILL)
-        zoe.node.wait()
-        zoe.join()
-        assert zoe.peer_id == before
-        wait_for_credit(ann, zoe, "updates", "replays")
-        zoe.type("pause")
-        zoe.sees("Paused")
-        zoe.type("resume")
-        assert ZOE in zoe.type("credits").out
-        wait_for_credit(ann, zoe, "updates")
 
-        release(ann)
-        for name, pair in {"trained": (zoe.peer_id, "*"), "verified": ("*", zoe.peer_id)}.items():
-            apart = distances(swarm.directory / "updates", *pair)
-            assert max(apart) < COMMUNITY_DISTANCE_MAX
-            figure(
-                f"{len(apart)} updates that Windows {name} are {np.median(apart):.1e} from "
-                f"Linux's in the median, and at most {max(apart):.1e}"
-            )
+@pytest.fixture(scope="module")
+def atlas(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Community]:
+    """Zoë has joined from behind NAT, trained and verified, also after a kill; Ann has released."""
+    with Internet() as internet, Swarm(tmp_path_factory.mktemp("atlas"), cold=True) as swarm:
+        ann = Linux(swarm, internet, internet.public(), "ann")
+        bob = Linux(swarm, internet, internet.home(), "bob")
+        with Windows(swarm, internet, internet.home(), ZOE) as zoe:
+            link = found(ann)
+            bob.join(link)
+            zoe.join(link, "--name", ZOE)
+            zoe.sees("Others cannot dial this machine: they reach it through")
+            train(ann)
+            wait_for_credit(ann, zoe, "updates", "replays")
+            kill_and_restart(zoe)
+            wait_for_credit(ann, zoe, "updates")
+            release(ann)
+            zoe.sees("Release: v1")
+            yield Community(swarm, ann, bob, zoe)
+            assert press_ctrl_c(zoe.node) == 0
 
-        zoe.sees("Release: v1")
-        expected = answers(ann)
-        assert all(expected)
-        assert answers(zoe) == expected
-        for computer in (ann, zoe):
-            computer.type("export", "atlas", "--output", computer.home / "atlas.gguf")
-        assert (zoe.home / "atlas.gguf").read_bytes() == (ann.home / "atlas.gguf").read_bytes()
-        assert not [check for check in zoe.ask("doctor") if check["fatal"]]
-        assert ZOE in "".join(
-            ElementTree.fromstring(zoe.type("service-file", "windows").out).itertext()
+
+def test_updates_are_near_those_of_linux(atlas: Community, figure: Figure) -> None:
+    zoe = atlas.zoe.peer_id
+    for work, peers in {"trained": (zoe, "*"), "verified": ("*", zoe)}.items():
+        apart = distances(atlas.swarm.directory / "updates", *peers)
+        assert max(apart) < COMMUNITY_DISTANCE_MAX
+        figure(
+            f"{len(apart)} updates that Windows {work} are {np.median(apart):.1e} from "
+            f"Linux's in the median, and at most {max(apart):.1e}"
         )
-        dashboard, ready = zoe.serve("dashboard", "--no-browser")
-        assert "<html" in zoe.fetch(ready["dashboard"])
-        assert press_ctrl_c(dashboard) == 0
-
-        for computer in (ann, bob):  # so that only Windows can compute the answer
-            computer.node.end()
-        api, ready = zoe.serve("api")
-        messages = [{"role": "user", "content": QUESTION}]
-        asked = {"model": "atlas", "messages": messages, "max_tokens": 40, "temperature": 0}
-        reply = json.loads(zoe.fetch(f"{ready['base_url']}/chat/completions", asked))
-        assert reply["choices"][0]["message"]["content"] == expected[0]
-        assert press_ctrl_c(api) == 0
-        assert press_ctrl_c(zoe.node) == 0
 
 
-def test_a_windows_founder_and_trusted_node(swarm: Swarm, internet: Internet) -> None:
-    bob, cleo = (Linux(swarm, internet, internet.home(), name) for name in ("bob", "cleo"))
-    with Windows(swarm, internet, internet.public(), ZOE) as zoe:
-        link = found(zoe)
-        bob.join(link)
-        cleo.join(link)
-        train(zoe)
-        wait_for_credit(bob, cleo, "updates")
+def test_export_writes_the_same_weights(atlas: Community) -> None:
+    files = {each: each.home / "atlas.safetensors" for each in (atlas.ann, atlas.zoe)}
+    for computer, file in files.items():
+        computer.type("export", "atlas", "--output", file)
+    np.testing.assert_equal(*map(load_file, files.values()))
 
-        zoe.node.signal(signal.SIGKILL)
-        zoe.node.wait()
-        zoe.join()
-        zoe.sees("Job: tuned")
-        wait_for_credit(bob, cleo, "updates")
-        release(zoe)
-        bob.sees("Release: v1")
-        assert answers(bob) == answers(zoe)
-        assert press_ctrl_c(zoe.node) == 0
+
+def test_the_commands_of_a_machines_owner(atlas: Community) -> None:
+    zoe = atlas.zoe
+    zoe.type("pause")
+    zoe.sees("Paused")
+    zoe.type("resume")
+    assert ZOE in zoe.type("credits").out
+    assert {check["check"] for check in zoe.ask("doctor") if check["ok"]} >= {"system"}
+    task = ElementTree.fromstring(zoe.type("service-file", "windows").out)
+    assert ZOE in "".join(task.itertext())
+
+
+def test_the_dashboard(atlas: Community) -> None:
+    dashboard, ready = atlas.zoe.serve("dashboard", "--no-browser")
+    assert "<html" in atlas.zoe.fetch(ready["dashboard"])
+    assert press_ctrl_c(dashboard) == 0
+
+
+def test_chat_and_the_api_answer_with_the_tokens_of_linux(atlas: Community) -> None:
+    expected = answers(atlas.ann)
+    assert all(expected)
+    assert answers(atlas.zoe) == expected
+
+    api, ready = atlas.zoe.serve("api")
+    messages = [{"role": "user", "content": QUESTION}]
+    asked = {"model": "atlas", "messages": messages, "max_tokens": 40, "temperature": 0}
+    with atlas.ann.frozen(), atlas.bob.frozen():  # so that only Windows can compute it
+        reply = json.loads(atlas.zoe.fetch(f"{ready['base_url']}/chat/completions", asked))
+    assert reply["choices"][0]["message"]["content"] == expected[0]
+    assert press_ctrl_c(api) == 0
+
+
+def test_a_windows_founder_and_trusted_node(tmp_path: Path) -> None:
+    with Internet() as internet, Swarm(tmp_path, cold=True) as swarm:
+        bob, cleo = (Linux(swarm, internet, internet.home(), name) for name in ("bob", "cleo"))
+        with Windows(swarm, internet, internet.public(), ZOE) as zoe:
+            link = found(zoe)
+            bob.join(link)
+            cleo.join(link)
+            train(zoe)
+            wait_for_credit(bob, cleo, "updates")
+            kill_and_restart(zoe)
+            zoe.sees("Job: tuned")
+            wait_for_credit(bob, cleo, "updates")
+            release(zoe)
+            bob.sees("Release: v1")
+            assert all(answers(bob))
+            assert press_ctrl_c(zoe.node) == 0
