@@ -189,8 +189,9 @@ def reserve_kernels(memory: Reservations, device: str, net: HostedNetwork) -> bo
         return False
     if memory.size_bytes(Use.KERNELS):
         return True
-    # For a served network, the kernels evict only what that network could evict.
-    priority = Use.SERVED if net.term == SERVED_TERM else Use.KERNELS
+    # The kernels evict only what their network could evict, and so never that network itself.
+    priority = Use.ROUNDS if net.graph.rounds else Use.KERNELS
+    priority = Use.SERVED if net.term == SERVED_TERM else priority
     room_bytes = memory.room_bytes(priority)
     if room_bytes >= KERNEL_BYTES:
         return memory.reserve(Use.KERNELS, "", KERNEL_BYTES)

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import random
 from functools import partial
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from p2pnet.graph.memory import KERNEL_BYTES
+from p2pnet.vnode.hosting.loading import reserve_kernels
 from p2pnet.vnode.hosting.reservations import Reservations, Use, Weights
 
 
@@ -37,6 +41,15 @@ def test_kernels_are_never_evicted() -> None:
     memory = Reservations(100)
     assert memory.reserve(Use.KERNELS, "", 30)
     assert memory.room_bytes(Use.HOSTED, "a") == 70
+
+
+@pytest.mark.parametrize("fits", [False, True])
+def test_kernels_do_not_evict_the_rounds_that_ask_for_them(fits: bool) -> None:
+    graph = SimpleNamespace(name="a", rounds=30, weights="float32", is_frozen_sequence_model=True)
+    net: Any = SimpleNamespace(graph=graph, term=1)
+    memory = Reservations(KERNEL_BYTES + 99 + fits)
+    assert memory.reserve(Use.ROUNDS, "a", 100, pytest.fail)
+    assert reserve_kernels(memory, "cpu", net) == fits
 
 
 def test_diloco_shares_the_memory_of_the_hosted_vnodes() -> None:
