@@ -34,7 +34,8 @@ def pack_items(graph: CompiledGraph, items: Sequence[Sequence[Completion]]) -> l
     """Packs items in order, and keeps the completions of each together.
 
     A completion leaves out the start of its prompt, as far as the one before it has the same
-    (`SharedPrefixes`). So a prompt is computed once for all its replies in a pack.
+    (`SharedPrefixes`). So a prompt is computed once for all its replies in a pack. Besides its
+    first prompt a pack computes at most half of `PACK_TOKENS`, which halves its activations.
     """
     bins: list[list[int]] = []
     tokens = computed = 0
@@ -42,9 +43,9 @@ def pack_items(graph: CompiledGraph, items: Sequence[Sequence[Completion]]) -> l
         size = sum(len(prompt) + len(reply) - 1 for prompt, reply in item)
         tokens += size
         computed += size - sum(_shared(item, items[row - 1][-1].prompt))
-        if not bins or tokens > graph.max_length or computed > PACK_TOKENS:
+        if not bins or tokens > graph.max_length or computed > PACK_TOKENS // 2:
             bins.append([])
-            tokens, computed = size, size - sum(_shared(item))
+            tokens, computed = size, size - sum(_shared(item, item[0].prompt))
         bins[-1].append(row)
     return [_pack(graph, [each for row in rows for each in items[row]], rows) for rows in bins]
 

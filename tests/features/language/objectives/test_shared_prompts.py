@@ -75,7 +75,7 @@ def test_packs_are_limited_with_and_without_shared_tokens(monkeypatch: pytest.Mo
     graph.max_length = 20
     assert [each.items for each in pack_items(graph, ITEMS[:4])] == [[0, 1], [2, 3]]
     graph.max_length = 64
-    monkeypatch.setattr(packs, "PACK_TOKENS", 13)
+    monkeypatch.setattr(packs, "PACK_TOKENS", 12)
     assert [each.items for each in pack_items(graph, ITEMS[:4])] == [[0, 1, 2], [3]]
 
 
