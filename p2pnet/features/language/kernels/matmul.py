@@ -333,8 +333,8 @@ def _round_and_multiply(code: Code, layout: _Layout) -> None:
                         place.store(total.get())
             only = code.below(outputs - tile * lanes, lanes)
             for row in code.range(0, count):
-                total = (so_far + row * lanes).load(lanes).fma(factors, biases)
-                (found + ((begin + row) * outputs + tile * lanes)).store(total, only)
+                output = (so_far + row * lanes).load(lanes).fma(factors, biases)
+                (found + ((begin + row) * outputs + tile * lanes)).store(output, only)
 
 
 def _blocks(
