@@ -42,14 +42,14 @@ def pack(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Array]]:
             f"{graph.max_length} (its max_length): shorten it"
         )
     capacity = min(PACK_TOKENS, graph.max_length, -(-sum(lengths) // graph.lanes))
-    bins = first_fit_decreasing(lengths, capacity)
+    bins = _first_fit_decreasing(lengths, capacity)
     bins += [[] for _ in range(-len(bins) % graph.lanes if bins else graph.lanes)]
     dealt = [rows for shard in range(graph.lanes) for rows in bins[shard :: graph.lanes]]
     names = next(iter(graph.inputs)), POSITIONS, TARGET
     return [dict(zip(names, _concatenate(x, y, rows, lengths), strict=True)) for rows in dealt]
 
 
-def first_fit_decreasing(lengths: list[int], capacity: int) -> list[list[int]]:
+def _first_fit_decreasing(lengths: list[int], capacity: int) -> list[list[int]]:
     """Bin packing: the indexes of the samples in each bin. Empty samples are left out."""
     bins: list[list[int]] = []
     room: list[int] = []

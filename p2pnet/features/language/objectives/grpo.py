@@ -1,11 +1,12 @@
 """Group Relative Policy Optimization (Shao et al., "DeepSeekMath", 2024, arXiv 2402.03300).
 
 A reply's advantage is its reward, standardized within the group of replies to its prompt. As by
-default in TRL, the loss is PPO's clipped one, averaged over all tokens of a batch's replies (DAPO),
-without a KL penalty.
+default in TRL, the loss is a mean over all tokens of a batch's replies, without a KL penalty.
 
 Replies are sampled from the weights at the round's start, since later ones depend on how the CPU
-rounds. So they age during the inner loop, which the ratio of new to old probability accounts for.
+rounds. So they age during the inner loop, and a token is weighted by the ratio of its new to its
+old probability, up to a limit (CISPO; MiniMax, 2025, arXiv 2506.13585). PPO's clipping learns less
+from a long round, and is discontinuous: rounding could make honest replays disagree.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from p2pnet.vnode.training.local_trainer import LocalTrainer
     from p2pnet.vnode.training.stage_runner import StageRunner
 
-CLIP = 0.2  # PPO's epsilon
+RATIO_MAX = 2.0
 _STD_FLOOR = 1e-4  # TRL's
 
 
@@ -106,7 +107,7 @@ class Grpo(Objective):
         packs = pack_items(graph, [[each.completion] for each in rollouts])
         scale = sum(len(each.logprobs) for each in rollouts) / totals.reply_tokens
         weights = [
-            _ClippedWeights([rollouts[at] for at in pack.items], scale, self._terms.temperature)
+            _ReplyWeights([rollouts[at] for at in pack.items], scale, self._terms.temperature)
             for pack in packs
         ]
         metrics = Metrics(1 - totals.reward / len(replies), rewards.count(1), len(replies))
@@ -134,7 +135,7 @@ def _distinct(group: Group) -> list[_Rollout]:
     ]
 
 
-class _ClippedWeights(TokenWeights):
+class _ReplyWeights(TokenWeights):
     """`scale` turns the mean over the packed tokens into one over those of all replies."""
 
     def __init__(self, rollouts: Sequence[_Rollout], scale: float, temperature: float) -> None:
@@ -146,5 +147,5 @@ class _ClippedWeights(TokenWeights):
 
     def of(self, logprobs: Array) -> Array:
         ratios = np.exp(logprobs.astype(np.float64) - self._old)
-        is_clipped = np.where(self._advantages > 0, ratios > 1 + CLIP, ratios < 1 - CLIP)
-        return np.where(is_clipped, 0.0, ratios * self._advantages)
+        weights: Array = np.minimum(ratios, RATIO_MAX) * self._advantages
+        return weights

@@ -152,9 +152,12 @@ def test_dpo(models: Models, form: str, by_trl: bool) -> None:
     assert abs(loss.item() - np.log(2)) > 0.01
 
 
-@pytest.mark.parametrize("by_trl", [False, pytest.param(True, marks=needs_trl)])
-def test_grpo_on_aged_rollouts(models: Models, by_trl: bool) -> None:
-    """Some replies are equal, a group has no signal, and some ratios are clipped."""
+@pytest.mark.parametrize(
+    ("is_aged", "by_trl"),
+    [(True, False), *(pytest.param(aged, True, marks=needs_trl) for aged in (False, True))],
+)
+def test_grpo(models: Models, is_aged: bool, by_trl: bool) -> None:
+    """Some replies are equal, and a group has no signal. Fresh ones have TRL's default loss."""
     groups: list[Group] = []
 
     class Recording(Grpo):
@@ -185,6 +188,7 @@ def test_grpo_on_aged_rollouts(models: Models, by_trl: bool) -> None:
             )
         )
         settings = {"num_generations": GROUP, "temperature": TEMPERATURE, "num_iterations": 2}
+        settings |= {"loss_type": "cispo", "epsilon_high": 2.0} if is_aged else {}
         trainer = models.trl(
             "GRPO", rows, {**settings, "per_device_train_batch_size": len(sampled)},
             reward_funcs=lambda **_: rewards, rollout_func=lambda *_: {**given, "logprobs": None},
@@ -193,14 +197,14 @@ def test_grpo_on_aged_rollouts(models: Models, by_trl: bool) -> None:
         models.model.train()
         inputs = trainer._generate_and_score_completions([r for r in rows for _ in range(GROUP)])
     old = logprobs().detach()
-    models.move(2)
-    ratios = (logprobs() - old).exp()
-    assert 0.1 < ((ratios - 1).abs() > 0.2).float().mean() < 0.9
+    models.move(5 if is_aged else 1)
+    ratios = (logprobs() - old).exp().detach()
+    assert (ratios.min() < 0.5 and ratios.max() > 2) == is_aged
     if by_trl:
         loss = trainer.compute_loss(models.model, inputs)
     else:
         table = torch.tensor(rewards).view(-1, GROUP)
         table = (table - table.mean(1, keepdim=True)) / (table.std(1, keepdim=True) + 1e-4)
         advantages = table.ravel().repeat_interleave(torch.tensor([len(r) for _, r in sampled]))
-        loss = -torch.minimum(ratios * advantages, ratios.clamp(0.8, 1.2) * advantages).mean()
+        loss = -(ratios.clamp(max=2) * advantages * logprobs()).mean()
     models.assert_same_gradients(batch, loss)
