@@ -28,7 +28,7 @@ async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
     digests = []
     for name in ("whole", "interrupted"):
         async with imported(tmp_path / name) as (swarm, base):
-            adapter = await base.adapter(2, lr=0.02, rounds=4)
+            adapter = await base.adapter(8, lr=0.005, rounds=4)
             if name == "interrupted":
                 slow_down(swarm["a"], 1.0)
                 run = asyncio.create_task(adapter.train(prompts(range(40)), **options))

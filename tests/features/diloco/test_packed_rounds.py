@@ -260,9 +260,9 @@ async def test_schedule_follows_the_batches_of_all_peers(
 ) -> None:
     rates, passes = Counter[float](), LocalTrainer.passes
 
-    def noted(self: LocalTrainer, micro_batches: Any, terms: Any) -> Any:
+    def noted(self: LocalTrainer, micro_batches: Any, terms: Any, *more: Any) -> Any:
         rates[terms.optimizer({"lr": 1.0}, 1)["lr"] / peers_factor(3)] += 1
-        return passes(self, micro_batches, terms)
+        return passes(self, micro_batches, terms, *more)
 
     monkeypatch.setattr(LocalTrainer, "passes", noted)
     async with FedSwarm(tmp_path, "abc") as swarm:
