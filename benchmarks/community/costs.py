@@ -260,7 +260,7 @@ class _SkippedTrainer:
         self._meter, self._seed, self._states, self._step = meter, graph.seed, states, step
         meter.owe_per_parameter("load")
 
-    def passes(self, micro_batches: Sequence[Mapping[str, Any]], terms: object) -> Iterator[int]:
+    def passes(self, micro_batches: Sequence[Mapping[str, Any]], *_: object) -> Iterator[int]:
         costs, positions = self._meter.costs, [each[POSITIONS] for each in micro_batches]
         samples = sum(each.size - np.count_nonzero(each) for each in positions)
         self._meter.owe(TRAINING, costs.step_s + samples * costs.sample_s)

@@ -587,8 +587,8 @@ def accusation_frame(rng: Random) -> bytes:
     """A signed accusation."""
     roll, good = rng.random(), rng.choice(ACCUSATIONS)
     if roll < 0.4:
-        return mutated(rng, (written(good.signed),))
-    message = gossip_pb2.Accusation.FromString(good.signed.payload)
+        return mutated(rng, (good.raw,))
+    message = gossip_pb2.Accusation.FromString(signed_of(good.raw).payload)
     payload = written(scrambled(rng, message)) if roll < 0.85 else mutated(rng, (written(message),))
     return written(rng.choice(MEMBERS).sign(keys.ACCUSATION, payload))
 
