@@ -65,7 +65,9 @@ def network(monkeypatch: pytest.MonkeyPatch) -> FakeNetwork:
     @contextmanager
     def connect(*where: Any) -> Iterator[Any]:
         session = SimpleNamespace(info=InfoReply)  # asked after an error
-        yield SimpleNamespace(network=lambda name: made, session=session, run=lambda done, _: done)
+        yield SimpleNamespace(
+            network=lambda name: made, session=session, run=lambda done, timeout_s: done
+        )
 
     monkeypatch.setattr(options, "connect", connect)
     return made

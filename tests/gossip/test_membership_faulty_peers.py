@@ -44,6 +44,7 @@ from p2pnet.gossip.statements import (
     open_member_record,
     raw_of,
 )
+from p2pnet.v1 import gossip_pb2
 
 NOW = 50.0
 CONFIG = GossipConfig(observers=4, quorum=2)
@@ -481,7 +482,7 @@ def test_client_sends_no_statements() -> None:
     effects = node.handle(SyncWith(keypair(2).peer_id), NOW)
     send = next(e for e in effects if isinstance(e, Send))
     asked = read_message(send.message)
-    assert asked.client
+    assert gossip_pb2.GossipMessage.FromString(send.message).client
     assert asked.member_records == ()
     answer = write_message(
         Kinds.KIND_SYNC_REPLY, Versions(), member_records=[member_record(n).raw for n in (2, 3)]

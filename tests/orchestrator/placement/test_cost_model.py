@@ -19,6 +19,7 @@ from p2pnet.orchestrator.placement.cost_model import (
     UNMEASURED_BYTES_PER_S,
     VNODE_NS,
     Distances,
+    Forecast,
     HostView,
     gradient_bytes,
     predict,
@@ -111,10 +112,8 @@ def test_slowest_and_busiest_hosts_are_identified() -> None:
     assert (busy.slowest_host, busy.busiest_host) == ("b", "b")
     assert busy.step_s == pytest.approx(4 * VNODE_S + 9 * OTHERS_S + 2 * EDGE_S, rel=1e-2)
     # This network's own VNodes do not count as other load.
-    ours = predict(
-        GRAPH, [host("a"), host("b", vnodes=9)], where, batch_size=1,
-        current=dict.fromkeys(["in", "left", "right"], "b"),
-    )  # fmt: skip
+    hosts, current = [host("a"), host("b", vnodes=9)], dict.fromkeys(["in", "left", "right"], "b")
+    ours = Forecast(GRAPH, hosts, batch_size=1, current=current).step(where)
     assert ours.step_s == pytest.approx(4 * VNODE_S + 6 * OTHERS_S + 2 * EDGE_S, rel=1e-2)
 
 
