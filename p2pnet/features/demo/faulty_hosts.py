@@ -19,6 +19,8 @@ OUTPUTS, RETURNED, HELD = "outputs", "returned gradients", "held gradients"
 Fault = Callable[[], tuple[str, int]]  # returns the corruption's name (or "") and its first step
 _HONEST: Fault = lambda: ("", 0)  # noqa: E731
 
+_SMALL = 0x38  # as every byte of a block, it gives values of 0.002
+
 
 class FaultyRunner(StageRunner):
     """A stage runner that makes its results 1 % larger on command."""
@@ -91,5 +93,7 @@ def reversed_update(update: bytes) -> bytes:
         if f"/{PARAM}" in name:
             # A block begins with its scale.
             is_value = np.arange(packed.size) % (4 + INT8_BLOCK) >= 4
-            found[name] = np.where(is_value, -packed, packed)
+            # An update of zeros, as GRPO gives without a signal, would stay true.
+            false = np.where(is_value, -packed, packed)
+            found[name] = false if packed[is_value].any() else np.full_like(packed, _SMALL)
     return encode_state(found, step)

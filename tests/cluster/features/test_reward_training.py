@@ -1,6 +1,6 @@
 """Objectives on real nodes: DPO on one, and the guide to GRPO in a community with a cheater.
 
-The real model takes about ten CPU-minutes per seed: `pytest -s FILE -k smol`.
+With the real model: `pytest -s FILE -k smol`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ import pytest
 from manual import ROOT, commands
 from objective_jobs import pairs, write_model
 from record_samples import written
-from swarm import CLI_S, Node, Swarm, preloaded_fork_server, run
+from swarm import CLI_S, Node, Swarm, preloaded_fork_server, run, until
 
 from benchmarks.peers import llama_cpp
 from p2pnet.features.language.checkpoints import hub
 from p2pnet.features.language.objectives.rewards import parse_reward
 
 SMOL, GAIN, COMMAND_S = "HuggingFaceTB/SmolLM2-135M-Instruct", 0.25, 3600.0
+CHEATER_S = 600.0
 REWARD = "choice:red,blue,green,yellow,black,white"
 IN_FOLDER = "import os, runpy, sys; os.chdir(sys.argv.pop(1)); runpy.{}, run_name='__main__')"
 
@@ -54,10 +55,16 @@ def follow_guide(folder: Path, seed: int, words: dict[str, str]) -> tuple[float,
         p2pnet(founder, *importing)
         first = p2pnet(founder, *before)["reward"]
         p2pnet(founder, *training, "--seed", str(seed))
-        found = swarm.cli("quarantine", "list", "brief", "--json", node=founder).json
-        assert [row["peer_id"] for row in found] == [cheater.peer_id]
         last = p2pnet(founder, *after)["reward"]
         p2pnet(member, *exporting)
+
+        def quarantined() -> list[str]:
+            found = swarm.cli("quarantine", "list", "brief", "--json", node=founder).json
+            return [row["peer_id"] for row in found]
+
+        if not quarantined():  # in so short a job, the cheater may have only verified
+            p2pnet(founder, *training, "--again", "--epochs", "1000", "--detach")
+        assert until(quarantined, CHEATER_S, "the cheater trains") == [cheater.peer_id]
     return first, last
 
 
