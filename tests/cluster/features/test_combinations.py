@@ -331,8 +331,8 @@ def create(case: Case, folder: Path, model: str, check: str) -> None:
     rounds = 2 * (case.mode == "rounds")
     if model != "from-scratch":
         base = case.swarm.nodes[0].client.network(model)
-        # On the corpus, the loss jumps above its start now and then at the higher rate.
-        lr = 0.01 if case.data.train.startswith("text:") else 0.03
+        # In rounds and on the corpus, the higher rate now and then ends above the first loss.
+        lr = 0.01 if rounds or case.data.train.startswith("text:") else 0.03
         base.adapter(4, lr=lr, name=case.name, rounds=rounds, check=check)
         return
     flags = ["--rounds", str(rounds)] * bool(rounds) + ["--check", check] * bool(check)
