@@ -68,14 +68,15 @@ def follow_guide(folder: Path, seed: int, words: dict[str, str]) -> tuple[float,
     return first, last
 
 
-def reward_in_llama_cpp(folder: Path, reward: str) -> float:
+def reward_in_llama_cpp(folder: Path, reward: str, tokens: int = 2) -> float:
     """The mean reward of the exported file's greedy replies."""
     rows = [json.loads(line) for line in (folder / "held_out.jsonl").read_text().splitlines()]
     score, opener, earned = parse_reward(reward), build_opener(ProxyHandler({})), 0.0
     with llama_cpp._server(str(folder / "brief.gguf"), "--threads", "1", "--log-disable") as port:
         for row in rows:
             messages = [{"role": "user", "content": row["prompt"]}]
-            body = json.dumps({"messages": messages, "max_tokens": 2, "temperature": 0}).encode()
+            request = {"messages": messages, "max_tokens": tokens, "temperature": 0}
+            body = json.dumps(request).encode()
             with opener.open(f"http://127.0.0.1:{port}/v1/chat/completions", body, 120) as reply:
                 text = json.load(reply)["choices"][0]["message"]["content"]
             earned += score(text, row["answer"])
@@ -87,12 +88,13 @@ def test_a_tiny_model_learns_to_begin_with_a_digit(tmp_path: Path) -> None:
     """Its weights are random, so it could not learn colors so soon."""
     reward = "pattern:^[0-9]"
     words = {SMOL: str(write_model(tmp_path / "model")), REWARD: reward}
-    words |= {"r=8,lr=0.0005,rounds=4": "r=8,lr=0.005,rounds=4"}
+    words |= {"r=8,lr=0.0005,rounds=4": "r=8,lr=0.0025,rounds=4"}  # twice that may overshoot
     words |= {"held_out.jsonl": "held_out.jsonl[:16]"}
     before, after = follow_guide(tmp_path, 0, words)
     assert after >= before + GAIN
     if shutil.which(llama_cpp.SERVER):
-        assert reward_in_llama_cpp(tmp_path, reward) >= before + GAIN
+        # The second token may be half a character, on which llama.cpp's server fails.
+        assert reward_in_llama_cpp(tmp_path, reward, tokens=1) >= before + GAIN
 
 
 @pytest.mark.more
