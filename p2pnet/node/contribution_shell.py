@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from functools import cached_property
 
 from p2pnet.base.driver import Driver, TaskSet, loop_time
-from p2pnet.errors import ResourceError
 from p2pnet.gossip.gossip_events import Member
-from p2pnet.net import identity
 from p2pnet.node.context import NodeContext
 from p2pnet.node.contribution import (
     Broken,
@@ -27,15 +22,12 @@ from p2pnet.node.contribution import (
 )
 from p2pnet.node.roles import Drainer, Roles
 from p2pnet.node.system_load import MachineMonitor, substitutes
-from p2pnet.records.member_keys import sign_node
 from p2pnet.v1.control_pb2 import FiguresReply
 
 POLL_EVERY_S = 5.0
 # How long VNodes may keep computing while they are moved. After `p2pnet pause` the machine's owner
 # gets the CPU back within a second.
 LOAD_PATIENCE_S, PATIENCE_AT_ONCE_S = 10.0, 0.8
-
-logger = logging.getLogger(__name__)
 
 
 class ContributionShell:
@@ -99,31 +91,13 @@ class ContributionShell:
         self._driver.feed(TrafficLimit(why))
 
     def advertise_usage(self) -> None:
-        """Puts the roles' usage and the node's community into the member record. Runs on trio."""
-        record, policy = self._node.record, self._node.policy()
-        capabilities = replace(
-            record.capabilities,
-            community=policy.community_id,
-            charter_version=policy.charter.version if policy.charter else 0,
-            user=self._user if policy.community_id else b"",
-        )
+        """Puts the roles' usage into the member record. Runs on trio."""
+        record = self._node.record
+        capabilities = record.capabilities
         for role in self._roles:
             capabilities = role.advertise(capabilities)
         if capabilities != record.capabilities:
             record.change(capabilities)
-
-    @cached_property
-    def _user(self) -> bytes:
-        """Shows the user's key, so that governors can add it by this machine's name."""
-        node = self._node
-        if node.config.client:
-            return b""
-        try:
-            user = identity.load_or_create(node.directory / "owner")
-        except ResourceError as error:
-            logger.warning("other members cannot see your key as a governor: %s", error)
-            return b""
-        return sign_node(user, node.keypair.peer_id)
 
     def _substitutes(self) -> Sequence[Member]:
         node = self._node

@@ -184,6 +184,7 @@ class PNode:
     async def start(self, nursery: trio.Nursery) -> None:
         """Starts all background tasks, and returns once peers and the user can use the node."""
         node, member = self._node, not self._config.client
+        self._community.advertise()
         await nursery.start(node.gossip.run)
         if member:
             await node.discovery.restore(nursery)
@@ -285,6 +286,7 @@ class PNode:
                 self._connectivity.stop_relaying(why)
                 node.bridge.thread.start_soon(self._contribution.limit_traffic, why)
             self._contribution.advertise_usage()
+            self._community.advertise()
             self._community.report()
 
     def _addrs_changed(self, before: Sequence[str]) -> None:

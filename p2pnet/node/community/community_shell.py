@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
+from functools import cached_property
 
 import trio
 
 from p2pnet.bootstrap.link import parse_link
-from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.errors import ResourceError, UnreachableError, UsageError
+from p2pnet.net import identity
 from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.node_config import NO_STATE_URL, NodeListener
 from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import LocalOrchestrator, Roles, Services
+from p2pnet.records.member_keys import sign_node
 from p2pnet.records.policy import OpenSwarm
 from p2pnet.v1.control_pb2 import CreateCommunityReply, CreateCommunityRequest
 from p2pnet.v1.records_pb2 import ServiceManifest
@@ -70,12 +74,40 @@ class CommunityShell:
                 await self._node.policy_source.run()
                 await trio.sleep_forever()
 
+    def advertise(self) -> None:
+        """Puts the node's community into its member record.
+
+        Peers take a node without one for a host of an open swarm, so even the first record has it.
+        """
+        record, policy = self._node.record, self._node.policy()
+        capabilities = replace(
+            record.capabilities,
+            community=policy.community_id,
+            charter_version=policy.charter.version if policy.charter else 0,
+            user=self._user if policy.community_id else b"",
+        )
+        if capabilities != record.capabilities:
+            record.change(capabilities)
+
     def report(self) -> None:
         """Tells the listener when the charter has first been found."""
         policy = self._node.policy()
         if self._is_running and policy.charter and policy.community_id != self._reported:
             self._reported = policy.community_id
             self._listener.charter_found(policy.community_id)
+
+    @cached_property
+    def _user(self) -> bytes:
+        """Shows the user's key, so that governors can add it by this machine's name."""
+        node = self._node
+        if node.config.client:
+            return b""
+        try:
+            user = identity.load_or_create(node.directory / "owner")
+        except ResourceError as error:
+            logger.warning("other members cannot see your key as a governor: %s", error)
+            return b""
+        return sign_node(user, node.keypair.peer_id)
 
     async def _create_community(
         self, request: CreateCommunityRequest, caller: Caller
@@ -97,6 +129,7 @@ class CommunityShell:
             await node.dht.lists.save()  # first, since a member cannot work without the charter
             self._listener.community_founded(link)
             node.policy_source, node.link = source, link
+            self.advertise()
             node.discovery.leave_lan()
             self._policy_scope.cancel()
         try:
