@@ -34,7 +34,7 @@ def test_only_a_trusted_nodes_answer_to_this_challenge_counts() -> None:
 def test_an_address_that_was_dialled_for_a_caller_proves_no_group(far_host: str) -> None:
     with passed_on(LOCAL, far_host):
         assert group_of_caller("ann", observed_group(LOCAL)) == INDIRECT
-    assert group_of_caller("ann", observed_group(LOCAL)) == "ann"
+    assert group_of_caller("ann", observed_group("/ip4/127.0.0.1/tcp/5001")) == "ann"
 
 
 def test_callers_from_one_private_address_share_a_group() -> None:
