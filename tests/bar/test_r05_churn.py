@@ -1,6 +1,6 @@
 """R5, lookups: live nodes are found under churn.
 
-Short form: 30 nodes, half of them with sessions of 40 s, for 40 s. Full form: 200 nodes, 20 % with
+Short form: 50 nodes, half of them with sessions of 40 s, for 40 s. Full form: 200 nodes, 20 % with
 sessions of 10 min, for 2 h. Both run again with 70 % of the nodes behind NAT.
 """
 
@@ -18,6 +18,7 @@ from p2pnet.features.sim.scenarios.churn import SCENARIO
 Figure = Callable[[str], None]
 
 SEED = 7
+NODES = 50  # with fewer, a routing table starts with every peer, and a lookup needs no search
 AT_HOME = {"homes": 0.7}
 SHORT = {"duration_s": 40.0, "session_s": 40.0, "off_s": 15.0, "churning": 0.5}
 AS_WRITTEN = {"duration_s": 7200.0, "session_s": 600.0, "off_s": 60.0, "churning": 0.2}
@@ -30,7 +31,7 @@ def lookups_found(report: Report) -> float:
 
 @pytest.mark.more
 def test_r05(scale: Any, figure: Figure) -> None:
-    nodes, options = (200, AS_WRITTEN) if scale.as_written else (30, SHORT)
+    nodes, options = (200, AS_WRITTEN) if scale.as_written else (NODES, SHORT)
     report = SCENARIO.play(nodes, SEED, options)
     figure(report.text())
     assert report.figures["lookups of a peer"]
@@ -44,7 +45,7 @@ def test_r05_mutant_that_never_learns_new_neighbors(
     """A routing table that admits no new peers soon contains only dead ones."""
     monkeypatch.setattr("p2pnet.dht.kademlia.Kademlia.wants", lambda self, peer_id: False)
     monkeypatch.setattr(LocalState, "hints", lambda self, peers, now: [])
-    report = SCENARIO.play(30, SEED, {**SHORT, **where})
+    report = SCENARIO.play(NODES, SEED, {**SHORT, **where})
     figure(report.text())
     assert lookups_found(report) < 0.99
 
