@@ -6,7 +6,7 @@ import copy
 import csv
 import math
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
 from pathlib import Path
@@ -329,12 +329,19 @@ class CommonOptions:
     @contextmanager
     def connect(self) -> Iterator[Client]:
         """Opens a client, for use in a `with` statement."""
-        with connect(self) as client, advising_restart(client):
+        from p2pnet.api.blocking import Client
+
+        client = Client(self.bootstrap, data_dir=self.data_dir, kad_protocol=self.kad_protocol)
+        with client, advising_restart(client):
             yield client
+
+    def query(self) -> AbstractContextManager[QueryClient]:
+        """Like `connect`, for commands that handle no tensors."""
+        return query(self.data_dir, self.bootstrap, self.kad_protocol)
 
     def ask(self, question: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
         """Connects like `query`, and returns the result of `question(session, *args)`."""
-        with query(self.data_dir, self.bootstrap, self.kad_protocol) as client:
+        with self.query() as client:
             return client.run(question(client.session, *args))
 
     def print(self, value: Any, text: str | Iterable[str], none: str = "") -> None:
@@ -355,13 +362,6 @@ def advising_restart(client: Client | QueryClient) -> Iterator[None]:
             if why := why_restart(client.run(client.session.info(), timeout_s=2.0)):
                 error.args = (f"{error}; {why}: {RESTART}",)
         raise
-
-
-def connect(common: CommonOptions) -> Client:
-    """Opens a client, for use in a `with` statement."""
-    from p2pnet.api.blocking import Client
-
-    return Client(common.bootstrap, data_dir=common.data_dir, kad_protocol=common.kad_protocol)
 
 
 @contextmanager

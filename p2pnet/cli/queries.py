@@ -119,7 +119,7 @@ def whereis(name: str, common: CommonOptions) -> None:
     from p2pnet.client.inspection.describe import where_json
 
     name, _, vnode = name.partition("/")
-    with query(common.data_dir, common.bootstrap, common.kad_protocol) as client:
+    with common.query() as client:
         network = client.run(client.session.find(name))
         found = client.run(client.session.where_is(network, (vnode,) if vnode else ()))
     rows = [where_json(row) for row in found]

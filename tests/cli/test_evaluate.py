@@ -42,7 +42,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> None:
     def connect(*_: object) -> Iterator[Answers]:
         yield Answers()
 
-    monkeypatch.setattr(options, "connect", connect)
+    monkeypatch.setattr(options.CommonOptions, "connect", connect)
 
 
 def run(*words: str) -> Result:

@@ -21,7 +21,6 @@ from p2pnet.cli import options
 from p2pnet.cli.infer import infer
 from p2pnet.client.inference.batched import Chunk, Missing
 from p2pnet.errors import UnreachableError, UsageError
-from p2pnet.v1.control_pb2 import InfoReply
 
 
 class FakeNetwork:
@@ -64,12 +63,9 @@ def network(monkeypatch: pytest.MonkeyPatch) -> FakeNetwork:
 
     @contextmanager
     def connect(*where: Any) -> Iterator[Any]:
-        session = SimpleNamespace(info=InfoReply)  # asked after an error
-        yield SimpleNamespace(
-            network=lambda name: made, session=session, run=lambda done, timeout_s: done
-        )
+        yield SimpleNamespace(network=lambda name: made)
 
-    monkeypatch.setattr(options, "connect", connect)
+    monkeypatch.setattr(options.CommonOptions, "connect", connect)
     return made
 
 

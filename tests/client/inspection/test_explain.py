@@ -245,7 +245,7 @@ def test_text_output_is_a_table(of: str, monkeypatch: pytest.MonkeyPatch) -> Non
     log = a_takeover(state_url="file:///x")
     log.history.add(log.proposal("robber", FIRST, reason="\x1b[31mmine"))
     module = importlib.import_module("p2pnet.cli.explain")  # the package's attribute is the command
-    monkeypatch.setattr(options, "connect", lambda common: Client(FakeSession(log)))
+    monkeypatch.setattr(options.CommonOptions, "connect", lambda common: Client(FakeSession(log)))
     monkeypatch.setenv("COLUMNS", "200")
     done = CliRunner().invoke(module.explain, [of], catch_exceptions=False)
     assert done.exit_code == 0

@@ -123,7 +123,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeSession:
     session = FakeSession()
     command = importlib.import_module("p2pnet.cli.events")
     monkeypatch.setattr(command, "query", lambda data_dir: session)
-    monkeypatch.setattr(options, "connect", lambda common: session)
+    monkeypatch.setattr(options.CommonOptions, "connect", lambda common: session)
     bus = session.bus
     bus.emit("claimed", network="digits", network_id=ID, epoch=1, slot=1, reason="submitted")
     bus.emit("allocated", network="digits", network_id=ID, epoch=1, vnodes=["fc1"], peer=A)

@@ -29,7 +29,7 @@ class FakeNetwork:
 def network(monkeypatch: pytest.MonkeyPatch) -> FakeNetwork:
     fake = FakeNetwork()
     client = SimpleNamespace(network=lambda name: fake)
-    monkeypatch.setattr(options, "connect", lambda *where: nullcontext(client))
+    monkeypatch.setattr(options.CommonOptions, "connect", lambda *where: nullcontext(client))
     return fake
 
 

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from p2pnet.cli.options import AnyPath, CommonOptions, Parsed, client_options, query
+from p2pnet.cli.options import AnyPath, CommonOptions, Parsed, client_options
 from p2pnet.errors import ResourceError, UsageError
 
 logger = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ def page(
 
     file = output.expanduser().absolute() / PAGE_FILE
     check_replaceable(file)
-    with query(common.data_dir, common.bootstrap, common.kad_protocol) as client:
+    with common.query() as client:
         view = client.run(snapshot(client.session, dnsaddr), 2 * READ_VIEW_S)
     html = render(view, wall_ms(), about=about, source=source or "")
     try:

@@ -125,7 +125,7 @@ def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
     from p2pnet.records.service import OWNERS_MAX, REVOKED, make_payload, parse_public_key, sign
     from p2pnet.v1.records_pb2 import SignedService
 
-    with query(common.data_dir, common.bootstrap, common.kad_protocol) as client:
+    with common.query() as client:
         community = client.run(client.session.community())
         authority, governed = _signer(file, common.data_dir, community)
         host = _find_host(client, peer_id, governed.governors if governed else (authority.peer_id,))
