@@ -16,7 +16,7 @@ from p2pnet.errors import UsageError
 
 T = TypeVar("T")
 
-#: What the core takes from features, as "module:attribute".
+#: What the core takes from features, as "module:attribute" or "module".
 HOOKS: Mapping[str, str] = {
     # Nodes, and the commands `join`, `status`, `doctor` and `purge`.
     "bootstrap lookup": "p2pnet.features.hivemind.bootstrap:look_up",
@@ -39,7 +39,7 @@ HOOKS: Mapping[str, str] = {
     # Clients.
     "audit": "p2pnet.features.verification.audit:audit",
     "rounds": "p2pnet.features.diloco.client_strategy:DilocoStrategy",
-    "language data": "p2pnet.features.language.training_data:TokenizedData",
+    "language data": "p2pnet.features.language.training_data",
     "objective terms": "p2pnet.features.language.objectives.terms:objective_terms",
     "objective check": "p2pnet.features.language.objectives.terms:check_network",
     "objective reference": "p2pnet.features.language.objectives.validation:score_reference",

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import Any, TypeGuard, cast
 
 import numpy as np
 
@@ -290,7 +290,7 @@ class TrainingData:
     async def _stored(
         self, session: Session, graph: CompiledGraph
     ) -> tuple[OpenDataset, list[str]]:
-        """Looks up the dataset and its holders. Raises as `LanguageData.check_stored`."""
+        """Looks up the dataset and its holders. Raises as `check_stored`."""
         dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
         if holds_tokens(dataset.about):
             info = token_info(dataset.about)
@@ -571,7 +571,7 @@ def _raw(named: Reference, *, needs_labels: bool) -> Records | ImageFolder | Cor
         raise UsageError(f"{named.place} is not a table: leave out --label and --columns")
     if named.choice != ALL_COLUMNS or not wiring.has("language data"):
         return None
-    return language_data().open_records(named)
+    return cast("Records | None", language_data().open_records(named))
 
 
 def _network_needed_error(ref: str) -> UsageError:

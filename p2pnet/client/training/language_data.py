@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from p2pnet import wiring
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
-from p2pnet.data.corpus_files import Corpus
-from p2pnet.data.fitting import check_tokens
-from p2pnet.data.references import Reference
-from p2pnet.data.token_samples import TokenSamples
-from p2pnet.data.token_shards import TokenInfo
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.hops.tensors import Array
 from p2pnet.platforms.paths import has_separator
-from p2pnet.records.datasets import OpenDataset
 from p2pnet.v1 import log_pb2
 
 Fields = list[tuple[str, str]]
@@ -48,59 +41,9 @@ class Records(ABC):
         """Returns the number of records, and everything that a model would read of some of them."""
 
 
-class LanguageData(ABC):
-    """Reads the data that needs a model's own tokenizer. The language feature implements it."""
-
-    @abstractmethod
-    def open_records(self, named: Reference) -> Records | None:
-        """Opens the records in a file, folder, pattern, URL or split; None if it has other data."""
-
-    @abstractmethod
-    def program_records(self, records: Iterable[Any]) -> Records | None:
-        """Opens a list of records or a Hugging Face dataset; None if it has other data."""
-
-    @abstractmethod
-    async def fetch_records(
-        self, session: Session, dataset: OpenDataset, holders: Sequence[str]
-    ) -> Records:
-        """Downloads a dataset that `holds_records`."""
-
-    @abstractmethod
-    async def tokenize(self, session: Session, graph: CompiledGraph, text: Array) -> Array:
-        """Converts the UTF-8 bytes of a text to the network's tokens."""
-
-    @abstractmethod
-    async def tokenize_corpus(
-        self, session: Session, graph: CompiledGraph, corpus: Corpus, max_length: int
-    ) -> TokenSamples:
-        """Cuts documents into samples of up to `max_length` tokens, or finds them in the cache."""
-
-    @abstractmethod
-    async def vocabulary_id(self, session: Session, graph: CompiledGraph) -> str:
-        """Identifies what the network's tokens mean."""
-
-    async def check_stored(
-        self, session: Session, graph: CompiledGraph, name: str, info: TokenInfo, objective: str
-    ) -> None:
-        """Raises UsageError unless a network can take the tokens of the stored dataset `name`."""
-        tokenizer, _, made_for = info.tokenizer.partition("_")
-        if made_for != objective:
-            raise UsageError(
-                f"{name} was tokenized for {made_for or 'next-token prediction'}, not for "
-                f"{objective or 'next-token prediction'}: name its source instead"
-            )
-        if tokenizer != await self.vocabulary_id(session, graph):
-            raise UsageError(
-                f"{name} was made by another tokenizer than that of {graph.name}: register its "
-                f"source again, with --model {graph.name}"
-            )
-        check_tokens(graph, info.totals.longest, info.top)
-
-
-def language_data() -> LanguageData:
-    """Raises UsageError if the language feature is not installed."""
-    data: LanguageData = wiring.load("language data")()
-    return data
+def language_data() -> Any:
+    """The language feature's module `training_data`. Raises UsageError if it is not installed."""
+    return wiring.load("language data")
 
 
 def is_checkpoint(model: str) -> bool:

@@ -12,26 +12,17 @@ import numpy as np
 
 from p2pnet.base.text import counted
 from p2pnet.client.session import Session
-from p2pnet.client.training.language_data import Fields, LanguageData, Records
+from p2pnet.client.training.language_data import Fields, Records
 from p2pnet.data.arrays import Samples
 from p2pnet.data.corpus_files import Corpus
-from p2pnet.data.fitting import sequence_length
+from p2pnet.data.fitting import check_tokens, sequence_length
 from p2pnet.data.references import Reference
 from p2pnet.data.token_samples import TokenSamples
+from p2pnet.data.token_shards import TokenInfo
+from p2pnet.errors import UsageError
+from p2pnet.features.language.data import samples, sources
 from p2pnet.features.language.data.records import fields_of
-from p2pnet.features.language.data.samples import (
-    Rules,
-    check_not_empty,
-    tokenize,
-    tokenize_corpus,
-    window_arrays,
-)
-from p2pnet.features.language.data.sources import (
-    RecordSource,
-    fetch_records,
-    open_records,
-    program_records,
-)
+from p2pnet.features.language.data.samples import Rules, check_not_empty, window_arrays
 from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -44,7 +35,7 @@ _CHUNK_CHARS = 1 << 20
 
 
 class _Records(Records):
-    def __init__(self, source: RecordSource) -> None:
+    def __init__(self, source: sources.RecordSource) -> None:
         self.source = source
 
     async def samples(
@@ -56,7 +47,7 @@ class _Records(Records):
         if rules.windows:
             x, y, lines = await asyncio.to_thread(window_arrays, source, rules)
         else:
-            found = await tokenize(source, rules, session.token_cache)
+            found = await samples.tokenize(source, rules, session.token_cache)
             check_not_empty(source.name, len(found.samples), found.remarks)
             x, y, lines = found.samples.x, found.samples.y, found.summary(source.name)
             if objective.reward:  # its targets are the answers' bytes
@@ -76,38 +67,62 @@ class _Records(Records):
         return total, shown
 
 
-class TokenizedData(LanguageData):
-    """Uses the tokenizer that was imported with the model."""
+def open_records(named: Reference) -> Records | None:
+    """Opens the records in a file, folder, pattern, URL or split; None if it has other data."""
+    source = sources.open_records(named)
+    return None if source is None else _Records(source)
 
-    def open_records(self, named: Reference) -> Records | None:
-        source = open_records(named)
-        return None if source is None else _Records(source)
 
-    def program_records(self, records: Iterable[Any]) -> Records | None:
-        source = program_records(records)
-        return None if source is None else _Records(source)
+def program_records(records: Iterable[Any]) -> Records | None:
+    """Opens a list of records or a Hugging Face dataset; None if it has other data."""
+    source = sources.program_records(records)
+    return None if source is None else _Records(source)
 
-    async def fetch_records(
-        self, session: Session, dataset: OpenDataset, holders: Sequence[str]
-    ) -> Records:
-        return _Records(await fetch_records(session, dataset, holders))
 
-    async def tokenize(self, session: Session, graph: CompiledGraph, text: Array) -> Array:
-        tokenizer = await tokenizer_of(session, graph)
+async def fetch_records(session: Session, dataset: OpenDataset, holders: Sequence[str]) -> Records:
+    """Downloads a dataset that `holds_records`."""
+    return _Records(await sources.fetch_records(session, dataset, holders))
 
-        def encode() -> Array:
-            chars = text.tobytes().decode("utf-8", "replace")
-            chunks = (chars[at : at + _CHUNK_CHARS] for at in range(0, len(chars), _CHUNK_CHARS))
-            return np.concatenate([np.array(tokenizer.encode(chunk), np.int64) for chunk in chunks])
 
-        return await asyncio.to_thread(encode)
+async def tokenize(session: Session, graph: CompiledGraph, text: Array) -> Array:
+    """Converts the UTF-8 bytes of a text to the network's tokens."""
+    tokenizer = await tokenizer_of(session, graph)
 
-    async def tokenize_corpus(
-        self, session: Session, graph: CompiledGraph, corpus: Corpus, max_length: int
-    ) -> TokenSamples:
-        tokenizer = await tokenizer_of(session, graph)
-        return await tokenize_corpus(corpus, tokenizer, max_length, session.token_cache)
+    def encode() -> Array:
+        chars = text.tobytes().decode("utf-8", "replace")
+        chunks = (chars[at : at + _CHUNK_CHARS] for at in range(0, len(chars), _CHUNK_CHARS))
+        return np.concatenate([np.array(tokenizer.encode(chunk), np.int64) for chunk in chunks])
 
-    async def vocabulary_id(self, session: Session, graph: CompiledGraph) -> str:
-        tokenizer = await tokenizer_of(session, graph)
-        return await asyncio.to_thread(lambda: tokenizer.vocabulary_id)
+    return await asyncio.to_thread(encode)
+
+
+async def tokenize_corpus(
+    session: Session, graph: CompiledGraph, corpus: Corpus, max_length: int
+) -> TokenSamples:
+    """Cuts documents into samples of up to `max_length` tokens, or finds them in the cache."""
+    tokenizer = await tokenizer_of(session, graph)
+    return await samples.tokenize_corpus(corpus, tokenizer, max_length, session.token_cache)
+
+
+async def vocabulary_id(session: Session, graph: CompiledGraph) -> str:
+    """Identifies what the network's tokens mean."""
+    tokenizer = await tokenizer_of(session, graph)
+    return await asyncio.to_thread(lambda: tokenizer.vocabulary_id)
+
+
+async def check_stored(
+    session: Session, graph: CompiledGraph, name: str, info: TokenInfo, objective: str
+) -> None:
+    """Raises UsageError unless a network can take the tokens of the stored dataset `name`."""
+    tokenizer, _, made_for = info.tokenizer.partition("_")
+    if made_for != objective:
+        raise UsageError(
+            f"{name} was tokenized for {made_for or 'next-token prediction'}, not for "
+            f"{objective or 'next-token prediction'}: name its source instead"
+        )
+    if tokenizer != await vocabulary_id(session, graph):
+        raise UsageError(
+            f"{name} was made by another tokenizer than that of {graph.name}: register its "
+            f"source again, with --model {graph.name}"
+        )
+    check_tokens(graph, info.totals.longest, info.top)
