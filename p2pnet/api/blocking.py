@@ -22,7 +22,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, Future
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import update_wrapper, wraps
@@ -104,31 +104,21 @@ class Portal:
 
     async def call(self, function: Callable[[Unpack[Ts]], T], *args: *Ts) -> T:
         """From the event loop, runs `function(*args)` in the caller's thread."""
-        loop = asyncio.get_running_loop()
-        result: asyncio.Future[T] = loop.create_future()
-
-        def settle(value: T | None, error: Exception | None) -> None:
-            if result.done():
-                return  # cancelled
-            if error is not None:
-                result.set_exception(error)
-            else:
-                result.set_result(value)  # type: ignore[arg-type]
+        result: Future[T] = Future()
+        result.set_running_or_notify_cancel()  # so that it accepts a result that nobody awaits
 
         def work() -> None:
-            value: T | None = None
-            problem: Exception | None = None
             try:
-                value = function(*args)
-            except StopIteration as error:  # which a Future refuses; wrapped as in PEP 479
+                result.set_result(function(*args))
+            except StopIteration as error:  # which asyncio refuses; wrapped as in PEP 479
                 problem = RuntimeError("a callback raised StopIteration")
                 problem.__cause__ = error
+                result.set_exception(problem)
             except Exception as error:
-                problem = error
-            loop.call_soon_threadsafe(settle, value, problem)
+                result.set_exception(error)
 
         self._work.put(work)
-        return await result
+        return await asyncio.wrap_future(result)
 
     async def iterate(self, items: Callable[[], Iterable[T]]) -> AsyncIterator[T]:
         """Iterates over `items()` in the caller's thread."""
@@ -334,11 +324,7 @@ class Client:
 
     def start(self, coro: Coroutine[Any, Any, None]) -> None:
         """Starts a coroutine on the session's loop without waiting for it."""
-
-        async def begin() -> None:
-            await coro
-
-        self.thread.submit(begin)
+        self.thread.submit(lambda: coro)
 
 
 class Network:

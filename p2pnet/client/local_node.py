@@ -12,6 +12,7 @@ import random
 import tempfile
 import threading
 from collections.abc import Iterator
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -102,19 +103,16 @@ def _temporary_node(
     from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
     from p2pnet.node.pnode import run_node
 
-    ready = threading.Event()
-    found: list[NodeInfo] = []
-    failed: list[BaseException] = []
-    handle: list[tuple[trio.lowlevel.TrioToken, trio.Event]] = []
+    started: Future[NodeInfo] = Future()
+    token: Future[trio.lowlevel.TrioToken] = Future()
+    stop = trio.Event()
 
     class Ready(NodeListener):
         def ready(self, info: NodeInfo) -> None:
-            found.append(info)
-            ready.set()
+            started.set_result(info)
 
     async def main() -> None:
-        stop = trio.Event()
-        handle.append((trio.lowlevel.current_trio_token(), stop))
+        token.set_result(trio.lowlevel.current_trio_token())
         config = NodeConfig(
             data_dir=data_dir,
             listen=(),
@@ -128,25 +126,22 @@ def _temporary_node(
         try:
             trio.run(main)
         except BaseException as error:
-            failed.append(error)
-        finally:
-            ready.set()
+            if not started.done():
+                started.set_exception(root_of(error))
 
     thread = threading.Thread(target=run, name="p2pnet-client", daemon=True)
     thread.start()
     try:
         with waiting("a temporary node to join the swarm"):
-            ready.wait(START_TIMEOUT_S)
-        error = root_of(failed[0]) if failed else None
+            wait([started], START_TIMEOUT_S)
+        error = started.exception() if started.done() else f"not ready in {START_TIMEOUT_S:g} s"
         if link is not None and isinstance(error, UsageError | UnreachableError):
             raise error  # it says what is wrong with the link
-        if not found:
-            reason = str(error) if failed else f"not ready in {START_TIMEOUT_S:g} s"
-            raise LocalError(f"the client could not start: {reason}")
-        yield found[0].socket
+        if error is not None:
+            raise LocalError(f"the client could not start: {error}")
+        yield started.result().socket
     finally:
-        if handle and thread.is_alive():
-            token, stop = handle[0]
+        if token.done() and thread.is_alive():
             with suppress(trio.RunFinishedError):
-                trio.from_thread.run_sync(stop.set, trio_token=token)
+                trio.from_thread.run_sync(stop.set, trio_token=token.result())
             thread.join(JOIN_THREAD_S)
