@@ -6,18 +6,24 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import is_peer_id
 from p2pnet.client import datasets, names, ownership, tickets
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.inspection.describe import where_json
+from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.network_handle import Connected, NetworkHandle
-from p2pnet.client.session import NetworkInfo
+from p2pnet.client.networks import NetworkInfo, check_owner
 from p2pnet.client.training import commits
 from p2pnet.client.training.data_sources import Data, TrainingData
 from p2pnet.client.training.network_data import NetworkData
 from p2pnet.client.training.step_queue import QueuedBatch, StepQueue
 from p2pnet.data.token_samples import samples_of
+from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
+from p2pnet.log.tickets import new_ticket
+from p2pnet.records.access import TICKET_MS_MAX
 from p2pnet.v1 import orchestrator_pb2
 
 
@@ -133,7 +139,9 @@ class NetworkBase:
 
     async def learning_rate(self) -> float:
         """Returns the learning rate that a run last set, or the spec's. A schedule scales it."""
-        return await with_timeout(commits.rate(self._client.session, self.info, await self.graph()))
+        graph = await self.graph()
+        history = await with_timeout(history_of(self._client.session, self.info))
+        return commits.rate_of(history.terms, graph)
 
     async def commits(self) -> list[dict[str, Any]]:
         """Lists the commits that peers still keep, as `p2pnet revert --list --json` does."""
@@ -164,7 +172,13 @@ class NetworkBase:
             SpecError: `uses` has an unknown entry.
             UsageError: you are not the network's owner, or `peer_id` is invalid.
         """
-        signed = ownership.issue_ticket(self.info, self._client.owner(), peer_id, uses, for_s)
+        owner, now_ms = self._client.owner(), wall_ms()
+        check_owner(self.info, owner, "issue tickets")
+        if not 0 < for_s <= TICKET_MS_MAX // 1000:
+            raise UsageError(f"a ticket is for up to {TICKET_MS_MAX // 86_400_000} days")
+        _check_peer_id(peer_id)
+        until_ms = now_ms + round(for_s * 1000)
+        signed = new_ticket(owner, self.info.network_id, peer_id, uses, until_ms, now_ms)
         return tickets.as_text(signed)
 
     async def revoke_tickets(self, peer_id: str) -> None:
@@ -174,7 +188,9 @@ class NetworkBase:
             UsageError: you are not the network's owner, or `peer_id` is invalid.
         """
         session, owner = self._client.session, self._client.owner()
-        await with_timeout(ownership.revoke_tickets(session, self.info, owner, peer_id))
+        check_owner(self.info, owner, "revoke tickets")
+        _check_peer_id(peer_id)
+        await with_timeout(ownership.change_access(session, self.info, owner, {}, revoked=peer_id))
 
     async def revert(self, to: int | None = None) -> int:
         """Rolls the network back to an earlier commit, and returns that commit's step.
@@ -201,3 +217,8 @@ class NetworkBase:
         session, owner = self._client.session, self._client.owner()
         await with_timeout(ownership.cancel(session, self.info, owner, reason))
         await names.forget(session, self.info.network_id, owner)
+
+
+def _check_peer_id(text: str) -> None:
+    if not is_peer_id(text):
+        raise UsageError(f"{text[:80]!r} is not a peer id, as `p2pnet join` prints it")

@@ -1,4 +1,4 @@
-"""Operations for a network's owner: changing access, issuing tickets and cancelling."""
+"""Operations for a network's owner: changing access and cancelling."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import KeyPair, is_peer_id
+from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import ask_each
 from p2pnet.client.networks import NetworkInfo, access_of, check_owner
 from p2pnet.client.replicated_logs import QUERIED_MAX
@@ -17,9 +17,8 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.new_entries import new_access, new_cancellation
-from p2pnet.log.tickets import new_ticket
 from p2pnet.log.timings import APPEND_TIMEOUT_S
-from p2pnet.records.access import TICKET_MS_MAX, Access
+from p2pnet.records.access import Access
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 RECLAIM_TIMEOUT_S = 5.0
@@ -77,33 +76,6 @@ async def write_access(session: Session, network: NetworkInfo, terms: common_pb2
     """Writes signed access terms to a network's log. Raises like `Session.ask`."""
     request = orchestrator_pb2.AccessRequest(terms=terms)
     await session.ask(network, request, timeout_s=APPEND_TIMEOUT_S)
-
-
-def issue_ticket(
-    network: NetworkInfo, owner: KeyPair, peer_id: str, uses: Sequence[str], for_s: float
-) -> common_pb2.Signed:
-    """Signs a ticket; see `AsyncNetwork.ticket`."""
-    check_owner(network, owner, "issue tickets")
-    if not 0 < for_s <= TICKET_MS_MAX // 1000:
-        raise UsageError(f"a ticket is for up to {TICKET_MS_MAX // 86_400_000} days")
-    _check_peer_id(peer_id)
-    now_ms = wall_ms()
-    until_ms = now_ms + round(for_s * 1000)
-    return new_ticket(owner, network.network_id, peer_id, uses, until_ms, now_ms)
-
-
-async def revoke_tickets(
-    session: Session, network: NetworkInfo, owner: KeyPair, peer_id: str
-) -> None:
-    """Revokes a peer's tickets; see `AsyncNetwork.revoke_tickets`."""
-    check_owner(network, owner, "revoke tickets")
-    _check_peer_id(peer_id)
-    await change_access(session, network, owner, {}, revoked=peer_id)
-
-
-def _check_peer_id(text: str) -> None:
-    if not is_peer_id(text):
-        raise UsageError(f"{text[:80]!r} is not a peer id, as `p2pnet join` prints it")
 
 
 async def cancel(session: Session, network: NetworkInfo, owner: KeyPair, reason: str = "") -> None:

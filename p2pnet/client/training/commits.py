@@ -104,11 +104,6 @@ def rate_of(terms: TrainingTerms, graph: CompiledGraph) -> float:
     return float(terms.optimizer(graph.optimizer.config, 0)["lr"])
 
 
-async def rate(session: Session, network: NetworkInfo, graph: CompiledGraph) -> float:
-    """Returns the current base learning rate, before any schedule. Raises RemoteError."""
-    return rate_of((await history_of(session, network)).terms, graph)
-
-
 async def _terms_then(session: Session, network: NetworkInfo, step: int) -> TrainingTerms:
     """Returns the learning rate and schedule at the time of the last commit of that step."""
     terms = then = NO_TERMS
