@@ -6,6 +6,7 @@ docs/events.md describes the events and their fields.
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
@@ -95,7 +96,8 @@ def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> s
         template = "it has ended"
     if not template:
         return f"{event.replace('_', ' ')}: {fields_text(fields)}"
-    words = _FieldTexts({**fields, "who": who})
+    words = defaultdict[str, str](lambda: "?")  # for fields that an older version did not send
+    words |= {name: _listed(value) for name, value in {**fields, "who": who}.items()}
     if "peer_name" in fields:
         words["peer"] = f"{fields['peer_name']} {words['peer']}"
     if fields.get("vnodes") == []:  # the event lists only primaries
@@ -107,16 +109,6 @@ def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> s
         text = f"{text}: {value_text(reason)}"
     text = printable(text)
     return text if network or "peer_name" in fields else text[:1].upper() + text[1:]
-
-
-class _FieldTexts(dict[str, str]):
-    """An event's fields as text. Fields that an older version did not send become "?"."""
-
-    def __init__(self, fields: Mapping[str, Any]) -> None:
-        super().__init__({name: _listed(value) for name, value in fields.items()})
-
-    def __missing__(self, name: str) -> str:
-        return "?"
 
 
 def _listed(value: Any) -> str:

@@ -25,8 +25,7 @@ _FIELDS_MAX = 64
 CLOCK_READ = "clock_read"
 _STAMPED = ("event", "at", "wall_ms", "node")
 
-# Pairs of (cause, effect) among events of the same term.
-_CAUSES = (("claimed", "allocated"), ("claimed", "placed"))
+_EFFECTS = ("allocated", "placed")  # of the event `claimed` of the same term
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,23 +121,14 @@ def out_of_order(events: Sequence[NodeEvent]) -> list[str]:
     That happens only if a clock was so far off (hours) that others ignored it, or if a peer is
     faulty.
     """
-    found = []
-    causes: dict[tuple[str, str, str], NodeEvent] = {}
-    for event in events:
-        key = _key(event)
-        if any(event.event == cause for cause, _ in _CAUSES):
-            causes.setdefault((event.event, *key), event)
-    for event in events:
-        for cause, effect in _CAUSES:
-            if event.event != effect:
-                continue
-            before = causes.get((cause, *_key(event)))
-            if before is not None and before.at >= event.at:
-                found.append(
-                    f"{effect!r} of claim {event.fields.get('epoch')} on {event.node} "
-                    f"precedes {cause!r} on {before.node}"
-                )
-    return found
+    first_claims = {_key(event): event for event in reversed(events) if event.event == "claimed"}
+    return [
+        f"{event.event!r} of claim {event.fields.get('epoch')} on {event.node} "
+        f"precedes 'claimed' on {claim.node}"
+        for event in events
+        if event.event in _EFFECTS and (claim := first_claims.get(_key(event)))
+        if claim.at >= event.at
+    ]
 
 
 def _key(event: NodeEvent) -> tuple[str, str]:
@@ -148,12 +138,9 @@ def _key(event: NodeEvent) -> tuple[str, str]:
 
 def mentioned(events: Iterable[NodeEvent], peers: Sequence[str]) -> list[str]:
     """Returns those of `peers` that appear in the events."""
-    strings: dict[str, None] = {}
+    strings: set[str] = set()
     for event in events:
-        strings[event.node] = None
-        for value in event.fields.values():
-            for word in _strings(value):
-                strings[word] = None
+        strings.update([event.node], *map(_strings, event.fields.values()))
     return [peer for peer in peers if peer in strings]
 
 
