@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
 from google.protobuf.message import Message
@@ -65,6 +65,14 @@ class RetryBudget:
             self._is_logged = True
             logger.warning("waiting for %s, for up to %g s: %s", self._what, self._limit_s, why)
         await asyncio.sleep(retry_s)
+
+    async def retry(self, attempt: Callable[[], Awaitable[T]], caught: type[Exception]) -> T:
+        """Calls `attempt` until it no longer raises `caught`. Raises as `wait`."""
+        while True:
+            try:
+                return await attempt()
+            except caught as error:
+                await self.wait(error)
 
 
 async def online_trusted(connection: Connection, policy: Policy) -> list[str]:

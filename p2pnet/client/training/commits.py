@@ -80,12 +80,8 @@ async def revert(
         # Hosts that are still loading the earlier commit would miss the new rate.
         while (state := (await session.status(network)).state) not in ("ready", "training"):
             await patience.wait(UnreachableError(f"it is {state}"))
-        while True:
-            try:
-                await jobs.write(session, network, run)
-                break
-            except UsageError as error:  # a feeder has not noticed the revert yet
-                await patience.wait(error)
+        # This is refused until the feeder has noticed the revert.
+        await patience.retry(lambda: jobs.write(session, network, run), UsageError)
     return step
 
 

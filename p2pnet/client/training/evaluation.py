@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, closing
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -105,22 +106,15 @@ async def _score_batches(
             part = slice(first, first + size)
             batch = {name: fitted(graph, name, array[part]) for name, array in inputs.items()}
             target = fitted(graph, TARGET, y[part])
-            output = await _output(router, batch, step)
+            attempt = partial(router.try_once, batch, after_step=step)
+            patience = RetryBudget(f"the hosts of {graph.name}", LIMIT_S)
+            output = await patience.retry(attempt, TransientError)
             arrays = [target if source == TARGET else output for source in sources]
             _, metrics = await compute.run(runner.do_forward, 0, number + 1, 0, arrays, len(output))
             assert metrics is not None
             if errors is not None:
                 errors.add(output, target)
             yield first + len(target), metrics
-
-
-async def _output(router: InferenceRouter, inputs: dict[str, Array], step: int) -> Array:
-    patience = RetryBudget(f"the hosts of {router.graph.name}", LIMIT_S)
-    while True:
-        try:
-            return await router.try_once(inputs, after_step=step)
-        except TransientError as error:
-            await patience.wait(error)
 
 
 def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:

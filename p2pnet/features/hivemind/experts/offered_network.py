@@ -290,11 +290,7 @@ class OfferedNetwork:
 
     async def _with_retries(self, ask: Callable[[], Awaitable[T]]) -> T:
         patience = RetryBudget(f"an answer of network {self.info.name}", RELOCATION_S)
-        while True:
-            try:
-                return await ask()
-            except TransientError as error:
-                await patience.wait(error)
+        return await patience.retry(ask, TransientError)
 
 
 def _or_zeros(gradient: Array | None, tensor: Array) -> Array:
