@@ -19,8 +19,8 @@ from p2pnet.client.inference.routing import (
     send_to_vnode,
 )
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training.batches import fitted_all
-from p2pnet.errors import MalformedError, NotFoundError, UnreachableError, UsageError
+from p2pnet.client.training.batches import fitted_all, part_named
+from p2pnet.errors import MalformedError, NotFoundError, UnreachableError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array, decode_all, dtype_name, encode_all
 from p2pnet.v1 import vnode_pb2
@@ -51,8 +51,7 @@ class SubgraphCalls:
             UsageError: a shape or dtype is wrong, the subgraph is unknown, or the local node has
                 stopped.
         """
-        subgraph = self._graph.parts.get(part)
-        outputs = () if subgraph is None else subgraph.outputs
+        outputs = part_named(self._graph, part).outputs
         return await self._call_part(part, False, inputs, outputs, after_step)
 
     async def backward(
@@ -83,8 +82,7 @@ class SubgraphCalls:
         return self._by_input(part, await self._ask(home, request, None, wanted, samples))
 
     def _float_inputs(self, part: str) -> list[str]:
-        subgraph = self._graph.parts.get(part)
-        refs = () if subgraph is None else subgraph.inputs
+        refs = part_named(self._graph, part).inputs
         return [ref for ref in refs if self._graph.tensor(ref).dtype.startswith("float")]
 
     def _by_input(self, part: str, found: Sequence[Array]) -> list[Array | None]:
@@ -146,9 +144,7 @@ class SubgraphCalls:
         wanted: Sequence[str],
         after_step: int = 0,
     ) -> list[Array]:
-        part = self._graph.parts.get(name)
-        if part is None:
-            raise UsageError(f"network {self._network.name} has no part {name!r}")
+        part = self._graph.parts[name]
         arrays = fitted_all(self._graph, part.taken(backward=backward), tensors)
         heads, payload = encode_all(arrays)
         request = vnode_pb2.PartRequest(
