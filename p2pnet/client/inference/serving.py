@@ -17,7 +17,7 @@ from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.release_checks import check_hosted
 from p2pnet.client.session import Session
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
-from p2pnet.v1 import common_pb2, pnode_pb2
+from p2pnet.v1 import common_pb2, gossip_pb2, pnode_pb2
 
 SERVING_PEERS_MAX = 64
 RENEW_EVERY_S = 5.0
@@ -29,15 +29,6 @@ ONLY_HOSTS = (
     "in a community only trusted nodes and hosts with a governor's credential answer others, and "
     "no more of them are idle: use --replicas N, or `p2pnet trust issue`"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Volunteer:
-    """A live peer that hosts VNodes, as its member record describes it."""
-
-    peer_id: str
-    is_idle: bool
-    serves: bool  # whether it already serves this network
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +46,7 @@ class Serving:
 
 
 def choose(
-    network_id: str, volunteers: Sequence[Volunteer], copies: int, avoid: Collection[str]
+    network_id: str, members: Sequence[gossip_pb2.Advert], copies: int, avoid: Collection[str]
 ) -> list[str]:
     """Selects peers: first those that already serve the network, then idle ones.
 
@@ -63,19 +54,15 @@ def choose(
         copies: the number of peers; 0 for all idle ones.
         avoid: the network's own hosts, which serve it anyway, and peers that refused recently.
     """
-    able = [
-        volunteer
-        for volunteer in volunteers
-        if volunteer.peer_id not in avoid and (copies or volunteer.is_idle)
-    ]
+    able = [m for m in members if m.peer_id not in avoid and (copies or not m.capabilities.vnodes)]
     able.sort(
-        key=lambda volunteer: (
-            not volunteer.serves,
-            not volunteer.is_idle,
-            sha256(f"{network_id} {volunteer.peer_id}".encode()),
+        key=lambda member: (
+            network_id not in member.capabilities.serving,
+            member.capabilities.vnodes > 0,
+            sha256(f"{network_id} {member.peer_id}".encode()),
         )
     )
-    return [volunteer.peer_id for volunteer in able[: copies or SERVING_PEERS_MAX]]
+    return [member.peer_id for member in able[: copies or SERVING_PEERS_MAX]]
 
 
 async def serve(
@@ -108,16 +95,12 @@ async def serve(
             with suppress(RemoteError):  # assume that the hosts have not changed
                 hosts = [row.peer_id for row in await session.where_is(network)] or hosts
             avoid = {peer: until for peer, until in avoid.items() if until > now()}
-            volunteers = [
-                Volunteer(
-                    record.peer_id,
-                    is_idle=not record.capabilities.vnodes,
-                    serves=network.network_id in record.capabilities.serving,
-                )
+            allowed = [
+                record
                 for record in await session.hosting_member_records()
                 if await recipients.allow([record.peer_id])
             ]
-            chosen = choose(network.network_id, volunteers, copies, (*hosts, *avoid))
+            chosen = choose(network.network_id, allowed, copies, (*hosts, *avoid))
             await _release(session, network, [peer for peer in asked if peer not in chosen])
             asked = chosen
             replies = await asyncio.gather(
