@@ -18,7 +18,7 @@ from p2pnet.log.replication.quorum import majority
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.log.stored_networks import logged_status
 from p2pnet.records.keyspace import by_distance, name_key, network_key
-from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2
+from p2pnet.v1 import log_pb2, orchestrator_pb2
 
 QUERIED_MAX = 256  # the maximum number of members that one query asks
 NEAREST = 8  # the members closest to a network's name or id replicate its log
@@ -65,7 +65,7 @@ async def find_logs(
     callable_ids = (record.peer_id for record in members if record.grpc_targets)
     asked = dict.fromkeys(filter(policy.relies_on, callable_ids))
     if name and not policy.trusted:  # those are few, and all have every log
-        info = await connection.ask_node(control_pb2.InfoRequest())
+        info = await connection.info()
         near = [info.peer_id] if info.peer_id in asked else []
         for key in (name_key(name), network_key(name)):
             near += by_distance(key, asked)[:NEAREST]

@@ -68,6 +68,7 @@ __all__ = ["NetworkInfo", "Session"]
 
 CONTROL_TIMEOUT_S = 30.0
 SETTLE_S = 5.0  # how long a new client waits to learn the membership
+GONE = ("failed", "left")  # member states
 ASK_TIMEOUT_S = 10.0
 ASK_LIMIT_S = 60.0  # the total time to get an answer from any orchestrator
 NETWORKS_MAX = 256
@@ -186,6 +187,11 @@ class Session(Transfers):
     async def live_member_records(self) -> list[gossip_pb2.Advert]:
         """Returns the member records of all live members."""
         rows = [row for row in await self.members() if row.state == "alive"]
+        return [gossip_pb2.Advert.FromString(row.advert.payload) for row in rows]
+
+    async def present_member_records(self) -> list[gossip_pb2.Advert]:
+        """Like `live_member_records`, with the members that are only suspected."""
+        rows = [row for row in await self.members() if row.state not in GONE]
         return [gossip_pb2.Advert.FromString(row.advert.payload) for row in rows]
 
     async def contact(self, peer_id: str) -> PeerContact:

@@ -9,7 +9,6 @@ from p2pnet.errors import RemoteError, UsageError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.records.policy import Policy
-from p2pnet.v1.control_pb2 import InfoRequest
 from p2pnet.v1.pnode_pb2 import HeldReleaseReply, HeldReleaseRequest
 
 logger = logging.getLogger(__name__)
@@ -19,7 +18,7 @@ HELD_TIMEOUT_S = 10.0
 
 async def ask_own_node(connection: Connection, tokenizer: str = "") -> HeldReleaseReply:
     """See `HeldReleaseRequest`. Empty unless the node is a member that contributes memory."""
-    info = await connection.ask_node(InfoRequest())
+    info = await connection.info()
     hosts = await connection.live_member_records() if info.community else ()
     if any(each.peer_id == info.peer_id and each.capabilities.memory_bytes for each in hosts):
         try:

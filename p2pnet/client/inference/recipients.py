@@ -25,8 +25,6 @@ from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, records_pb2
 logger = logging.getLogger(__name__)
 
 CHARTER_FRESH_S = 10.0  # how long a change of the charter or a revocation may go unnoticed
-SETTLE_S = 5.0  # how long a new client waits to learn the membership
-GONE = ("failed", "left")  # member states
 
 
 class Recipients:
@@ -79,12 +77,8 @@ class Recipients:
         async with self._reading:
             if loop_time() < self._read_at + fresh_s:
                 return
-            ask = self._connection.ask_node
-            info = await ask(control_pb2.InfoRequest())
-            rows = (await ask(control_pb2.MembersRequest(settle_s=SETTLE_S))).members
-            up = [
-                gossip_pb2.Advert.FromString(r.advert.payload) for r in rows if r.state not in GONE
-            ]
+            info = await self._connection.info()
+            up = await self._connection.present_member_records()
             self._community = community = await self._find_community(info)
             if community is None:
                 hosts = {member.peer_id for member in up} & set(self._manifest.orchestrators)

@@ -21,7 +21,7 @@ from p2pnet.base.waits import waiting
 from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer
 from p2pnet.client.inference.own_node import STANDBY, LocalRelease, Place
-from p2pnet.client.inference.recipients import GONE, Recipients
+from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.stored_network import OnDemand
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, RefusedError, UnreachableError
@@ -33,7 +33,7 @@ from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
 from p2pnet.hops.timings import HOP_TIMEOUT_S
-from p2pnet.v1 import gossip_pb2, vnode_pb2
+from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
@@ -292,14 +292,9 @@ class InferenceRouter:
         network = self._network
         try:
             network = await self._session.look_up(network.network_id) or network
-            members = await self._session.members()
+            present = {each.peer_id for each in await self._session.present_member_records()}
         except P2PNetError:
             return ""
-        present = {
-            gossip_pb2.Advert.FromString(member.advert.payload).peer_id
-            for member in members
-            if member.state not in GONE
-        }
         away = [short(holder) for holder in network.log_replicas if holder not in present]
         if (
             host in present

@@ -14,8 +14,7 @@ from typing import Any
 from p2pnet.base.driver import loop_time
 from p2pnet.base.text import counted
 from p2pnet.client import signed_lists
-from p2pnet.client.inference.recipients import GONE
-from p2pnet.client.session import Session
+from p2pnet.client.session import GONE, Session
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard.community_status import HEADINGS, Observed, status_of
 from p2pnet.features.governance.trusted_overview import UNDER_WAY, ask_overview
