@@ -29,7 +29,6 @@ from p2pnet.client.training.language_data import is_checkpoint
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.net import identity
-from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms
 
 if TYPE_CHECKING:
@@ -221,17 +220,13 @@ class AsyncClient(Governance, ModelImporter):
             UsageError: the name is taken, or the swarm is too small for the network.
         """
         from p2pnet.client.training_version import with_usual_version
-        from p2pnet.graph import community_presets as presets
         from p2pnet.graph.colocation import is_same, regrouped
         from p2pnet.graph.draft import OFF, check_id
         from p2pnet.graph.spec import load_spec, with_access
 
-        preset: dict[str, Any] = {}
         policy = await with_timeout(self.session.policy())
         policy.check_submitter(self.owner().peer_id)
-        if isinstance(policy, Community):
-            presets.check_charter(policy, charter)
-            charter, preset = "", policy.access.shown()
+        charter, preset = policy.preset_charter(charter), dict(policy.fixed_access)
         overrides = {"check": settings.pop("check")} if "check" in settings else {}
         if charter:
             if access:

@@ -102,14 +102,9 @@ async def check_name_free(session: Session, owner: KeyPair, name: str) -> None:
     """Raises UsageError if a dataset has that name. In a community, strangers reserve no names."""
     if not name:
         return
-    if (policy := await session.policy()).serves_strangers:
-        is_taken = await find(session, name) is not None
-    else:
-        is_taken = any(
-            dataset.about.owner == owner.public_key or policy.accepts(dataset)
-            for dataset, _ in (await held_by_trusted(session, policy, name))[0].values()
-        )
-    if is_taken:
+    policy = await session.policy()
+    found = (await _claiming(session, policy, name) or {}).values()
+    if any(each.about.owner == owner.public_key or policy.accepts(each) for each, _ in found):
         raise UsageError(f"a dataset named {name!r} exists already: use another name")
 
 
@@ -264,21 +259,12 @@ async def keepers(session: Session, dataset: OpenDataset) -> list[str]:
 
 
 async def look_up(session: Session, name: str) -> tuple[OpenDataset | None, list[str]]:
-    """Returns the result of `find` and the dataset's announced holders. Raises as `find`."""
-    if not is_network_id(name) and not (policy := await session.policy()).serves_strangers:
-        return await _look_up_name(session, policy, name)
-    found = await all_named(session, name)
-    if len(found) > 1:
-        raise UsageError(f"several datasets are named {name!r}: use an id, one of {sorted(found)}")
-    return next(iter(found.values()), (None, []))
+    """Returns the result of `find` and the dataset's announced holders. Raises as `find`.
 
-
-async def _look_up_name(
-    session: Session, policy: Policy, name: str
-) -> tuple[OpenDataset | None, list[str]]:
-    """Like `look_up`. A member's dataset never shadows one that the community has accepted."""
-    found, statuses = await held_by_trusted(session, policy, name)
-    if statuses is None:
+    A member's dataset never shadows one that its community has accepted.
+    """
+    policy = await session.policy()
+    if (found := await _claiming(session, policy, name)) is None:
         raise no_trusted_error(policy)
     accepted = [row for row in found.values() if policy.accepts(row[0])]
     rows = accepted or list(found.values())
@@ -293,6 +279,14 @@ async def _look_up_name(
             f"{', '.join(shown[:CANDIDATES_SHOWN])}{more}"
         )
     return rows[0] if rows else (None, [])
+
+
+async def _claiming(session: Session, policy: Policy, name: str) -> Held | None:
+    """The datasets that a name or id may mean; None if the trusted nodes do not answer."""
+    if policy.serves_strangers or is_network_id(name):
+        return await all_named(session, name)
+    found, statuses = await held_by_trusted(session, policy, name)
+    return None if statuses is None else found
 
 
 async def find_own(session: Session, owner: KeyPair, name: str) -> OpenDataset | None:

@@ -101,13 +101,11 @@ async def look_up(connection: Connection, name: str, *, ended: bool = False) -> 
             info = info_of(log, await read_replicated_log(connection, log))
             if belongs_to(policy, info):
                 found[log.network_id] = info
-    if policy.governors:  # only they have named these networks
-        running = [info for info in found.values() if runs_in(policy, info)]
-        return max(running or (found.values() if ended else ()), key=_age, default=None)
-    if len(found) > 1:
+    if len(found) > 1 and policy.serves_strangers:  # otherwise only governors have named them
         ids = ", ".join(sorted(found))
         raise UsageError(f"several networks are named {name!r}: use an id instead, one of {ids}")
-    return next(iter(found.values()), None)
+    running = [info for info in found.values() if runs_in(policy, info)]
+    return max(running or (found.values() if ended else ()), key=_age, default=None)
 
 
 async def check_not_ended(connection: Connection, name: str) -> None:
@@ -142,9 +140,8 @@ def runs_in(policy: Policy, network: NetworkInfo) -> bool:
 
 
 def _age(network: NetworkInfo) -> tuple[int, int, str]:
-    """Orders a community's networks from the oldest to the newest."""
-    assert network.manifest is not None
-    manifest = records_pb2.Manifest.FromString(network.manifest.payload)
+    """Orders networks from the oldest to the newest."""
+    manifest = records_pb2.Manifest.FromString((network.manifest or common_pb2.Signed()).payload)
     return manifest.generation, manifest.created_at_ms, network.network_id
 
 

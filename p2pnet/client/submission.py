@@ -30,7 +30,6 @@ from p2pnet.log.replication.quorum import first_log_replicas, majority
 from p2pnet.log.timings import SUBMIT_TIMEOUT_S
 from p2pnet.log.trusted_nodes import TRUSTED_HOLDERS, on_trusted_nodes
 from p2pnet.records.access import ANYONE
-from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.records.policy import Policy
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
@@ -111,12 +110,12 @@ async def submit(
     policy = await session.policy()
     policy.check_submitter(owner.peer_id)
     terms = policy.preset_terms(terms, orchestrator, state_url or "")
-    access, copies = graph.access, INITIAL_COPIES
-    if isinstance(policy, Community):
-        access, copies, state_url = policy.access, TRUSTED_HOLDERS, ""
-        if not terms.predecessors:  # a continuation keeps its graph, and its name
-            graph = presets.preset_graph(policy, graph)
-            await check_not_ended(session, graph.name)
+    if not terms.predecessors:  # a continuation keeps its graph, and its name
+        graph = presets.preset_graph(policy, graph)
+        await check_not_ended(session, graph.name)
+    access, copies = graph.access.changed(policy.fixed_access), INITIAL_COPIES
+    if policy.trusted:
+        copies, state_url = TRUSTED_HOLDERS, ""
     if (taken := await session.look_up(graph.name)) is not None:
         raise name_taken(taken)
     members = await _members_for(session, policy, graph)
@@ -147,7 +146,7 @@ async def submit(
         nonce=os.urandom(16),
     )
     network_id = network_id_of(manifest)
-    if kept and policy.trusted:
+    if kept and not state_url:
         states, kept = _upload_untrusted(session, states, kept, manifest)
     me = await session.info()
     # the local node first

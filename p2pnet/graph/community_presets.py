@@ -13,26 +13,15 @@ from p2pnet.graph.adapters import Adaptation
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import ROUND_STEPS
-from p2pnet.records.community import Community
 from p2pnet.records.policy import Policy
 
 logger = logging.getLogger(__name__)
 
 
-def check_charter(community: Community, charter_id: str) -> None:
-    """Raises UsageError if another charter than the community's is to govern a network."""
-    current = "" if community.charter is None else community.charter.service_id
-    if charter_id not in ("", community.community_id, current):
-        raise UsageError(
-            f"the networks of {community.name} are governed by its own charter: leave out --charter"
-        )
-
-
 def as_verified(policy: Policy, graph: CompiledGraph) -> CompiledGraph:
     """The graph with the verification that applies: for rounds in a community, the charter's."""
-    if not isinstance(policy, Community) or not graph.rounds:
-        return graph
-    return replace(graph, round_check=policy.terms.check)
+    is_fixed = graph.rounds and policy.round_check
+    return replace(graph, round_check=policy.round_check) if is_fixed else graph
 
 
 def preset_adaptation(policy: Policy, base: CompiledGraph, adaptation: Adaptation) -> Adaptation:
@@ -41,7 +30,7 @@ def preset_adaptation(policy: Policy, base: CompiledGraph, adaptation: Adaptatio
     Raises:
         UsageError: its `check` contradicts the charter.
     """
-    if not isinstance(policy, Community):
+    if not policy.community_id:
         return adaptation
     is_open = adaptation.rounds is None and not (adaptation.replicas or base.rounds)
     if is_open and len(base.inputs) == 1:
@@ -60,18 +49,19 @@ def report_rounds(policy: Policy, graph: CompiledGraph, otherwise: str) -> None:
     )  # fmt: skip
 
 
-def preset_graph(community: Community, graph: CompiledGraph) -> CompiledGraph:
-    """The graph with the charter's access lists. Raises UsageError if it cannot be submitted."""
-    if graph.name == community.name:
+def preset_graph(policy: Policy, graph: CompiledGraph) -> CompiledGraph:
+    """The graph with the policy's access lists. Raises UsageError if it cannot be submitted."""
+    if policy.release_named(graph.name):
         raise UsageError(
             f"{graph.name!r} is the community's name, and means its latest release: use another "
             "name (--name, in Python `name=`)"
         )
     for node in graph.nodes:
-        if system := neighbour_of(node.type):
+        # Another system's server has neither a peer id nor credentials.
+        if (system := neighbour_of(node.type)) and not policy.may_compute("", (), 0):
             raise UsageError(
-                f"{node.id} would send its inputs to a {system} server, which {community.name} "
+                f"{node.id} would send its inputs to a {system} server, which {policy.name} "
                 "does not trust: leave out that layer"
             )
-    access = community.access
+    access = graph.access.changed(policy.fixed_access)
     return replace(graph, may_train=access.train, may_infer=access.infer, may_export=access.export)

@@ -33,7 +33,7 @@ TOLERATED_MS = 65 * 60_000  # an hour, as with summer time, and some drift
 CORRECTION_MS_MAX = 26 * 3600_000 + TOLERATED_MS  # the largest difference between time zones
 CLOCKS_ASKED_MAX = 7
 CLOCK_TIMEOUT_S = 5.0
-FIRST_COMPARE_S, JOINING_POLL_S = 10.0, 1.0
+CLOCK_POLL_S, JOINING_POLL_S = 10.0, 1.0  # between checks for a jump or a due comparison
 COMPARE_SOON_S, LATER_S = 20.0, 3600.0  # the first and the longest pause between comparisons
 _NO_NETWORK = "0" * 32  # any list of events ends with the time, also in earlier versions
 _EFFECT = "so this node may find no charter or data, and get no work"
@@ -145,8 +145,7 @@ async def watch_clock(node: NodeContext) -> None:
     """Corrects a volunteer's time, and warns when a difference of clocks keeps it from working."""
     last, again_at, pause_s, epoch_ms = ClockReport(""), 0.0, COMPARE_SOON_S, 0.0
     while True:
-        is_joining = node.policy().community_id and node.policy().charter is None
-        await trio.sleep(JOINING_POLL_S if is_joining else FIRST_COMPARE_S)
+        await trio.sleep(JOINING_POLL_S if node.policy().awaits_charter else CLOCK_POLL_S)
         before_ms, epoch_ms = epoch_ms, clock.clocks.wall_ms() - 1000 * clock.now()
         has_jumped = abs(epoch_ms - before_ms) > TOLERATED_MS  # as when its user sets it right
         if trio.current_time() < again_at and not has_jumped:
@@ -173,7 +172,7 @@ async def watch_clock(node: NodeContext) -> None:
 async def _check(node: NodeContext, peers: list[str]) -> ClockReport | None:
     """Reads some clocks, and corrects this node's time by them; None if no peer answers."""
     me, trusted = node.keypair.peer_id, node.policy().trusted
-    if node.policy().community_id and not trusted:  # its clock may hide the charter from it
+    if node.policy().awaits_charter:  # its clock may hide the charter from it
         trusted = tuple(peer.peer_id for peer in node.dht.first_peers if peer.peer_id in peers)
     node.rng.shuffle(peers)
     try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar, Protocol
+from typing import ClassVar, Literal, Protocol
 
 from p2pnet.base import keys
 from p2pnet.errors import UsageError
@@ -48,7 +48,7 @@ class Community:
     community_id: str
     charter: Service | None = None
     revoked: Container[str] = frozenset()
-    serves_strangers: ClassVar[bool] = False
+    serves_strangers: ClassVar[Literal[False]] = False
 
     @classmethod
     def of(cls, charter: Service | None) -> Community | None:
@@ -56,6 +56,10 @@ class Community:
         if charter is None or charter.charter is None or not charter.charter.HasField("community"):
             return None
         return cls(charter.charter.community.id, charter)
+
+    @property
+    def awaits_charter(self) -> bool:
+        return self.charter is None
 
     @property
     def terms(self) -> records_pb2.Community:
@@ -100,6 +104,18 @@ class Community:
         """Who may train, run and export the community's networks."""
         charter = None if self.charter is None else self.charter.charter
         return Access() if charter is None else access_of(charter)
+
+    @property
+    def fixed_access(self) -> Mapping[str, object]:
+        return self.access.shown()
+
+    @property
+    def round_check(self) -> str:
+        return self.terms.check
+
+    @property
+    def verifiers(self) -> int:
+        return self.terms.verifiers
 
     @property
     def mix(self) -> dict[str, float]:
@@ -190,6 +206,10 @@ class Community:
         is_same_generation = manifest.generation == self.generation
         return is_same_generation and tuple(manifest.orchestrators) == self.trusted
 
+    def ended_by(self, signed: common_pb2.Signed) -> Sequence[str]:
+        manifest = records_pb2.Manifest.FromString(signed.payload)
+        return () if self.why_excluded(signed) else manifest.predecessors
+
     def runs_release(self, signed: common_pb2.Signed, release: records_pb2.Release) -> bool:
         """Whether the network with this verified manifest runs a release on the trusted nodes."""
         return not self.why_ended(signed) and is_release(release, signed)
@@ -236,12 +256,21 @@ class Community:
                 )
 
     def check_round_check(self, check: str) -> None:
-        if check not in ("", self.terms.check):
+        if check not in ("", self.round_check):
             raise UsageError(
                 f"the charter of {self.name} decides how rounds are verified "
-                f"({self.terms.check}): leave out `check`, or change it with `p2pnet propose "
+                f"({self.round_check}): leave out `check`, or change it with `p2pnet propose "
                 "--check`"
             )
+
+    def preset_charter(self, charter_id: str) -> str:
+        """The community's own governs each network from its first log entry."""
+        current = "" if self.charter is None else self.charter.service_id
+        if charter_id not in ("", self.community_id, current):
+            raise UsageError(
+                f"the networks of {self.name} are governed by its own charter: leave out --charter"
+            )
+        return ""
 
     def preset_terms(self, terms: Terms, orchestrator: str, state_url: str) -> Terms:
         name, trusted = self.name, self.trusted

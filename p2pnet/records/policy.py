@@ -2,7 +2,8 @@
 
 Nodes and clients ask `policy()` for every decision, since the answers change with the charter.
 `OpenSwarm` documents the questions. `Community` does not inherit its answers, so a question that it
-lacks is a type error, and never a permission.
+lacks is a type error, and never a permission. Only features that exist in no open swarm test for a
+community. An empty `trusted` or `governors` proves nothing: the charter may not be known yet.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from p2pnet.records.manifest import Terms
 from p2pnet.records.service import Serves, Service, open_service, parse_signed, serves_all
@@ -27,11 +28,17 @@ class OpenSwarm:
 
     Attributes:
         why_unlisted: why the node's service, if it has one, does not list a network or dataset.
-        serves_strangers: whether any peer may have this node compute, vote, or keep its records.
+        serves_strangers: whether any peer may call this node, store on it, and claim a name.
+        awaits_charter: whether the policy is still unknown, and so permits nothing.
+        fixed_access: the access lists that no network may choose itself, in a spec's format.
+        round_check, verifiers: how rounds are verified ("": as the network says), and by how many.
         hosts_note: what to append to the error that a network does not fit.
     """
 
-    serves_strangers, hosts_note = True, ""
+    serves_strangers: Literal[True] = True
+    awaits_charter, hosts_note = False, ""
+    fixed_access: Mapping[str, object] = MappingProxyType({})
+    round_check, verifiers = "", 1
     name, community_id, generation = "this swarm", "", 0
     charter: None = None
     release: None = None
@@ -84,6 +91,10 @@ class OpenSwarm:
         outside = f"{manifest.name} belongs to a community that this peer has not joined"
         return outside if manifest.community else ""
 
+    def ended_by(self, signed: common_pb2.Signed) -> Sequence[str]:
+        """The networks that one continues, and whose states and data may therefore be deleted."""
+        return ()
+
     def runs_release(self, signed: common_pb2.Signed, release: records_pb2.Release) -> bool:
         """Whether a network runs a release on trusted nodes."""
         return False
@@ -109,6 +120,10 @@ class OpenSwarm:
 
     def check_round_check(self, check: str) -> None:
         """Checks how rounds are to be verified; "" is the default."""
+
+    def preset_charter(self, charter_id: str) -> str:
+        """The charter under which to put a network once it is submitted; "" for none."""
+        return charter_id
 
     def preset_terms(self, terms: Terms, orchestrator: str, state_url: str) -> Terms:
         """The terms of a new network, given the user's options."""

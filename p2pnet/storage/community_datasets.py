@@ -93,7 +93,7 @@ class CommunityDatasets(DatasetService):
     def _as_trusted(self) -> Community:
         """This node's community. Raises RefusedError unless this node stores its datasets."""
         community, me = self._swarm.policy(), self._swarm.keypair.peer_id
-        if not isinstance(community, Community) or me not in community.trusted:
+        if community.serves_strangers or me not in community.trusted:
             raise RefusedError("only a community's trusted nodes store its data", code=NOT_GRANTED)
         if not self._enabled:
             raise RefusedError("this peer contributes no storage", code=NO_MEMORY)
@@ -195,7 +195,8 @@ class CommunityDatasets(DatasetService):
     async def _list(
         self, request: data_pb2.ListDatasetsRequest, caller: Caller
     ) -> data_pb2.ListDatasetsReply:
-        if not isinstance(community := self._swarm.policy(), Community):
+        community = self._swarm.policy()
+        if community.serves_strangers:
             return await super()._list(request, caller)
         reply, known = data_pb2.ListDatasetsReply(), dict.fromkeys(request.known)
         for name, dataset in self._kept.items():
@@ -211,7 +212,7 @@ class CommunityDatasets(DatasetService):
         return reply
 
     async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
-        if not isinstance(self._swarm.policy(), Community):
+        if self._swarm.policy().serves_strangers:
             return await super()._keep(request, caller)
         community, dataset = self._as_trusted(), open_dataset(request.dataset)
         name = dataset.dataset_id
@@ -265,9 +266,9 @@ class CommunityDatasets(DatasetService):
     async def _give_up(self, drop: common_pb2.Signed) -> None:
         (name, signer), community = open_drop(drop), self._swarm.policy()
         dataset = self._kept.get(name)
-        if not isinstance(community, Community) or dataset is None:
+        if community.serves_strangers or dataset is None:
             return await super()._give_up(drop)
-        if community.charter is None:
+        if community.awaits_charter:
             raise RefusedError("this peer has not found its community's charter yet")
         if (status := self._status_of(community, dataset)) is None:
             return await super()._give_up(drop)
@@ -358,7 +359,7 @@ class CommunityDatasets(DatasetService):
     async def _announce(self, dataset: OpenDataset) -> None:
         """Leaves out what no governor has asked for, so that members cannot flood the DHT."""
         name, community = dataset.dataset_id, self._swarm.policy()
-        if not isinstance(community, Community):
+        if community.serves_strangers:
             await super()._announce(dataset)
         elif name not in self._announced and (
             not self._is_pending(community, name) or self._statuses[name].proposed_until_ms
@@ -379,9 +380,10 @@ class CommunityDatasets(DatasetService):
     # Maintenance
 
     async def _maintain(self) -> None:
-        if not isinstance(community := self._swarm.policy(), Community):
+        community = self._swarm.policy()
+        if community.serves_strangers:
             return await super()._maintain()
-        if community.charter is None:
+        if community.awaits_charter:
             return None
         self._were_trusted.update((community.community_id, peer) for peer in community.trusted)
         try:

@@ -82,9 +82,7 @@ class DatasetsInUse:
                 raise
             logger.info("the log of network %s is ignored: %s", network_id, error)
             return known  # any member can list a log, and must not block all deletion by that
-        signed, manifest = history.manifest, history.parsed_manifest
-        is_current = policy.charter and signed and not policy.why_excluded(signed)
-        ends = manifest.predecessors if manifest and is_current else ()
+        ends = () if history.manifest is None else policy.ended_by(history.manifest)
         return _Log(history.next_slot, tuple(_uses_in(history)), tuple(ends))
 
 

@@ -38,7 +38,7 @@ from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import SLOT_TIMEOUT_S, read_from_any
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.keyspace import dataset_key, network_key
-from p2pnet.records.manifest import check_network_id, open_manifest
+from p2pnet.records.manifest import check_network_id
 from p2pnet.storage.referenced_states import needed_states
 from p2pnet.storage.retention import BlobRetention, Owner
 from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, vnode_pb2
@@ -198,8 +198,7 @@ class GarbageCollector:
                     replicas = [replica for replica, _ in listings]
                     signed = (await read_from_any(self._swarm, network_id, replicas)).manifest
                     keep_latest(self._manifests, network_id, signed, READ_LOGS_MAX)
-                if signed and not policy.why_excluded(signed):
-                    found |= dict.fromkeys(open_manifest(signed).predecessors)
+                found |= dict.fromkeys(policy.ended_by(signed) if signed else ())
         return found
 
     async def _closed(self, logs: Mapping[str, Listings]) -> list[str]:

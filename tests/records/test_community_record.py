@@ -129,3 +129,11 @@ def test_only_a_governor_reads_the_states_of_only_an_ended_network_without_its_l
     assert not CLUB.may_continue(manifest(), governor)
     assert not CLUB.may_continue(manifest(STRANGER, orchestrators=NODES[2:4]), governor)
     assert not OPEN_SWARM.may_continue(ended, governor)
+
+
+def test_only_the_communitys_own_network_ends_its_predecessors():
+    earlier = ["1" * 32]
+    assert CLUB.ended_by(manifest(predecessors=earlier)) == earlier
+    assert not CLUB.ended_by(manifest(STRANGER, predecessors=earlier))
+    assert not Community(CLUB.community_id).ended_by(manifest(predecessors=earlier))
+    assert not OPEN_SWARM.ended_by(manifest(predecessors=earlier))

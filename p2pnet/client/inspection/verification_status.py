@@ -11,7 +11,6 @@ from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import ALL, OFF
 from p2pnet.log.governed import governed
-from p2pnet.records.community import Community
 from p2pnet.records.policy import Policy, policy_of
 from p2pnet.v1.orchestrator_pb2 import StatusReply, VolunteersStatus
 
@@ -23,12 +22,8 @@ def verification_json(reply: StatusReply, graph: CompiledGraph) -> dict[str, Any
     by = governed(reply.access) if reply.HasField("access") else None
     policy = policy_of(None if by is None else by.newest)
     graph = as_verified(policy, graph)
-    if isinstance(policy, Community) and graph.rounds:
-        verifiers = int(policy.terms.verifiers)
-    elif graph.rounds:
-        verifiers = int(graph.check_mode != OFF)
-    else:
-        verifiers = int(graph.check_mode != OFF and any(row.standby for row in reply.locations))
+    able = policy.verifiers if graph.rounds else int(any(row.standby for row in reply.locations))
+    verifiers = 0 if graph.check_mode == OFF else able
     how = _how(graph, policy, verifiers) if verifiers else _why_not(graph, policy)
     return {
         "community": policy.community_id or None,

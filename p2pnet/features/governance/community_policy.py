@@ -27,7 +27,7 @@ class CommunityFollower(ServiceFollower):
     async def look_up(self) -> bool:
         """See `PolicySource`. Raises UsageError if the id is not a community's."""
         is_found = await super().look_up()
-        if (service := self._newest.service) is not None and self.policy().charter is None:
+        if (service := self._newest.service) is not None and self.policy().awaits_charter:
             raise UsageError(
                 f"{service.name} ({self._newest.service_id}) is not a community, so it is not safe "
                 "among strangers: ask for the right link, or if you trust its swarm, join that "

@@ -76,18 +76,16 @@ class LogReplicaService:
         return await self._answer(request, caller, log_pb2.AcceptReply)
 
     def _check_may_vote(self, network_id: str, given: Callable[[], common_pb2.Signed]) -> None:
-        """A community's member votes only on that community's networks, and only until they end.
+        """A replica votes only on the networks that the policy admits, and only until they end.
 
         `given` returns the request's manifest, which counts while nothing is decided.
         """
-        if (policy := self.policy()).serves_strangers:
-            return
         history = self._core.history(network_id)
         if (manifest := None if history is None else history.manifest) is None:
             if not (manifest := given()).payload:
                 return  # this replica is behind: the core asks for the log, and promises nothing
             open_manifest_of(network_id, manifest)
-        if why := policy.why_ended(manifest):
+        if why := self.policy().why_ended(manifest):
             raise RefusedError(why, code=NOT_IN_SERVICE)
 
     async def _learn(self, request: log_pb2.LearnRequest, caller: Caller) -> log_pb2.LearnReply:

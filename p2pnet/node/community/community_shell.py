@@ -17,7 +17,6 @@ from p2pnet.node.node_config import NO_STATE_URL, NodeListener
 from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import LocalOrchestrator, Roles, Services
 from p2pnet.records.member_keys import sign_node
-from p2pnet.records.policy import OpenSwarm
 from p2pnet.v1.control_pb2 import CreateCommunityReply, CreateCommunityRequest
 from p2pnet.v1.records_pb2 import ServiceManifest
 
@@ -51,16 +50,16 @@ class CommunityShell:
         """
         node, joining = self._node, self._node.discovery.joining
         with trio.move_on_after(CHARTER_WAIT_S):
-            while node.policy().community_id and node.policy().charter is None:
+            while node.policy().awaits_charter:
                 await joining.tried.wait()
                 if not joining.progress.reached:
                     break
                 if not await node.policy_source.look_up():
                     await trio.sleep(CHARTER_RETRY_S)
-        if isinstance(community := node.policy(), OpenSwarm):
+        if not (community := node.policy()).community_id:
             return
         await node.dht.lists.save()  # a node that reports its charter keeps it through a crash
-        if node.config.client and community.charter is None:
+        if node.config.client and community.awaits_charter:
             raise UnreachableError(
                 f"no member of the community {community.community_id} answers at the link's "
                 "addresses: check the connection and the clock, or ask a member for a new link"

@@ -12,7 +12,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from enum import Flag, StrEnum, auto
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
@@ -22,11 +22,8 @@ from p2pnet.base.keys import parse_message
 from p2pnet.errors import RefusedError
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, refusal_for
 from p2pnet.records.manifest import open_manifest
-from p2pnet.records.policy import OpenSwarm, Policy
+from p2pnet.records.policy import Policy
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_NOT_HOSTED, REFUSAL_CODE_NOT_IN_SERVICE
-
-if TYPE_CHECKING:
-    from p2pnet.records.community import Community
 
 
 class Effect(StrEnum):
@@ -162,14 +159,14 @@ class CommunityGate:
 
         `is_known` is whether its network is hosted here. If not, only other hosts may send it.
         """
-        if isinstance(community := self.policy(), OpenSwarm):
+        if (community := self.policy()).serves_strangers:
             return
         kind = type(request).__name__.removesuffix("Request").lower()
         _refuse(self.why_refused(community, f"{HOPS}:{kind}", caller))
         if not (is_known or self._is_host(community, caller.peer_ids, caller)):
             raise RefusedError("this peer does not host that network", code=REFUSAL_CODE_NOT_HOSTED)
 
-    def why_refused(self, community: Community, name: str, caller: Caller) -> str:
+    def why_refused(self, community: Policy, name: str, caller: Caller) -> str:
         """Why a caller may not make the call that `CALLS` lists as `name`; "" if it may."""
         rule, proven = CALLS.get(name), caller.peer_ids
         if rule is None:
@@ -181,7 +178,7 @@ class CommunityGate:
             if rule.effect is ROUTES or self.has_runtime() or self.me in community.trusted:
                 return ""
             return f"this member of {community.name} only routes and relays, and stores nothing"
-        if community.charter is None:
+        if community.awaits_charter:
             return f"this peer has not found the charter of its community {community.name} yet"
         if not self._is_host(community, (self.me,), caller):
             return f"this peer works only for the trusted nodes of the community {community.name}"
@@ -197,7 +194,7 @@ class CommunityGate:
             f"call {name}: ask a governor, or use peers outside the community"
         )
 
-    def _is_host(self, community: Community, peer_ids: Sequence[str], caller: Caller) -> bool:
+    def _is_host(self, community: Policy, peer_ids: Sequence[str], caller: Caller) -> bool:
         return any(
             community.may_compute(peer_id, self.credentials_of(peer_id), caller.wall_ms)
             for peer_id in peer_ids
@@ -206,7 +203,7 @@ class CommunityGate:
     async def _run(
         self, name: str, method: Method, requests: RawRequests, caller: Caller, write: Write
     ) -> bytes | None:
-        if isinstance(community := self.policy(), OpenSwarm):
+        if (community := self.policy()).serves_strangers:
             return await method.run(requests, caller, write)
         request_type, reply_type = _types_of(name)
         raw = None

@@ -48,7 +48,6 @@ from p2pnet.orchestrator.placement.replicas import (
     vnodes_per_host,
 )
 from p2pnet.orchestrator.training.strategy import PlannedJob, strategy_for
-from p2pnet.records.community import Community
 from p2pnet.records.policy import OPEN_SWARM, Policy
 
 REJECTED_MAX = 1_000
@@ -90,9 +89,8 @@ def plan_json(
     note += policy.hosts_note
     hosting = {host.peer_id for host in hosts}
     others = [host for host in able if host.peer_id not in hosting]
-    why, volunteers, verifiers = "works only for its community", [], 1
-    if in_community := isinstance(policy, Community):
-        why, volunteers, verifiers = "is not trusted", others, policy.terms.verifiers
+    in_community = bool(policy.community_id)
+    why = "is not trusted" if in_community else "works only for its community"
     samples = replace(samples, tokens=min(samples.tokens, graph.max_length))
     size = batch_size * (samples.tokens or 1)  # the cost model counts a packed network's tokens
     out = [
@@ -142,7 +140,8 @@ def plan_json(
             return {"name": graph.name, **problem, "rejected": out}
         training = training_json(graph, hosts, replicas, samples, batch_size)
     verified = as_verified(policy, graph)
-    replays = verified.repeated * verifiers
+    volunteers = others if in_community else []
+    replays = verified.repeated * policy.verifiers
     job = PlannedJob(
         job_samples, samples, training.get("step_s", 0.0), replays, in_community, volunteers
     )
