@@ -218,7 +218,7 @@ def _check_vnodes(names: Iterable[str]) -> None:
 def first_claim(entry: log_pb2.LogEntry) -> log_pb2.Claim:
     """Extracts the network's first claim from its first entry or from a checkpoint."""
     if entry.checkpoint.entries:
-        entry = log_pb2.LogEntry.FromString(entry.checkpoint.entries[0].payload)
+        entry = keys.parse_message(log_pb2.LogEntry, entry.checkpoint.entries[0].payload)
     return entry.claim
 
 

@@ -118,3 +118,9 @@ def test_ticket_needs_a_known_use() -> None:
     body = session_pb2.Ticket(network_id=given.NETWORK, peer_id=A.peer_id, until_ms=1)
     with pytest.raises(MalformedError, match="no uses"):
         tickets.open_ticket(A.sign(keys.TICKET, body.SerializeToString()))
+
+
+def test_a_checkpoint_whose_first_entry_does_not_parse_is_malformed() -> None:
+    checkpoint = parse("checkpoint", {"entries": [common_pb2.Signed(payload=b"\xff")]})
+    with pytest.raises(MalformedError, match="not a LogEntry"):
+        entries.first_claim(checkpoint)
