@@ -30,11 +30,11 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.data import token_shards
 from p2pnet.data.token_samples import write_samples
-from p2pnet.features.diloco import assigned_samples
-from p2pnet.features.diloco.assigned_samples import locate
+from p2pnet.features.diloco import round_samples
 from p2pnet.features.diloco.assignments import Positions
 from p2pnet.features.diloco.community import coordinator, polls, worker
 from p2pnet.features.diloco.planners import RoundPlanner
+from p2pnet.features.diloco.round_samples import locate
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.sim.community.members import DETECTION_S, FINGERPRINT
 from p2pnet.features.sim.community.users import MemberSession, User
@@ -152,7 +152,7 @@ class Swarm:
                 scaled_blobs(world, self._scale),
                 patch.object(leader_takeover_shell, "SCAN_EVERY_S", _SELDOM_S),
                 patch.object(token_shards, "SHARD_BYTES", token_shards.SHARD_BYTES // self._scale),
-                patch.object(assigned_samples, "locate", self._locate),
+                patch.object(round_samples, "locate", self._locate),
                 patch.multiple(
                     dialing, CONNECTIONS_MAX=_GRPC_MAX, INBOUND_CONNECTIONS_MAX=_GRPC_MAX
                 ),

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pnet.data.arrays import Array
+from p2pnet.data.datasets import sample_order
 from p2pnet.data.fitting import fitted
 from p2pnet.data.packing import pack, sample_lengths
 from p2pnet.errors import UsageError
@@ -56,6 +57,10 @@ class Batching(ABC):
     def smallest_batch(self, batch_size: int) -> int:
         """The fewest samples in the last batch of an epoch, if the first has `batch_size`."""
 
+    @abstractmethod
+    def inner_batches(self, samples: int, steps: int, batch_size: int) -> list[Array]:
+        """The rows of each batch of an inner loop, whose data has that many samples."""
+
 
 class FixedShapeBatching(Batching):
     """Splits N samples into M micro-batches of N // M, with one more in the first N % M."""
@@ -101,6 +106,10 @@ class FixedShapeBatching(Batching):
         may_repeat = batch_size < parts and is_splittable(graph) and 2 * parts <= graph.batch_max
         return 1 if may_repeat else parts
 
+    def inner_batches(self, samples: int, steps: int, batch_size: int) -> list[Array]:
+        shape = steps, max(batch_size, self._graph.micro_batches)
+        return list(np.resize(sample_order(samples, self._graph.seed, 0), shape))
+
     def _fitted(self, batch: Arrays) -> dict[str, Array]:
         return {name: fitted(self._graph, name, array) for name, array in batch.items()}
 
@@ -132,6 +141,9 @@ class PackedBatching(Batching):
 
     def smallest_batch(self, batch_size: int) -> int:
         return 1
+
+    def inner_batches(self, samples: int, steps: int, batch_size: int) -> list[Array]:
+        return np.array_split(np.arange(samples), steps)
 
 
 def batching_of(graph: CompiledGraph) -> Batching:

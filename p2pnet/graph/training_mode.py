@@ -1,7 +1,8 @@
 """What differs between training on batches of a fixed shape and on packed samples. Sans-I/O.
 
 `mode_of` chooses by `Settings.is_packed`. So do the pairs of classes in higher layers: `Batching`,
-which turns samples into micro-batches, and `RoundPlanner`, which assigns them in rounds.
+which turns samples into micro-batches, and in rounds `RoundPlanner`, which assigns samples, and
+`RoundSamples`, which finds them.
 """
 
 from __future__ import annotations
@@ -25,11 +26,13 @@ class TrainingMode(ABC):
 
     usual_batch_size: int
     batch_max: int  # the most samples in a step
+    placed_batch_size: int  # what a placement is optimized for
     micro_batches: int  # of each step; 0: as many as its batch needs
     counts_tokens: bool  # a micro-batch's size is in tokens, not in samples
     window: int  # how many steps the feeder has in progress
     reports_work: bool  # hosts say in heartbeat replies that they are still working
     snapshot_age_max_s: float  # limits the work that a failure undoes
+    holder_names_max: int  # of all states in a round's commit; several must fit a log's checkpoint
     resumes_mid_epoch: bool  # a new job continues after the last commit, not with its epoch
     keeps_quantized: bool  # hosts keep frozen weights in the format `weights`
     recomputes: bool  # activations that do not fit in the spare memory
@@ -41,6 +44,10 @@ class TrainingMode(ABC):
     def default_batch_size(self) -> int:
         """The batch size that is used if none is given."""
         return min(self.usual_batch_size, self.batch_max)
+
+    @abstractmethod
+    def size_of(self, samples: int, tokens: int = 0) -> int:
+        """The size of a batch whose samples have that length; see `counts_tokens`."""
 
     @abstractmethod
     def slow_step_s(self, tokens: int = 0) -> float:
@@ -63,6 +70,10 @@ class TrainingMode(ABC):
         """The part of a host's reservation that KV caches may use."""
 
     @abstractmethod
+    def session_bytes(self, vnodes: Collection[str], tokens: int) -> int:
+        """What a session of that length needs, if `kv_cache_bytes` may be too little; else 0."""
+
+    @abstractmethod
     def pass_bytes(self, vnodes: Collection[str]) -> int:
         """What one more pass at the same time needs, besides its parameter gradients."""
 
@@ -70,13 +81,17 @@ class TrainingMode(ABC):
 class FixedShape(TrainingMode):
     """All samples have one shape, and hosts reserve memory for the largest batch."""
 
-    usual_batch_size, snapshot_age_max_s = USUAL_BATCH, math.inf
+    usual_batch_size, snapshot_age_max_s, holder_names_max = USUAL_BATCH, math.inf, sys.maxsize
     counts_tokens = reports_work = resumes_mid_epoch = recomputes = False
 
     def __init__(self, graph: CompiledGraph) -> None:
         super().__init__(graph)
-        self.batch_max, self.micro_batches = graph.batch_max, graph.micro_batches
+        self.batch_max = self.placed_batch_size = graph.batch_max
+        self.micro_batches = graph.micro_batches
         self.window, self.keeps_quantized = graph.window, not graph.trainable
+
+    def size_of(self, samples: int, tokens: int = 0) -> int:
+        return samples
 
     def slow_step_s(self, tokens: int = 0) -> float:
         return self._graph.slow_step_s
@@ -96,6 +111,9 @@ class FixedShape(TrainingMode):
             vnodes, graph.context if graph.trainable else graph.context_tokens
         )
 
+    def session_bytes(self, vnodes: Collection[str], tokens: int) -> int:
+        return 0
+
     def pass_bytes(self, vnodes: Collection[str]) -> int:
         """A node's output gradient, its input gradient, and a temporary."""
         graph = self._graph
@@ -110,10 +128,14 @@ class Packed(TrainingMode):
     when the step is overdue all the same. The orchestrator then blames those that claim to work.
     """
 
-    usual_batch_size, batch_max, micro_batches = 8, sys.maxsize, 0
+    usual_batch_size = placed_batch_size = 8
+    batch_max, micro_batches = sys.maxsize, 0
     window = 1  # hosts have no room for a later step's packs, whose retries would hold up others
-    snapshot_age_max_s = 300.0
+    snapshot_age_max_s, holder_names_max = 300.0, 2048
     counts_tokens = reports_work = resumes_mid_epoch = keeps_quantized = recomputes = True
+
+    def size_of(self, samples: int, tokens: int = 0) -> int:
+        return samples * min(tokens, self._graph.max_length)
 
     def slow_step_s(self, tokens: int = 0) -> float:
         """For that many tokens, and for loading the weights or all-reducing the gradients.
@@ -138,6 +160,9 @@ class Packed(TrainingMode):
     def kv_cache_bytes(self, vnodes: Collection[str]) -> int:
         """Nothing is reserved for them: they borrow the memory of a pass."""
         return self.pass_bytes(vnodes)
+
+    def session_bytes(self, vnodes: Collection[str], tokens: int) -> int:
+        return self._graph.session_bytes(vnodes, tokens)
 
     def pass_bytes(self, vnodes: Collection[str]) -> int:
         graph = self._graph

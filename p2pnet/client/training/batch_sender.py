@@ -42,15 +42,15 @@ HOLD_S = 0.002  # a decision waits this long to piggyback on a batch, saving a h
 Request = vnode_pb2.TrainRequest | vnode_pb2.PartsRequest | vnode_pb2.DecidedRequest
 
 
-def _oversized(graph: CompiledGraph) -> dict[str, int]:
-    """The nodes whose output may exceed a hop's payload, with the samples or tokens that fit."""
+def _payload_limits(graph: CompiledGraph) -> dict[str, int]:
+    """By node, how many samples or tokens of its output fit a hop's payload; the fewest first."""
     found = {}
-    length, most = (graph.max_length,) * 2 if mode_of(graph).counts_tokens else (1, graph.batch_max)
+    length = mode_of(graph).size_of(1, graph.max_length)
     for node in graph.nodes:
         size_bytes = node.output.size_bytes // length
         if graph.codec_of(node.id) in LOSSY:
             size_bytes //= 4  # at best
-        if size_bytes * most > PAYLOAD_BYTES_MAX:
+        if size_bytes:
             found[node.id] = PAYLOAD_BYTES_MAX // size_bytes
     return dict(sorted(found.items(), key=lambda item: item[1]))
 
@@ -81,7 +81,7 @@ class BatchSender:
             if graph.experts == TRAIN or graph.copied
             else tuple(dict.fromkeys(map(graph.home, fed)))
         )
-        self._oversized = _oversized(graph)
+        self._payload_limits = _payload_limits(graph)
         self._on_failed = on_failed
         self._on_error = on_error
         self._mode = mode_of(graph)
@@ -232,14 +232,15 @@ class BatchSender:
 
     def _check_payloads(self, fed: FeedStep, target: Array, shard: int) -> None:
         """Raises BatchError if hosts could not send a micro-batch's activations to each other."""
-        graph, counts_tokens = self._graph, self._mode.counts_tokens
-        count = target.size if counts_tokens else len(target)
-        for node, most in self._oversized.items():
+        graph, size = self._graph, self._mode.size_of(*target.shape[:2])
+        for node, most in self._payload_limits.items():
+            if size <= most:
+                return
             host = self._host(fed, node, shard)
             takers = (self._host(fed, taker, shard) for taker, _ in graph.consumers(node))
-            if count > most and any(other != host for other in takers):
+            if any(other != host for other in takers):
                 advice = f"use a batch size of at most {most * graph.micro_batches}"
-                if counts_tokens or not most:
+                if self._mode.counts_tokens or not most:
                     advice = f"use samples of at most {most} tokens" if most else "use one host"
                 raise BatchError(
                     f"the output of {node} for this batch is more than the "

@@ -15,18 +15,11 @@ from p2pnet.client import datasets
 from p2pnet.client.inspection.explain import entries_of
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import job_data
-from p2pnet.errors import ForgedError, NotFoundError, UsageError
+from p2pnet.errors import ForgedError, NotFoundError
 from p2pnet.features.diloco import outer_step, rounds
-from p2pnet.features.diloco.assigned_samples import AssignedSamples
 from p2pnet.features.diloco.assignments import Assignment, assignment_of, samples_of
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
-from p2pnet.features.diloco.shard_data import (
-    SUBSET_BYTES_MAX,
-    Data,
-    part_sizes,
-    select_part,
-    select_shard,
-)
+from p2pnet.features.diloco.round_samples import SUBSET_BYTES_MAX, Data, round_samples
 from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job, TrainingTerms
@@ -150,18 +143,8 @@ class RoundReplayer(Replayer):
 
     async def _data_of(self, job: log_pb2.JobBegin, peer: str, assignment: Assignment) -> Data:
         """Returns the part of the data that a peer trained on."""
-        if not self.graph.is_packed and sum(part.nbytes for part in self._data) <= SUBSET_BYTES_MAX:
-            return self._data
+        if not assignment.positions and sum(part.nbytes for part in self._data) <= SUBSET_BYTES_MAX:
+            return self._data  # all of it, so the stored dataset may have expired
         dataset, _ = await datasets.existing(self.session, job.dataset)
-        if not self.graph.is_packed:
-            return select_shard(self.graph, dataset, peer, self._data)
-        if len(self._data[1]) != dataset.about.samples:
-            raise UsageError(
-                f"{self.network.name} was trained on {dataset.about.samples} samples, but this "
-                f"data has {len(self._data[1])}: pass the data and the options of that run"
-            )
-
-        async def select(part: int) -> Data:
-            return select_part(dataset, part, self._data)
-
-        return await AssignedSamples(part_sizes(dataset)).load(job, assignment.positions, select)
+        samples = round_samples(self.graph, dataset)
+        return await samples.select(job, peer, assignment.positions, self._data)

@@ -10,6 +10,7 @@ from p2pnet.features.diloco.community.trainer_slots import average_trainers
 from p2pnet.features.diloco.planners import batch_sizes
 from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.cost_model import (
     UNMEASURED_BYTES_PER_S,
     HostView,
@@ -37,7 +38,7 @@ def forecast(
     Args:
         step_s: the step time measured on one worker of `me`; 0 uses the cost model's estimate.
     """
-    size = batch_size * (job.kind.tokens if graph.is_packed else 1)
+    size = mode_of(graph).size_of(batch_size, job.kind.tokens)
     flops = [work_of(graph, vnode, size) for vnode in graph.vnodes()]
     parallelism = parallelism_of(graph, size)
     able = [h for h in (*hosts, *job.volunteers) if trains_alone(graph, h) or h.peer_id == me]
@@ -66,7 +67,7 @@ def forecast(
     given = Conditions(
         machines=len(able),
         trainers=max(1.0, trainers),
-        speed=fmean(chosen.values() if graph.is_packed else map(speeds.__getitem__, chosen)),
+        speed=fmean(map(speeds.__getitem__, chosen) if work.is_divided else chosen.values()),
         up_bytes_per_s=min(h.up_bytes_per_s or unmeasured for h in linked),
         down_bytes_per_s=min(h.down_bytes_per_s or unmeasured for h in linked),
         has_aggregator=job.in_community,

@@ -18,11 +18,10 @@ import numpy as np
 from p2pnet.base import clock
 from p2pnet.base.driver import loop_time
 from p2pnet.data.batching import batching_of
-from p2pnet.data.datasets import sample_order
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.shard_data import Data as Data
+from p2pnet.features.diloco.round_samples import Data
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET, usual_warmup
 from p2pnet.graph.training_mode import mode_of
@@ -129,8 +128,7 @@ class InnerLoop:
         """Runs a peer's inner loop. Returns its pseudo-gradient, and its `Unit` without `update`.
 
         Args:
-            data: the peer's dataset shard (`load_shard`); for a packed network, exactly the
-                assigned samples (`AssignedSamples`).
+            data: see `RoundSamples`.
 
         Raises:
             RefusedError: a step fails, or the weights are no longer finite (code BAD_REQUEST).
@@ -140,7 +138,8 @@ class InnerLoop:
         graph = outer_step.local_graph(start.graph, peer, start.step)
         progress = progress or Progress()
         began = loop_time()
-        batches = await asyncio.to_thread(_batches, graph, len(data[0]), assignment)
+        sizes = len(data[0]), assignment.steps, assignment.samples
+        batches = await asyncio.to_thread(batching_of(graph).inner_batches, *sizes)
         trainer = fixed = await self._trainer(graph, start.states, start.step)
         if objective is not None:
             states = objective.reference or start.unperturbed or start.states
@@ -260,14 +259,6 @@ def _terms(start: RoundStart, assignment: Assignment, number: int) -> TrainingTe
         at_step=start.step + assignment.step_of(number),
         vocabulary=graph.node(graph.head).output.shape[-1] if graph.is_packed else 0,
     )
-
-
-def _batches(graph: CompiledGraph, samples: int, assignment: Assignment) -> Sequence[Array]:
-    """Returns the rows of each step's batch."""
-    if graph.is_packed:
-        return np.array_split(np.arange(samples), assignment.steps)
-    shape = assignment.steps, max(assignment.samples, graph.micro_batches)
-    return list(np.resize(sample_order(samples, graph.seed, 0), shape))
 
 
 def _micro_batches(graph: CompiledGraph, data: Data, rows: Array) -> list[dict[str, Array]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import statistics
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -109,6 +110,10 @@ class RoundPlanner(ABC):
     def request(self, own: Assignment | None, ahead: Assignment | None) -> pnode_pb2.RoundRequest:
         """The fields of a request that assign a peer's inner loop, and its next one."""
 
+    @abstractmethod
+    def trial(self, steps: int, rng: random.Random) -> Assignment:
+        """An inner loop with the smallest batches, whose update will not count."""
+
     def _choice(self, trainers: float = 0.0) -> Choice:
         """The best rounds under the current conditions, or with this many trainers at most."""
         given = self._conditions
@@ -154,6 +159,9 @@ class DividedBatches(RoundPlanner):
             samples=own.samples if own else 0,
             next_samples=ahead.samples if ahead else 0,
         )
+
+    def trial(self, steps: int, rng: random.Random) -> Assignment:
+        return Assignment(steps, self._graph.micro_batches)
 
     def _divided(self, speeds: Speeds) -> Plan:
         shares = divide_batch(self._batch_size, speeds, self._graph.micro_batches)
@@ -259,6 +267,10 @@ class WholeBatches(RoundPlanner):
             new_step=max(self._after, self._next[0]),
             keep_work=self._adopts,
         )
+
+    def trial(self, steps: int, rng: random.Random) -> Assignment:
+        own = range(rng.randrange(self._end), self._end)[:steps]
+        return Assignment.of((own,), len(own), span=1)
 
     def _planned(self, after: int, untrained: Positions, speeds: Speeds, started: Plan) -> Plan:
         """Assigns the next samples to the peers that have not `started`."""

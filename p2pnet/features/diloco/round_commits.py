@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, by_host
@@ -11,15 +12,13 @@ from p2pnet.orchestrator.training.snapshots import States
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 LOAD_TIMEOUT_S = 10.0
-# A commit repeats its holders for every state, and several commits must fit a log's checkpoint.
-HOLDER_NAMES_MAX, HOLDERS_MIN = 2048, 4
+HOLDERS_MIN = 4
 
 
 def with_holders(network: ControllerState, made: States, holders: Sequence[str]) -> States:
     """The states of a round's commit: those that `holders` have made, and the frozen ones."""
-    most = HOLDERS_MAX
-    if network.graph.is_packed:
-        most = min(most, max(HOLDERS_MIN, HOLDER_NAMES_MAX // len(made)))
+    each_max = mode_of(network.graph).holder_names_max // max(1, len(made))
+    most = min(HOLDERS_MAX, max(HOLDERS_MIN, each_max))
     names = () if network.parsed_manifest.state_url else holders[:most]
     new = {
         vnode: common_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes, holders=names)

@@ -7,9 +7,8 @@ from functools import partial
 
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UnreachableError
-from p2pnet.features.diloco.assigned_samples import AssignedSamples
 from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.shard_data import Data, load_part, load_shard, part_sizes, parts_of
+from p2pnet.features.diloco.round_samples import Data, RoundSamples, round_samples
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
 from p2pnet.records.datasets import OpenDataset, open_dataset
@@ -32,14 +31,12 @@ class WorkerData:
         self._swarm, self._blobs, self._trusted = swarm, blobs, trusted
         self._dataset: OpenDataset | None = None
         self._holders: list[str] = []
-        self._shard: Data | None = None
-        self._assigned: AssignedSamples | None = None
+        self._samples: RoundSamples | None = None
 
     async def prepare(self, graph: CompiledGraph, job: log_pb2.JobBegin) -> None:
         """Fetches what does not depend on an assignment. Raises P2PNetError."""
         dataset = await self._open(job.dataset)
-        if not graph.is_packed:
-            await self._shard_of(graph, dataset, self._swarm.keypair.peer_id)
+        await self._samples_in(graph, dataset).prepare(partial(self._fetch, dataset))
 
     async def load(
         self, graph: CompiledGraph, job: log_pb2.JobBegin, peer: str, assignment: Assignment
@@ -48,14 +45,11 @@ class WorkerData:
         if bool(assignment.positions) != graph.is_packed:
             raise MalformedError("an assignment is for another kind of network")
         dataset = await self._open(job.dataset)
-        if not graph.is_packed:
-            return await self._shard_of(graph, dataset, peer)
         is_long = assignment.steps > graph.rounds and not graph.plans_steps
-        if is_long or assignment.samples > _BATCHES_MAX * job.batch_size:
+        if assignment.positions and (is_long or assignment.samples > _BATCHES_MAX * job.batch_size):
             raise MalformedError("an assignment has more steps or samples than the job allows")
-        self._assigned = self._assigned or AssignedSamples(part_sizes(dataset))
-        load = partial(load_part, graph, dataset, fetch=partial(self._fetch, dataset))
-        return await self._assigned.load(job, assignment.positions, load)
+        fetch = partial(self._fetch, dataset)
+        return await self._samples_in(graph, dataset).load(job, peer, assignment.positions, fetch)
 
     async def content(self, dataset_id: str, bytes_max: int) -> bytes:
         """Downloads a dataset of bytes, such as a tokenizer. Raises P2PNetError."""
@@ -65,19 +59,14 @@ class WorkerData:
         parts, fetch = range(len(dataset.about.parts)), partial(self._fetch, dataset)
         return (await assemble(dataset.about, parts, fetch)).x.tobytes()
 
-    async def _shard_of(self, graph: CompiledGraph, dataset: OpenDataset, peer: str) -> Data:
-        is_own = parts_of(dataset, peer) == parts_of(dataset, self._swarm.keypair.peer_id)
-        if is_own and self._shard is not None:
-            return self._shard
-        shard = await load_shard(graph, dataset, peer, partial(self._fetch, dataset))
-        if is_own and dataset is self._dataset:
-            self._shard = shard
-        return shard
+    def _samples_in(self, graph: CompiledGraph, dataset: OpenDataset) -> RoundSamples:
+        self._samples = self._samples or round_samples(graph, dataset, self._swarm.keypair.peer_id)
+        return self._samples
 
     async def _open(self, dataset_id: str) -> OpenDataset:
         if self._dataset is None or self._dataset.dataset_id != dataset_id:
             self._dataset = await self._look_up(dataset_id)
-            self._shard = self._assigned = None
+            self._samples = None
         return self._dataset
 
     async def _look_up(self, dataset_id: str) -> OpenDataset:

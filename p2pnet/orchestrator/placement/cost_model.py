@@ -136,7 +136,8 @@ def packed_work(
 
 def usual_batch(graph: CompiledGraph) -> int:
     """The batch size that a placement is optimized for."""
-    return 8 * min(USUAL_SAMPLES.tokens, graph.max_length) if graph.is_packed else graph.batch_max
+    mode = mode_of(graph)
+    return mode.size_of(mode.placed_batch_size, USUAL_SAMPLES.tokens)
 
 
 def batch_size_of(graph: CompiledGraph, predictions: int) -> int:

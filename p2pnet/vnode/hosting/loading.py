@@ -157,8 +157,7 @@ class LoadedVNodes:
 
     def session_excess(self, tokens: int) -> int:
         """What a session of this length needs beyond `session_bytes`."""
-        graph = self.net.graph
-        needed = graph.session_bytes(self.vnodes, tokens) if graph.is_packed else 0
+        needed = mode_of(self.net.graph).session_bytes(self.vnodes, tokens)
         return max(0, needed - self.session_bytes)
 
     @contextmanager

@@ -66,7 +66,8 @@ class TrainingVNodes(LoadedVNodes):
         self._all_reduce: AllReduceShell | None = None
         self._statements = None
         if net.graph.checked != OFF:
-            self._statements = DigestRecorder(on_disk=net.graph.is_packed)
+            has_any_size = not mode_of(net.graph).micro_batches
+            self._statements = DigestRecorder(on_disk=has_any_size)
         self._hosted.statements = self._statements
         self._reporter = Reporter(net, vnodes, self._hosted, context, self._statements)
         if net.assignment.copied or net.graph.is_rounded or net.graph.checked != OFF:

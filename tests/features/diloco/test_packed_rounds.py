@@ -29,6 +29,7 @@ from p2pnet.features.diloco.inner_loop import InnerLoop
 from p2pnet.features.diloco.outer_step import peers_factor
 from p2pnet.features.verification import audit
 from p2pnet.graph.memory import host_bytes
+from p2pnet.graph.training_mode import Packed
 from p2pnet.log.jobs import DONE, STOPPED
 from p2pnet.orchestrator.training.journal import Journal
 from p2pnet.storage.blob_server import BlobServer
@@ -234,7 +235,7 @@ async def test_outer_step_is_repeated_for_another_step(
 async def test_commit_of_many_states_names_fewer_holders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(round_commits, "HOLDER_NAMES_MAX", 2 * len(NODES))
+    monkeypatch.setattr(Packed, "holder_names_max", 2 * len(NODES))
     monkeypatch.setattr(round_commits, "HOLDERS_MIN", 2)
     async with FedSwarm(tmp_path, "abc") as swarm:
         network = await packed(swarm)

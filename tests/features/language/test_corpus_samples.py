@@ -18,7 +18,7 @@ from p2pnet.data.arrays import Samples
 from p2pnet.data.fitting import fit, fitted
 from p2pnet.data.shards import assemble
 from p2pnet.errors import UsageError
-from p2pnet.features.diloco.shard_data import load_part, part_sizes, select_part
+from p2pnet.features.diloco.round_samples import AssignedSamples, part_sizes
 from p2pnet.features.language.text.documents import DocumentEncoder
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.policy import OPEN_SWARM
@@ -113,10 +113,11 @@ def test_stored_tokens_are_the_local_samples_whole_and_by_shard(session):
         return await session.get_blob("", dataset.about.parts[part], 0)
 
     assert sum(part_sizes(dataset)) == 20 > 2 * max(part_sizes(dataset))
+    assigned = AssignedSamples(PACKED, dataset, "")
     for part, size in enumerate(part_sizes(dataset)):
-        x, _ = asyncio.run(load_part(PACKED, dataset, part, fetch))
+        x, _ = asyncio.run(assigned._load_part(part, fetch))
         assert len(x) == size
-        assert np.array_equal(x[:], select_part(dataset, part, local)[0][:])
+        assert np.array_equal(x[:], assigned._select_part(part, local)[0][:])
     copy = asyncio.run(datasets.register_copy(session, OWNER, "copy", dataset, ["holder"]))
     assert (copy.about.parts, copy.about.source) == (dataset.about.parts, dataset.about.source)
 

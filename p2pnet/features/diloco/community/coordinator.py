@@ -176,7 +176,8 @@ class CommunityTraining(RoundStrategy):
                 self._conclude(each)
         last_s = chain.last.clock.replay_s if chain.last else math.inf
         trial_s = min(last_s, mode_of(network.graph).slow_step_s()) + self._slack_s
-        self._trials.advance(chain.newest if chain.is_published else chain.committed, trial_s)
+        start = chain.newest if chain.is_published else chain.committed
+        self._trials.advance(start, trial_s, self._planner)
         self._begin()
         task_of = partial(requests.task, may_commit=self._wanted)
         self._polls.send(requests.involved(), task_of, requests.add_starts)

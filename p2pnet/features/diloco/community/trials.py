@@ -16,6 +16,7 @@ from p2pnet.features.diloco.assignments import Assignment, assignment_of
 from p2pnet.features.diloco.community.roster import NEWCOMER, Roster
 from p2pnet.features.diloco.community.verification import CommunityVerification, result_of
 from p2pnet.features.diloco.community.verification_queue import Task
+from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, pnode_pb2
 
@@ -59,7 +60,9 @@ class Trials:
         tasks = self._verification.queue.tasks
         return peer in self.running or any(c.is_trial and c.update.peer == peer for c in tasks)
 
-    def advance(self, start: pnode_pb2.RoundStart | None, patience_s: float) -> None:
+    def advance(
+        self, start: pnode_pb2.RoundStart | None, patience_s: float, planner: RoundPlanner
+    ) -> None:
         """Ends the trials that are late, and begins those of random newcomers."""
         roster, now = self._roster, self._network.now
         for peer, trial in list(self.running.items()):
@@ -71,7 +74,8 @@ class Trials:
         while start and self._waiting and self._begun < PER_TRUSTED * len(roster.trusted):
             del self._waiting[peer := self._rng.choice(list(self._waiting))]
             if self._is_due(peer):
-                self.running[peer] = Trial(start, self._assignment(), patience_s, now + patience_s)
+                assignment = planner.trial(min(TRIAL_STEPS, self._network.graph.rounds), self._rng)
+                self.running[peer] = Trial(start, assignment, patience_s, now + patience_s)
                 self._begun += 1
 
     def ask(self, peer: str, request: pnode_pb2.RoundRequest) -> None:
@@ -107,13 +111,3 @@ class Trials:
             is_new = roster.has_trials and roster.status(peer) == NEWCOMER
             return is_new and not (roster.is_on_probation(peer) or self.is_pending(peer))
         return not (roster.builds.has_failed(peer) or self.is_pending(peer))
-
-    def _assignment(self) -> Assignment:
-        graph, job = self._network.graph, self._network.job
-        assert job is not None
-        steps = min(TRIAL_STEPS, graph.rounds)
-        if not graph.is_packed:
-            return Assignment(steps, graph.micro_batches)
-        samples = range(job.begin.steps * job.begin.batch_size)
-        own = samples[self._rng.randrange(len(samples)) :][:steps]
-        return Assignment.of((own,), len(own), span=1)

@@ -14,13 +14,14 @@ from p2pnet.base.keys import sha256
 from p2pnet.data.fitting import fit
 from p2pnet.data.shards import encode_shards
 from p2pnet.errors import RefusedError
-from p2pnet.features.diloco import shard_data
-from p2pnet.features.diloco.shard_data import Data, load_shard, parts_of, select_shard
+from p2pnet.features.diloco import round_samples
+from p2pnet.features.diloco.round_samples import Data, ShardSamples, parts_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.records.datasets import OpenDataset, sign_dataset
-from p2pnet.v1 import records_pb2
+from p2pnet.v1 import log_pb2, records_pb2
 
+JOB = log_pb2.JobBegin()
 IN_PART = 50  # not a multiple of CONTEXT; the last part of TEXT is shorter than a sequence
 BYTES = np.arange(204, dtype=np.uint8)
 TEXT = BYTES[:-1], BYTES[1:]
@@ -43,7 +44,7 @@ def loaded(graph: CompiledGraph, data: Data, peer: str) -> tuple[OpenDataset, Da
     async def fetch(number: int) -> bytes:
         return parts[number]
 
-    return dataset, asyncio.run(load_shard(graph, dataset, peer, fetch))
+    return dataset, asyncio.run(ShardSamples(graph, dataset, "me").load(JOB, peer, (), fetch))
 
 
 def test_small_dataset_gives_the_samples_of_attached_training() -> None:
@@ -55,19 +56,20 @@ def test_small_dataset_gives_the_samples_of_attached_training() -> None:
 def test_audit_selects_the_shard_of_a_large_text(
     monkeypatch: pytest.MonkeyPatch, peer: str
 ) -> None:
-    monkeypatch.setattr(shard_data, "SUBSET_BYTES_MAX", 500)
+    monkeypatch.setattr(round_samples, "SUBSET_BYTES_MAX", 500)
     graph = language_graph()
     dataset, (x, y) = loaded(graph, TEXT, peer)
     assert 0 < len(x) < len(BYTES) // CONTEXT
     assert (x[:, 0] % CONTEXT == 0).all()
     assert (np.diff(x) == 1).all()
-    np.testing.assert_equal((x, y), select_shard(graph, dataset, peer, fit(graph, *TEXT)))
+    selecting = ShardSamples(graph, dataset, "").select(JOB, peer, (), fit(graph, *TEXT))
+    np.testing.assert_equal((x, y), asyncio.run(selecting))
 
 
 def test_shard_keeps_its_parts_in_order_even_with_one_class(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shard_data, "SUBSET_BYTES_MAX", 3000)
+    monkeypatch.setattr(round_samples, "SUBSET_BYTES_MAX", 3000)
     dataset, (_, y) = loaded(small_graph(), SORTED, "a")
     assert len(parts_of(dataset, "a")) == 2
     assert y.tolist() == np.repeat(parts_of(dataset, "a"), IN_PART).tolist()
