@@ -39,7 +39,7 @@ from p2pnet.orchestrator.requests import PendingRequests
 from p2pnet.orchestrator.training.feeder_state import refused
 from p2pnet.orchestrator.training.strategy import strategy_for
 from p2pnet.orchestrator.training.verifier import Verifier
-from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
+from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 
 IMPROVE_S = 30.0
 
@@ -49,9 +49,7 @@ class Controller:
 
     Args:
         history: the known part of the network's log; may be empty. Only the controller changes it.
-        states: the initial states of a new network; otherwise the log's genesis entry has them.
-        inherited: what a new network takes over from the one that it continues, in a community.
-        access: the first access terms of a new network, if it belongs to a community.
+        submitted: the request that creates a new network; otherwise its log has a genesis entry.
         verifier: required if the network is verified.
         wall_ms: the wall clock, by which a community's verdicts expire.
 
@@ -69,10 +67,7 @@ class Controller:
         manifest: common_pb2.Signed,
         graph: CompiledGraph,
         *,
-        states: Mapping[str, common_pb2.BlobRef] | None = None,
-        step: int = 0,
-        inherited: log_pb2.Inheritance | None = None,
-        access: common_pb2.Signed | None = None,
+        submitted: orchestrator_pb2.SubmitRequest | None = None,
         verifier: Verifier | None = None,
         wall_ms: Callable[[], int] = lambda: 0,
     ) -> None:
@@ -82,17 +77,12 @@ class Controller:
             manifest,
             open_manifest_of(history.network_id, manifest),
             graph,
-            dict(states or {}),
+            submitted or orchestrator_pb2.SubmitRequest(),
             recover=lambda reason, host: self._recovery.recover(reason, host),
             flush_log=self._write,
-            submitted_step=step,
-            submitted_access=access,
         )
-        if inherited is not None and inherited.ByteSize() and network.parsed_manifest.community:
-            network.inherited = log_pb2.Inheritance(
-                credits=inherited.credits, score=inherited.score if inherited.score.step else None
-            )
-            network.verdicts += inherited.verdicts
+        if network.parsed_manifest.community:
+            network.verdicts += network.submitted.inherited.verdicts
         self.network = network
         self._log = LogAccess(network, wall_ms)
         self._heartbeats = Heartbeats(network)

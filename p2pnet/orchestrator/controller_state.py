@@ -60,9 +60,7 @@ class ControllerState:
     `uncommitted`.
 
     Attributes:
-        submitted: the initial states, which are those after `submitted_step`.
-        submitted_access: the first access terms, which a community's network has.
-        inherited: what a new network takes over from its predecessor.
+        submitted: the request that has created the network; empty after a takeover.
         recover: starts a recovery; takes a reason and the failed host, or "".
         flush_log: appends the next pending log entry.
         term: the term of our last claim; 0 before the first.
@@ -84,12 +82,9 @@ class ControllerState:
     manifest: common_pb2.Signed
     parsed_manifest: records_pb2.Manifest
     graph: CompiledGraph
-    submitted: Mapping[str, common_pb2.BlobRef]
+    submitted: orchestrator_pb2.SubmitRequest
     recover: Callable[[str, str], None]
     flush_log: Callable[[], None]
-    submitted_step: int = 0
-    submitted_access: common_pb2.Signed | None = None
-    inherited: log_pb2.Inheritance | None = None
     phase: Phase = Phase.READING
     term: int = 0
     taken_over: int = 0
@@ -195,7 +190,7 @@ class ControllerState:
     @property
     def states(self) -> Mapping[str, common_pb2.BlobRef]:
         """The states of the last commit, or the initial states before the first."""
-        return self.submitted if self.history.genesis is None else self.history.states
+        return self.submitted.states if self.history.genesis is None else self.history.states
 
     @property
     def next_log_replicas(self) -> tuple[str, ...]:

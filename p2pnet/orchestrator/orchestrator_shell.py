@@ -324,12 +324,9 @@ class Orchestrator:
         key = self._swarm.keypair
         is_verified = graph.check_mode != OFF or (parsed.community and graph.rounds)
         verifier = self._node_verifier() if is_verified else None
-        given = submitted or pb.SubmitRequest()
         core = Controller(
-            key, history, signed, graph, states=given.states, step=given.step,
-            inherited=given.inherited, verifier=verifier, wall_ms=wall_ms,
-            access=given.access if given.HasField("access") else None,
-        )  # fmt: skip
+            key, history, signed, graph, submitted=submitted, verifier=verifier, wall_ms=wall_ms
+        )
         log = self._logs.take(network_id, signed)
         network = ControllerShell(self._swarm, core, log, self._stopped)
         self._networks[network_id] = network

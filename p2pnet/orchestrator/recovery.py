@@ -229,15 +229,6 @@ class Recovery:
             if not from_step:
                 self._give_up()
                 return None
-        genesis = None
-        if history.next_slot == 1:
-            genesis = log_pb2.Genesis(
-                graph=network.graph.to_json(),
-                states=network.submitted,
-                step=network.submitted_step,
-                inherited=network.inherited,
-                access=network.submitted_access,
-            )
         entry = new_claim(
             history,
             network.key,
@@ -246,7 +237,7 @@ class Recovery:
             standbys=others(self.pending.replicas),
             log_replicas=network.next_log_replicas,
             reason=self._reason,
-            genesis=genesis,
+            genesis=self._genesis() if history.next_slot == 1 else None,
             from_step=from_step,
         )
         try:
@@ -258,6 +249,19 @@ class Recovery:
                 self._over(FAILED, str(error))
             return None
         return entry
+
+    def _genesis(self) -> log_pb2.Genesis:
+        """What a new network starts from. Verdicts that it inherits get entries of their own."""
+        network, given = self._network, self._network.submitted
+        genesis = log_pb2.Genesis(
+            graph=network.graph.to_json(), states=given.states, step=given.step
+        )
+        if given.HasField("access"):
+            genesis.access.CopyFrom(given.access)
+        if (inherited := given.inherited).ByteSize() and network.parsed_manifest.community:
+            score = inherited.score if inherited.score.step else None
+            genesis.inherited.CopyFrom(log_pb2.Inheritance(credits=inherited.credits, score=score))
+        return genesis
 
     def _give_up(self) -> None:
         """Gives up: the last commit's states are lost, and there is no earlier commit.
