@@ -15,7 +15,6 @@ from typing import cast
 
 from p2pnet.errors import MalformedError, RefusedError
 from p2pnet.hops.frames import (
-    CHUNK_BYTES,
     EXCHANGES_MAX,
     NO_PAYLOAD,
     PAYLOAD_BYTES_MAX,
@@ -51,8 +50,8 @@ class Replied:
 class Requester:
     """The calling side of a stream; `until` is when `late` should be called."""
 
-    def __init__(self, *, chunk_bytes: int = CHUNK_BYTES) -> None:
-        self.outbox = Outbox(chunk_bytes)
+    def __init__(self) -> None:
+        self.outbox = Outbox()
         self.until = math.inf
         self._last = 0
         self._open: dict[int, tuple[int, float]] = {}  # largest reply allowed, deadline
@@ -186,14 +185,9 @@ class Responder:
     """
 
     def __init__(
-        self,
-        bytes_max: Callable[[Request], int | None],
-        room: Quota,
-        unknown: Quota,
-        *,
-        chunk_bytes: int = CHUNK_BYTES,
+        self, bytes_max: Callable[[Request], int | None], room: Quota, unknown: Quota
     ) -> None:
-        self.outbox = Outbox(chunk_bytes)
+        self.outbox = Outbox()
         self.until = math.inf
         self._bytes_max = bytes_max
         self._room = room

@@ -4,7 +4,7 @@ The payload is sent separately from the message, so nothing has to copy it. Noth
 a peer's tensor before its size is checked: the product of the shape is bounded first, the payload
 must then fill it exactly, and a decompressor never writes past it.
 
-numpy has no bfloat16: such a tensor is an array of uint16 with the same bits, and only the
+numpy has no bfloat16: such a tensor is decoded to uint16 with the same bits, and only the
 message's dtype distinguishes it.
 
 Codecs:
@@ -118,7 +118,7 @@ def pack(values: Array, codec: pb.Codec) -> Buffer:
         UsageError: it has a value that the codec cannot represent.
     """
     if codec == RAW:
-        return values.view(np.uint8).data if values.size else b""
+        return _bytes_of(values)
     if codec == ZSTD:
         return zstandard.ZstdCompressor(level=_LEVEL).compress(values.view(np.uint8).data)
     if codec == FP16:
@@ -288,33 +288,25 @@ _DTYPES: dict[pb.DType, np.dtype[Any]] = {
 }
 # By dtype, since numpy computes `dtype.name` each time, which took most of `encode`'s time.
 _BY_DTYPE = {dtype: value for value, dtype in _DTYPES.items() if value != pb.DTYPE_BFLOAT16}
-_BY_NAME = {dtype.name: value for dtype, value in _BY_DTYPE.items()}
-_BY_NAME["bfloat16"] = pb.DTYPE_BFLOAT16
-_NAMES = {value: name for name, value in _BY_NAME.items()}
+_NAMES = {value: dtype.name for value, dtype in _DTYPES.items()} | {pb.DTYPE_BFLOAT16: "bfloat16"}
 
 
-def encode(
-    array: Array, codec: pb.Codec = RAW, *, dtype_name: str | None = None
-) -> tuple[pb.Tensor, Buffer]:
+def encode(array: Array, codec: pb.Codec = RAW) -> tuple[pb.Tensor, Buffer]:
     """Encodes an array of any layout and byte order; returns the message and its payload.
 
     With AUTO_CODEC, zstd is used if it saves 30 % of a probe. Lossy codecs fall back to RAW for
     dtypes that they do not support. With RAW the payload is a view on a contiguous array, which
-    must not change while it is used. `dtype_name` is needed only for "bfloat16", whose bits the
-    array has as uint16.
+    must not change while it is used.
 
     Raises:
         ValueError: unsupported dtype, codec or number of dimensions.
         UsageError: it has a value that the codec cannot represent.
     """
-    dtype = None if dtype_name else _BY_DTYPE.get(array.dtype)
-    if dtype is None:
-        dtype = _BY_NAME.get(dtype_name or array.dtype.name)
-        if dtype is None or _DTYPES[dtype].name != array.dtype.name:
-            raise ValueError(f"tensors of {dtype_name or array.dtype.name} cannot be sent")
+    values = flat(array)
+    if (dtype := _BY_DTYPE.get(values.dtype)) is None:
+        raise ValueError(f"tensors of {array.dtype.name} cannot be sent")
     if array.ndim > TENSOR_DIMS_MAX:
         raise ValueError(f"a tensor has at most {TENSOR_DIMS_MAX} dimensions, not {array.ndim}")
-    values = flat(array)
     if codec == AUTO_CODEC:
         codec = ZSTD if probe(values)[1] < _ZSTD_RATIO_MAX else RAW
     elif codec in (FP16, INT8_CODEC) and not applies(codec, values.dtype):
@@ -406,7 +398,7 @@ def probe(values: Array) -> tuple[int, float]:
 
 
 def dtype_name(tensor: pb.Tensor) -> str:
-    """The name of a message's dtype, as `encode` takes it; "?" if it is unknown."""
+    """The name of a message's dtype; "?" if it is unknown."""
     return _NAMES.get(tensor.dtype, "?")
 
 
@@ -417,9 +409,7 @@ def raw_bytes(array: Array) -> bytes:
 
 def digest_of(array: Array) -> bytes:
     """SHA-256 (32 bytes) of the raw bytes, without dtype and shape."""
-    if sys.byteorder == "little" and array.dtype.isnative and array.flags.c_contiguous:
-        return hashlib.sha256(array.reshape(-1).view(np.uint8).data).digest()  # without a copy
-    return hashlib.sha256(raw_bytes(array)).digest()
+    return hashlib.sha256(_bytes_of(flat(array))).digest()
 
 
 def short_digest(array: Array) -> bytes:

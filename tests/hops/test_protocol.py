@@ -63,14 +63,17 @@ def a_room(exchanges_max: int = EXCHANGES_MAX, bytes_max: int = QUOTA_BYTES) -> 
 
 def taking(bytes_max: int | None = 1 << 20, room: Quota | None = None) -> Responder:
     room = room or a_room()
-    return Responder(lambda request: bytes_max, room, room, chunk_bytes=CHUNK)
+    answerer = Responder(lambda request: bytes_max, room, room)
+    answerer.outbox = Outbox(CHUNK)
+    return answerer
 
 
 class Pair:
     """A requester and a responder connected by a wire."""
 
     def __init__(self, answerer: Responder | None = None) -> None:
-        self.asker = Requester(chunk_bytes=CHUNK)
+        self.asker = Requester()
+        self.asker.outbox = Outbox(CHUNK)
         self.answerer = answerer or taking()
         self.now = 0.0
 
@@ -359,7 +362,7 @@ def test_quota_runs_out_while_a_payload_arrives() -> None:
 def test_unknown_network_gets_a_small_quota() -> None:
     room = a_room()
     strange = Quota(EXCHANGES_MAX, 5 * CHUNK, room)
-    answerer = Responder(lambda request: None, room, strange, chunk_bytes=CHUNK)
+    answerer = Responder(lambda request: None, room, strange)
     pair = Pair(answerer)
     pair.ask(train(), bytes(UNKNOWN_BYTES_MAX + 1))
     pair.ask(train(), bytes(3 * CHUNK))

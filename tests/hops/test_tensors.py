@@ -47,15 +47,13 @@ def test_encoding_is_independent_of_layout_and_byte_order(codec: pb.Codec) -> No
     assert digest_of(array) == digest_of(back)
 
 
-def test_bfloat16_is_sent_as_its_bits() -> None:
+def test_bfloat16_is_received_as_its_bits() -> None:
     bits = np.array([0x3F80, 0xC000], np.uint16)
-    message, payload = encode(bits, RAW, dtype_name="bfloat16")
-    assert message.dtype == pb.DTYPE_BFLOAT16
-    assert np.array_equal(decode(message, payload), bits)
+    message = pb.Tensor(dtype=pb.DTYPE_BFLOAT16, shape=[2], codec=RAW)
+    assert tensors.dtype_name(message) == "bfloat16"
+    assert np.array_equal(decode(message, bytes.fromhex("803f00c0")), bits)
     with pytest.raises(ValueError, match="cannot be sent"):
         encode(bits)  # plain uint16 is not a dtype of the protocol
-    with pytest.raises(ValueError, match="cannot be sent"):
-        encode(np.zeros(2, np.float32), dtype_name="bfloat16")
 
 
 def test_the_bytes_are_pinned() -> None:
