@@ -86,13 +86,12 @@ class Standings:
         if self.has_standing(peer, group) or self.penalty(peer, group) is not None:
             return False
         old = self._by_group.get(group, Standing())
-        self._replace(old, peer, group, version=old.version, strikes=self._strikes(old))
+        self._put(group, Standing(peer_id=peer, version=old.version, strikes=self._strikes(old)))
         return True
 
     def quarantine(self, peer: str, group: str) -> int:
         """Bars a peer whose result is proven wrong, and its group. Returns the entry's version."""
-        old = self._by_group.get(group, Standing())
-        self._penalize(old, peer, group, QUARANTINE_MS, quarantined=True)
+        self._penalize(peer, group, QUARANTINE_MS, quarantined=True)
         return self._by_group[group].version
 
     def restore(self, verdicts: Sequence[Verdict]) -> None:
@@ -131,7 +130,7 @@ class Standings:
         old = self._by_group.get(group, Standing())
         if old.until_ms <= self._now_ms():
             for_ms = PROBATION_MS * PROBATION_FACTOR ** min(self._strikes(old), 8)
-            self._penalize(old, peer, group, min(for_ms, QUARANTINE_MS), quarantined=False)
+            self._penalize(peer, group, min(for_ms, QUARANTINE_MS), quarantined=False)
 
     def forgive(self, peer: str, group: str) -> bool:
         """Takes a strike from the group of a peer with standing, if that is due."""
@@ -139,7 +138,7 @@ class Standings:
         is_due = self.holder(group) == peer and self._now_ms() >= old.at_ms + FORGIVEN_EVERY_MS
         if not (is_due and self._strikes(old)):
             return False
-        self._replace(old, peer, group, version=old.version, strikes=old.strikes - 1)
+        self._put(group, Standing(peer_id=peer, version=old.version, strikes=old.strikes - 1))
         return True
 
     def lift(self, peer: str) -> bool:
@@ -147,7 +146,7 @@ class Standings:
         now_ms = self._now_ms()
         found = [entry for entry in self._by_peer.get(peer, ()) if entry.until_ms > now_ms]
         for old in found:
-            self._replace(old, "", old.ip_group, version=max(now_ms, old.version + 1))
+            self._put(old.ip_group, Standing(version=max(now_ms, old.version + 1)))
         return bool(found)
 
     def merge(self, entries: Iterable[Standing]) -> None:
@@ -172,40 +171,22 @@ class Standings:
         is_forgotten = self._now_ms() > max(entry.version, entry.until_ms) + QUARANTINE_MS
         return 0 if is_forgotten else entry.strikes
 
-    def _penalize(
-        self, old: Standing, peer: str, group: str, for_ms: int, *, quarantined: bool
-    ) -> None:
-        now_ms = self._now_ms()
-        self._replace(
-            old,
-            peer,
-            group,
+    def _penalize(self, peer: str, group: str, for_ms: int, *, quarantined: bool) -> None:
+        old, now_ms = self._by_group.get(group, Standing()), self._now_ms()
+        penalty = Standing(
+            peer_id=peer,
             version=max(now_ms, old.version + 1),
             strikes=self._strikes(old) + (old.until_ms <= now_ms),
             until_ms=now_ms + for_ms,
             quarantined=quarantined,
         )
+        self._put(group, penalty)
 
-    def _replace(
-        self,
-        old: Standing,
-        peer: str,
-        group: str,
-        *,
-        version: int,
-        strikes: int = 0,
-        until_ms: int = 0,
-        quarantined: bool = False,
-    ) -> None:
-        self._by_group[group] = Standing(
-            ip_group=group,
-            peer_id=peer,
-            version=version,
-            at_ms=max(self._now_ms(), old.at_ms + 1),
-            strikes=strikes,
-            until_ms=until_ms,
-            quarantined=quarantined,
-        )
+    def _put(self, group: str, entry: Standing) -> None:
+        """Makes an entry a group's, and dates it after the one that it replaces."""
+        old = self._by_group.get(group, Standing())
+        entry.ip_group, entry.at_ms = group, max(self._now_ms(), old.at_ms + 1)
+        self._by_group[group] = entry
         self._changed()
 
     def _changed(self) -> None:
