@@ -76,7 +76,7 @@ class TensorOrder:
         # The position of the earliest wrong input.
         in_micro_batch: dict[int, float] = {}
         in_shard = dict.fromkeys(self._shards, math.inf)
-        for tensor in _wrong(statement.got, values):
+        for tensor in map(parse_name, differing(statement.got, values)):
             at, micro_batch = self._when(tensor), tensor.micro_batch
             if micro_batch is not None:
                 in_micro_batch[micro_batch] = min(at, in_micro_batch.get(micro_batch, at))
@@ -88,7 +88,7 @@ class TensorOrder:
                 return in_micro_batch.get(tensor.micro_batch, math.inf)
             return min((in_shard[shard] for shard in self._shards_of(tensor)), default=math.inf)
 
-        made = _wrong(statement.made, values)
+        made = map(parse_name, differing(statement.made, values))
         return any(self._when(tensor) < excused_from(tensor) for tensor in made)
 
     def first(self, names: Iterable[str]) -> str:
@@ -113,8 +113,9 @@ class TensorOrder:
         return self._shards[shard : shard + 1]
 
 
-def _wrong(stated: Mapping[str, bytes], values: Mapping[str, bytes]) -> list[Named]:
-    return [parse_name(name) for name, value in stated.items() if values.get(name, value) != value]
+def differing(stated: Mapping[str, bytes], values: Mapping[str, bytes]) -> list[str]:
+    """The names of the tensors for which both have a digest, but not the same."""
+    return [name for name, value in stated.items() if values.get(name, value) != value]
 
 
 def _is_same_norm(name: str, one: bytes, other: bytes) -> bool:
@@ -131,11 +132,7 @@ def _is_same_norm(name: str, one: bytes, other: bytes) -> bool:
 def differ(one: Attempt, other: Attempt) -> bool:
     """Whether two attempts produced different digests for any tensor."""
     values = other.values()
-    return any(
-        values.get(name, value) != value
-        for statement in one.statements.values()
-        for name, value in statement.made.items()
-    )
+    return any(differing(statement.made, values) for statement in one.statements.values())
 
 
 def agree(one: Attempt, other: Attempt) -> bool:
@@ -160,8 +157,7 @@ def contradicting(
     return {
         other.host: other.signed
         for other in witnesses
-        if other.host != suspect.host
-        and any(other.made.get(name, value) != value for name, value in suspect.made.items())
+        if other.host != suspect.host and differing(suspect.made, other.made)
     }
 
 

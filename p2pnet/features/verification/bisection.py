@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnet.base.keys import short
-from p2pnet.features.verification.attempts import TensorOrder
+from p2pnet.features.verification.attempts import TensorOrder, differing
 from p2pnet.graph.attestations import parse_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
@@ -73,8 +73,8 @@ def bisect_by_statements(
         if not fingerprint or any(each.fingerprint != fingerprint for each in attested):
             return Fault(left, why=OTHER_KIND)
         expected = ours[step]
-        wrong_inputs = [name for each in attested for name in _differ(each.got, expected)]
-        if not wrong_inputs and not any(_differ(each.made, expected) for each in attested):
+        wrong_inputs = [name for each in attested for name in differing(each.got, expected)]
+        if not wrong_inputs and not any(differing(each.made, expected) for each in attested):
             continue
         if any(parse_name(name).node in fed for name in wrong_inputs):
             return Fault((step, step), why=OTHER_BATCHES, is_sure=True)
@@ -82,7 +82,7 @@ def bisect_by_statements(
             name: each.host
             for each in attested
             if order.is_at_fault(each, expected)
-            for name in _differ(each.made, expected)
+            for name in differing(each.made, expected)
         }
         if not wrong_outputs:
             return Fault((step, step), why=_contradiction(attested, expected), is_sure=True)
@@ -97,14 +97,10 @@ def bisect_by_statements(
     return Fault((steps[-1], steps[-1]))
 
 
-def _differ(attested: Values, expected: Values) -> list[str]:
-    return [name for name, value in attested.items() if expected.get(name, value) != value]
-
-
 def _contradiction(attested: Sequence[Statement], expected: Values) -> str:
     """Describes a receiver that attests a wrong tensor which its sender attests as correct."""
     name, host = next(
-        (name, each.host) for each in attested for name in _differ(each.got, expected)
+        (name, each.host) for each in attested for name in differing(each.got, expected)
     )
     senders = [short(each.host) for each in attested if name in each.made]
     who = f"peers {' and '.join(senders)} and {short(host)}" if senders else f"peer {short(host)}"

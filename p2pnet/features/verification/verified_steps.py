@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
-from p2pnet.features.verification.attempts import Proof
+from p2pnet.features.verification.attempts import Proof, differing
 from p2pnet.features.verification.step_verification import (
     Approve,
     Compare,
@@ -125,12 +125,8 @@ class VerifiedSteps(StepVerifier):
             return
         self._to_compare = None
         step, found = waiting
-        wrong = {
-            request.host: None
-            for request in found.requests.values()
-            for name, digest in fed.digests.items()
-            if request.stated.get(name, digest) != digest
-        }
+        requests = found.requests.values()
+        wrong = {each.host: None for each in requests if differing(fed.digests, each.stated)}
         if wrong:  # the feeder may be the faulty one, so there is no verdict
             network.dispute(step, tuple(wrong))
         else:
