@@ -25,6 +25,7 @@ from p2pnet.client.inference.recipients import Recipients
 from p2pnet.features.diloco.community import trainer_slots, verification_queue
 from p2pnet.features.diloco.community.coordinator import CommunityTraining
 from p2pnet.features.diloco.community.open_rounds import OpenRound
+from p2pnet.features.diloco.community.penalties import Penalties
 from p2pnet.features.diloco.community.referees import Referees
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.timed_round import TimedRound
@@ -139,12 +140,12 @@ def test_r30_mutant_that_takes_silence_for_consent(monkeypatch: pytest.MonkeyPat
 
 
 def test_r30_mutant_that_believes_fingerprints(monkeypatch: pytest.MonkeyPatch) -> None:
-    penalize = CommunityVerification.penalize
+    apply = Penalties.apply
 
-    def only_if_proven(self: CommunityVerification, ruling: Ruling) -> None:
-        penalize(self, replace(ruling, unproven=()))
+    def only_if_proven(self: Penalties, ruling: Ruling, still_open: list[Task]) -> None:
+        apply(self, replace(ruling, unproven=()), still_open)
 
-    monkeypatch.setattr(CommunityVerification, "penalize", only_if_proven)
+    monkeypatch.setattr(Penalties, "apply", only_if_proven)
     failures = standing.SCENARIO.play(60, SEED, FEW_ODDS).failures
     assert any("a failed attempt costs nothing" in failure for failure in failures)
 

@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from p2pnet.base.keys import sha256
 from p2pnet.client.inspection.explain import read_log
-from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.batches import async_batches, validate_batch
 from p2pnet.client.training.epochs import EpochBatches, epochs_of
@@ -49,8 +48,41 @@ class StepReplayer(Replayer):
     """
 
     async def read_commits(self) -> list[Commit]:
-        """See `Replayer`. The initial states count as a commit."""
-        return await _commits_of(self.session, self.network)
+        """Reads the valid commits that compaction has left, including the initial states.
+
+        Raises:
+            ForgedError: the log contradicts itself.
+        """
+        commits: list[Commit] = []
+        terms = NO_TERMS
+        terms_by_term: dict[int, TrainingTerms] = {}  # as of each term's claim
+        hosts: dict[int, Mapping[str, str]] = {}  # by term
+        for each in await read_log(self.session, self.network):
+            if not each.signer:
+                raise ForgedError(f"the log of {self.network.name} has a forged entry: {each.void}")
+            if each.void:
+                continue
+            if each.entry.HasField("job"):
+                terms = terms.after(each.entry.job.terms)
+            elif each.entry.HasField("claim"):
+                claim = each.entry.claim
+                terms_by_term[claim.epoch] = terms
+                hosts[claim.epoch] = {**dict.fromkeys(claim.hosts, ""), **placement_of(claim)}
+                if claim.HasField("genesis"):
+                    commits.append(Commit(claim.genesis.step, claim.genesis.states))
+                if claim.from_step:
+                    while len(commits) > 1 and commits[-1].step > claim.from_step:
+                        commits.pop()  # its states are lost
+            elif each.entry.HasField("commit"):
+                commit = each.entry.commit
+                # the current ones if the claim was compacted
+                known = terms_by_term.get(commit.epoch, terms)
+                loss = commit.loss if commit.samples else None
+                placed = hosts.get(commit.epoch, {})
+                commits.append(
+                    Commit(commit.step, commit.states, known, commit.epoch, loss, commit, placed)
+                )
+        return commits
 
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
         run, first = self.run, commits[0]
@@ -175,41 +207,3 @@ class StepReplayer(Replayer):
             return replace(known, steps=steps)
         # Gradients flow backwards from the loss, so the last differing VNode went wrong first.
         return Fault(steps, [vnode for vnode in self.graph.vnodes() if vnode in self._diffs][-1])
-
-
-async def _commits_of(session: Session, network: NetworkInfo) -> list[Commit]:
-    """Reads the valid commits that compaction has left in the log, including the initial states.
-
-    Raises:
-        ForgedError: the log contradicts itself.
-    """
-    commits: list[Commit] = []
-    terms = NO_TERMS
-    terms_by_term: dict[int, TrainingTerms] = {}  # as of each term's claim
-    hosts: dict[int, Mapping[str, str]] = {}  # by term
-    for each in await read_log(session, network):
-        if not each.signer:
-            raise ForgedError(f"the log of {network.name} has a forged entry: {each.void}")
-        if each.void:
-            continue
-        if each.entry.HasField("job"):
-            terms = terms.after(each.entry.job.terms)
-        elif each.entry.HasField("claim"):
-            claim = each.entry.claim
-            terms_by_term[claim.epoch] = terms
-            hosts[claim.epoch] = {**dict.fromkeys(claim.hosts, ""), **placement_of(claim)}
-            if claim.HasField("genesis"):
-                commits.append(Commit(claim.genesis.step, claim.genesis.states))
-            if claim.from_step:
-                while len(commits) > 1 and commits[-1].step > claim.from_step:
-                    commits.pop()  # its states are lost
-        elif each.entry.HasField("commit"):
-            commit = each.entry.commit
-            # the current ones if the claim was compacted
-            known = terms_by_term.get(commit.epoch, terms)
-            loss = commit.loss if commit.samples else None
-            placed = hosts.get(commit.epoch, {})
-            commits.append(
-                Commit(commit.step, commit.states, known, commit.epoch, loss, commit, placed)
-            )
-    return commits

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from p2pnet.base.tasks import cancel_all
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import FAILED, clip, raise_refusal
@@ -42,9 +43,7 @@ async def observed_address(
                 return reply.sighting
             found = found or reply.sighting
     finally:
-        for call in calls:
-            call.cancel()
-        await asyncio.gather(*calls, return_exceptions=True)
+        await cancel_all(calls)
     if found is None:
         raise RefusedError(clip(f"it cannot reach a trusted node: {why}"), code=FAILED)
     return found

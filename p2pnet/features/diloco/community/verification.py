@@ -310,13 +310,10 @@ class CommunityVerification:
                 task.due[peer] = self._network.now + patience_s + rounds.ROUND_STALL_S
                 self.queue.open(task)
 
-    def penalize(self, ruling: Ruling) -> None:
-        self._penalties.apply(ruling, self.queue.tasks)
-
     def _enforce(self, ruling: Ruling) -> None:
         task, update = ruling.task, ruling.task.update
         self._network.emit("repeated", step=task.after, peer=update.peer, reason=ruling.why)
-        self.penalize(ruling)
+        self._penalties.apply(ruling, self.queue.tasks)
         for peer, result in task.results.items():
             is_void = peer in task.excused or peer in task.replaced or peer == ruling.outvoted
             if not is_void and result not in (*ruling.faulty, *ruling.unproven):
