@@ -17,13 +17,16 @@ from scale import first
 from small_network import SNAPSHOT_EVERY, batch, small_graph, submit, train
 from virtual_time import InlineCompute
 
+from p2pnet.client.inspection.explain import VerifiedEntry
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.audits import Audit, AuditedRun
 from p2pnet.client.training.network_data import NetworkData
-from p2pnet.errors import UsageError
-from p2pnet.features.verification import audit
+from p2pnet.errors import ForgedError, UsageError
+from p2pnet.features.verification import audit, step_audit
 from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.log import compaction
+from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.v1.log_pb2 import Claim, Commit, Genesis, LogEntry
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -283,10 +286,63 @@ async def test_compacted_log_can_be_audited(
         assert (await audited(session, network, steps, commits=(0, steps))).verdict == "same"
 
 
-async def test_run_that_began_after_the_audited_commit_is_refused(tmp_path: Path) -> None:
+async def test_run_that_lacks_audited_steps_is_refused(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         await train(session, network, SNAPSHOT_EVERY)
         with pytest.raises(UsageError, match="this run began only after step 1"):
             await audited(session, network, began_after=1)
+        with pytest.raises(UsageError, match="these batches end with step 1"):
+            await audited(session, network, 1)
+
+
+@pytest.mark.parametrize("why", ["no peer still has the signed", "its log has no signed"])
+async def test_fault_is_located_by_losses_and_states_without_a_journal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
+    """The journal is lost, or older members have kept it and the losses out of the log."""
+    is_lost, at = why.startswith("no peer"), SNAPSHOT_EVERY - 1
+    monkeypatch.setattr(ControllerState, "has_outdated_readers", not is_lost)
+    monkeypatch.setattr(StepVerification, "_is_due", lambda *args, **named: False)
+    monkeypatch.setattr(InlineCompute, "make_runner", LateFaultyRunner)
+    monkeypatch.setattr(LateFaultyRunner, "at", at)
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        session, settings = MemorySession(swarm), dict[str, Any](check="auto")
+        network = await submit(session, swarm["a"].peer_id, **settings)
+        await train(session, network, at + 1)
+        for ref in (await swarm.log_of(network.network_id)).journals:
+            swarm["a"].store.drop(ref.digest.hex())
+        found = await audited(session, network, **settings)
+        assert (found.wrong_steps, found.host) == ((at if is_lost else 1, at + 1), "")
+        assert found.why.startswith(why)
+        # In a commit's last step, its loss is still right, and only that VNode's state differs.
+        monkeypatch.setattr(LateFaultyRunner, "at", last := 2 * SNAPSHOT_EVERY)
+        await train(session, network, last, first=at + 2)
+        for ref in (await swarm.log_of(network.network_id)).journals:
+            swarm["a"].store.drop(ref.digest.hex())
+        found = await audited(session, network, **settings)
+        assert (found.wrong_steps, found.vnode) == ((last, last), "fc2")
+
+
+async def test_only_commits_that_count_are_replayed(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = [
+        VerifiedEntry(LogEntry(claim=Claim(epoch=1, genesis=Genesis())), "a", ""),
+        VerifiedEntry(LogEntry(commit=Commit(epoch=1, step=3)), "a", ""),
+        VerifiedEntry(LogEntry(commit=Commit(epoch=1, step=6)), "a", ""),
+        VerifiedEntry(LogEntry(claim=Claim(epoch=2, from_step=3)), "b", ""),  # a rollback
+        VerifiedEntry(LogEntry(commit=Commit(epoch=1, step=9)), "a", "its term is over"),
+        VerifiedEntry(LogEntry(commit=Commit(epoch=2, step=5)), "b", ""),
+    ]
+
+    async def read_log(*_: object) -> list[VerifiedEntry]:
+        return log
+
+    monkeypatch.setattr(step_audit, "read_log", read_log)
+    handle = SimpleNamespace(session=None, info=SimpleNamespace(name="small"))
+    run: Any = SimpleNamespace(data=SimpleNamespace(network=handle))
+    replayer = step_audit.StepReplayer(run, small_graph(), InlineCompute())
+    assert [commit.step for commit in await replayer.read_commits()] == [0, 3, 5]
+    log.append(VerifiedEntry(LogEntry(commit=Commit(epoch=2, step=8)), "", "a bad signature"))
+    with pytest.raises(ForgedError, match="the log of small has a forged entry: a bad signature"):
+        await replayer.read_commits()
