@@ -8,6 +8,7 @@ tokens are random bytes that the caller of this module supplies.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
@@ -95,6 +96,15 @@ def make_proof(
     )
 
 
+@dataclass(frozen=True, slots=True)
+class Session:
+    """The peer ids that a caller has proven, its own first, and its unverified tickets."""
+
+    peer_ids: tuple[str, ...]
+    tickets: tuple[bytes, ...] = ()
+    expires_at: float = math.inf
+
+
 @dataclass(eq=False)
 class SessionTable:
     """The server's side: open challenges and sessions.
@@ -118,11 +128,8 @@ class SessionTable:
 
     def __post_init__(self) -> None:
         self._nonces: OrderedDict[bytes, float] = OrderedDict()  # nonce -> expiry
-        # token -> (the caller's peer ids, expiry), in LRU order
-        self._sessions: OrderedDict[bytes, tuple[tuple[str, ...], float]] = OrderedDict()
+        self._sessions: OrderedDict[bytes, Session] = OrderedDict()  # by token, in LRU order
         self._tokens: dict[str, list[bytes]] = {}  # a peer's tokens, oldest first
-        # token -> the tickets that the caller presented
-        self._tickets: dict[bytes, tuple[bytes, ...]] = {}
 
     def challenge(
         self, request: session_pb2.ChallengeRequest, now: float, nonce: bytes
@@ -167,43 +174,38 @@ class SessionTable:
                 raise RefusedError(f"none of {names} is a member of this closed swarm")
             if why := self.refuses(peer_ids[0], shown):
                 raise RefusedError(why)
-        self._remember(token, peer_ids, now)
-        tickets = request.tickets[:TICKETS_MAX]
-        self._tickets[token] = tuple(one for one in tickets if len(one) <= SIGNED_TICKET_BYTES_MAX)
+        presented = request.tickets[:TICKETS_MAX]
+        tickets = tuple(one for one in presented if len(one) <= SIGNED_TICKET_BYTES_MAX)
+        self._remember(token, Session(peer_ids, tickets, now + SESSION_LIFE_S))
         return session_pb2.OpenReply(token=token, version=version, lifetime_s=int(SESSION_LIFE_S))
 
-    def caller(self, token: bytes, now: float) -> tuple[str, ...]:
-        """The peer ids that a session has proven, the caller's own first; empty if invalid."""
-        peer_ids, until = self._sessions.get(token, ((), now))
-        if until > now and self.is_admitted(peer_ids):
+    def get(self, token: bytes, now: float) -> Session | None:
+        """A token's session; None if it is unknown or expired, or its caller was expelled."""
+        if (session := self._sessions.get(token)) is None:
+            return None
+        if session.expires_at > now and self.is_admitted(session.peer_ids):
             self._sessions.move_to_end(token)
-            return peer_ids
-        if peer_ids:
-            self._drop(token)
-        return ()
+            return session
+        self._drop(token)
+        return None
 
     def is_admitted(self, peer_ids: Sequence[str]) -> bool:
         """Whether one of a caller's peer ids may still call."""
         return any(map(self.admits, peer_ids))
 
-    def tickets(self, token: bytes) -> tuple[bytes, ...]:
-        """The unverified tickets that a session's caller has presented."""
-        return self._tickets.get(token, ())
-
-    def _remember(self, token: bytes, peer_ids: tuple[str, ...], now: float) -> None:
+    def _remember(self, token: bytes, session: Session) -> None:
         # A peer that opens many sessions evicts only its own.
-        peer_id = peer_ids[0]
+        peer_id = session.peer_ids[0]
         own_tokens = self._tokens.get(peer_id, [])
         if len(own_tokens) >= self.sessions_per_peer_max:
             self._drop(own_tokens[0])
         elif len(self._sessions) >= self.sessions_max:
             self._drop(next(iter(self._sessions)))
-        self._sessions[token] = (peer_ids, now + SESSION_LIFE_S)
+        self._sessions[token] = session
         self._tokens.setdefault(peer_id, []).append(token)
 
     def _drop(self, token: bytes) -> None:
-        (peer_id, *_), _ = self._sessions.pop(token)
-        self._tickets.pop(token, None)
+        peer_id = self._sessions.pop(token).peer_ids[0]
         tokens = self._tokens[peer_id]
         tokens.remove(token)
         if not tokens:

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import grpc.aio
@@ -35,6 +35,7 @@ from p2pnet.net.rpc.authentication import (
     PROTOCOL_VERSIONS,
     SECRET_BYTES,
     SESSION_METADATA,
+    Session,
     SessionTable,
 )
 from p2pnet.net.rpc.channel import (
@@ -182,13 +183,6 @@ class RpcServer:
         return self._server
 
 
-class _Proven(NamedTuple):
-    """The peer ids that a caller's session has proven, and the tickets that it presented."""
-
-    peer_ids: tuple[str, ...]
-    tickets: tuple[bytes, ...]
-
-
 class _Dispatcher(grpc.GenericRpcHandler):
     """Authenticates the caller, then finds the method.
 
@@ -210,26 +204,23 @@ class _Dispatcher(grpc.GenericRpcHandler):
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Called by gRPC for each call; None: no such method."""
         path = str(handler_call_details.method)
-        peer_ids: tuple[str, ...] = ("",)
-        tickets: tuple[bytes, ...] = ()
+        who: Session | None = _ANONYMOUS
         offer: object = None
         if self.sessions is not None and path not in _OPEN_TO_ALL:
             metadata = dict(handler_call_details.invocation_metadata or ())
             token = metadata.get(SESSION_METADATA)
-            known = token if isinstance(token, bytes) else b""
-            peer_ids = self.sessions.caller(known, clock.now())
-            tickets = self.sessions.tickets(known)
+            who = self.sessions.get(token, clock.now()) if isinstance(token, bytes) else None
             offer = metadata.get(LOCAL_METADATA) if path == _LOCAL_PATH else None
-            if peer_ids and self._causality is not None:
-                self._causality.incoming(metadata.get(HLC_METADATA), peer_ids[0])
-        if not peer_ids:
+            if who is not None and self._causality is not None:
+                self._causality.incoming(metadata.get(HLC_METADATA), who.peer_ids[0])
+        if who is None:
             # All kinds of call look alike on the wire; this handler reads nothing.
             return grpc.stream_stream_rpc_method_handler(_refuse_unauthenticated)
         method = self.methods.get(path)
-        return None if method is None else self._handler(method, _Proven(peer_ids, tickets), offer)
+        return None if method is None else self._handler(method, who, offer)
 
     def _handler(
-        self, method: Method, who: _Proven, offer: object
+        self, method: Method, who: Session, offer: object
     ) -> grpc.RpcMethodHandler[Any, Any]:
         is_remote = self.sessions is not None and not (self._me and self._me in who.peer_ids)
         counter = GRPC if is_remote else ByteCounter()
@@ -271,22 +262,22 @@ class _Dispatcher(grpc.GenericRpcHandler):
         return local.connect(offer, self.addresses, self.sessions.certificate_digest)
 
     async def _while_admitted(
-        self, who: _Proven, requests: RawRequests, counter: ByteCounter
+        self, who: Session, requests: RawRequests, counter: ByteCounter
     ) -> AsyncIterator[bytes]:
         async for request in requests:
             counter.message_received(request)
             self._check_admitted(who)
             yield request
 
-    def _check_admitted(self, who: _Proven) -> None:
+    def _check_admitted(self, who: Session) -> None:
         """Raises RefusedError, which ends the stream, if the caller is no longer admitted."""
         if self.sessions is not None and not self.sessions.is_admitted(who.peer_ids):
             raise RefusedError("the caller is no longer a member of this closed swarm")
 
     async def _answer(
-        self, method: Method, who: _Proven, requests: RawRequests, send: Write, context: Context
+        self, method: Method, who: Session, requests: RawRequests, send: Write, context: Context
     ) -> bytes | None:
-        (peer_id, *also), tickets = who
+        peer_id, *also = who.peer_ids
 
         async def write(reply: bytes) -> None:
             self._check_admitted(who)
@@ -304,7 +295,7 @@ class _Dispatcher(grpc.GenericRpcHandler):
             with self._counted(peer_id):
                 async with asyncio.timeout(timeout_s):
                     caller = Caller(
-                        peer_id, timeout_s, self._causality, tuple(also), tickets, group
+                        peer_id, timeout_s, self._causality, tuple(also), who.tickets, group
                     )
                     if wait_s:
                         await asyncio.sleep(wait_s)
@@ -341,6 +332,7 @@ class _Dispatcher(grpc.GenericRpcHandler):
             add_count(self._calls, peer_id, -1)
 
 
+_ANONYMOUS = Session(("",))  # on the control socket, and while a session is opened
 _LOCAL_PATH = f"/p2pnet.v1.{LOCAL_METHOD}"
 _OPEN_TO_ALL = ("/p2pnet.v1.Session/Challenge", "/p2pnet.v1.Session/Open")
 

@@ -32,6 +32,11 @@ def challenge(table: SessionTable, now: float, nonce: bytes = NONCE) -> session_
     return table.challenge(session_pb2.ChallengeRequest(versions=version_range()), now, nonce)
 
 
+def caller(table: SessionTable, token: bytes, now: float) -> tuple[str, ...]:
+    session = table.get(token, now)
+    return session.peer_ids if session else ()
+
+
 def let_in(table: SessionTable, keypair: KeyPair, now: float, token: bytes) -> None:
     reply = challenge(table, now, token[::-1])
     table.open(make_proof(keypair, reply, DIGEST), now, token)
@@ -41,8 +46,8 @@ def test_a_proof_opens_a_session_for_its_author() -> None:
     table = SessionTable(DIGEST)
     reply = table.open(make_proof(ALICE, challenge(table, 0.0), DIGEST), 1.0, TOKEN)
     assert (reply.token, reply.version, reply.lifetime_s) == (TOKEN, 1, SESSION_LIFE_S)
-    assert table.caller(TOKEN, 2.0) == (ALICE.peer_id,)
-    assert table.caller(b"another", 2.0) == ()
+    assert caller(table, TOKEN, 2.0) == (ALICE.peer_id,)
+    assert caller(table, b"another", 2.0) == ()
     check_sessions(table)
 
 
@@ -50,14 +55,14 @@ def test_a_caller_proves_further_keys() -> None:
     table = SessionTable(DIGEST)
     request = make_proof(ALICE, challenge(table, 0.0), DIGEST, also=[BOB])
     table.open(request, 1.0, TOKEN)
-    assert table.caller(TOKEN, 2.0) == (ALICE.peer_id, BOB.peer_id)
+    assert caller(table, TOKEN, 2.0) == (ALICE.peer_id, BOB.peer_id)
     check_sessions(table)
     # A signature of Bob's that was made for another session, or another server, proves nothing.
     later = make_proof(ALICE, challenge(table, 2.0, b"m" * 32), DIGEST)
     later.also.extend(request.also)
     with pytest.raises(ForgedError, match="another proof"):
         table.open(later, 3.0, b"u" * 32)
-    assert table.caller(b"u" * 32, 3.0) == ()
+    assert caller(table, b"u" * 32, 3.0) == ()
 
 
 def test_presented_tickets_are_bounded() -> None:
@@ -67,18 +72,20 @@ def test_presented_tickets_are_bounded() -> None:
     request = make_proof(ALICE, challenge(table, 0.0), DIGEST, tickets=shown)
     request.tickets.extend(shown)
     table.open(request, 1.0, TOKEN)
-    assert table.tickets(TOKEN) == (shown[0], *shown[2:TICKETS_MAX])
-    assert table.caller(TOKEN, SESSION_LIFE_S + 1) == table.tickets(TOKEN) == ()
+    session = table.get(TOKEN, 2.0)
+    assert session is not None
+    assert session.tickets == (shown[0], *shown[2:TICKETS_MAX])
+    assert table.get(TOKEN, SESSION_LIFE_S + 1) is None
     check_sessions(table)
 
 
 def test_session_expires() -> None:
     table = SessionTable(DIGEST)
     let_in(table, ALICE, 0.0, TOKEN)
-    assert table.caller(TOKEN, SESSION_LIFE_S - 0.001) == (ALICE.peer_id,)
-    assert table.caller(TOKEN, SESSION_LIFE_S) == ()
+    assert caller(table, TOKEN, SESSION_LIFE_S - 0.001) == (ALICE.peer_id,)
+    assert caller(table, TOKEN, SESSION_LIFE_S) == ()
     check_sessions(table)
-    assert table.caller(TOKEN, 0.0) == ()  # removed, not merely expired
+    assert caller(table, TOKEN, 0.0) == ()  # removed, not merely expired
 
 
 @pytest.mark.parametrize(("later_s", "good"), [(NONCE_LIFE_S - 0.001, True), (NONCE_LIFE_S, False)])
@@ -98,7 +105,7 @@ def test_a_proof_replayed_is_refused() -> None:
     table.open(proof, 0.0, TOKEN)
     with pytest.raises(RefusedError, match="used"):
         table.open(proof, 0.0, b"u" * 32)
-    assert table.caller(b"u" * 32, 0.0) == ()
+    assert caller(table, b"u" * 32, 0.0) == ()
 
 
 def test_failed_proof_consumes_its_challenge() -> None:
@@ -131,7 +138,7 @@ def test_a_signature_of_another_kind_or_key_is_forged() -> None:
             request.proof.payload = proof.SerializeToString()
         with pytest.raises(ForgedError):
             table.open(request, 0.0, TOKEN)
-        assert table.caller(TOKEN, 0.0) == (), spoil
+        assert caller(table, TOKEN, 0.0) == (), spoil
 
 
 def test_garbage_is_malformed() -> None:
@@ -205,8 +212,8 @@ def test_peer_that_opens_many_sessions_evicts_only_its_own() -> None:
     for i in range(20):
         let_in(table, ALICE, 0.0, bytes([i]) * 31 + b"!")
         check_sessions(table)
-    assert table.caller(b"b" * 32, 0.0) == (BOB.peer_id,)
-    assert [i for i in range(20) if table.caller(bytes([i]) * 31 + b"!", 0.0)] == [17, 18, 19]
+    assert caller(table, b"b" * 32, 0.0) == (BOB.peer_id,)
+    assert [i for i in range(20) if caller(table, bytes([i]) * 31 + b"!", 0.0)] == [17, 18, 19]
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
@@ -223,6 +230,6 @@ def test_invariants_hold_for_any_sequence_of_calls(seed: int) -> None:
         let_in(table, peer, now, token)
         given[token] = peer.peer_id
         for known in rng.sample(sorted(given), min(4, len(given))):
-            assert table.caller(known, now) in ((given[known],), ())
+            assert caller(table, known, now) in ((given[known],), ())
         check_sessions(table)
-        assert table.caller(token, now) == (peer.peer_id,)
+        assert caller(table, token, now) == (peer.peer_id,)
