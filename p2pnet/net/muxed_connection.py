@@ -97,7 +97,10 @@ class SecureChannel:
 
 
 class MuxedConnection:
-    """Multiplexes streams over a secure channel. `ahead` has bytes already read from it."""
+    """Multiplexes streams over a secure channel. `ahead` has bytes already read from it.
+
+    Its streams use `yamux` and then call `send_queued`. Writers wait at `room` for a full queue.
+    """
 
     def __init__(
         self, channel: SecureChannel, peer_id: str, *, initiator: bool, ahead: bytes = b""
@@ -107,11 +110,11 @@ class MuxedConnection:
         self._ahead = ahead
         self._ended = False
         self._started = trio.Event()
-        self._yamux = Yamux(initiator=initiator)
+        self.yamux = Yamux(initiator=initiator)
         self._streams: dict[int, MuxedStream] = {}
         self._opened, self._to_accept = trio.open_memory_channel[MuxedStream](STREAMS_MAX)
         self._writer = trio.lowlevel.ParkingLot()
-        self._room = trio.lowlevel.ParkingLot()
+        self.room = trio.lowlevel.ParkingLot()
 
     @property
     def heard_at(self) -> float:
@@ -129,7 +132,7 @@ class MuxedConnection:
         finally:
             self._ended = True
             self._opened.close()
-            self._room.unpark_all()
+            self.room.unpark_all()
             for stream in self._streams.values():
                 stream.changed.unpark_all()
 
@@ -145,7 +148,7 @@ class MuxedConnection:
         """A new stream to the peer; raises UnreachableError."""
         if self._ended:
             raise UnreachableError("the connection is closed")
-        return self._stream(self._yamux.open())
+        return self._stream(self.yamux.open())
 
     async def accept_stream(self) -> MuxedStream:
         """The next stream that the peer opens; UnreachableError when the connection ends."""
@@ -157,7 +160,7 @@ class MuxedConnection:
     async def _read_all(self) -> None:
         data, self._ahead = self._ahead, b""
         while data or (data := await self._channel.read()):
-            for event in self._yamux.receive(data):
+            for event in self.yamux.receive(data):
                 if isinstance(event, GoneAway):
                     return
                 if isinstance(event, Opened):
@@ -168,7 +171,7 @@ class MuxedConnection:
                         self.end(opened)
                 elif (stream := self._streams.get(event.stream.stream_id)) is not None:
                     stream.changed.unpark_all()
-            self._send_queued()
+            self.send_queued()
             data = b""
 
     async def _write_all(self) -> None:
@@ -177,13 +180,13 @@ class MuxedConnection:
                 await self._writer.park()
             with trio.fail_after(_WRITE_S):
                 await self._channel.flush()
-            self._send_queued()
-            self._room.unpark_all()
+            self.send_queued()
+            self.room.unpark_all()
 
-    def _send_queued(self) -> None:
+    def send_queued(self) -> None:
         """Sends what is queued, unless the writing task is busy with earlier data."""
-        if self._yamux.outgoing_bytes and not self._channel.busy():
-            self._channel.post(self._yamux.outgoing())
+        if self.yamux.outgoing_bytes and not self._channel.busy():
+            self._channel.post(self.yamux.outgoing())
             if self._channel.busy():
                 self._writer.unpark_all()
 
@@ -191,48 +194,17 @@ class MuxedConnection:
         muxed = self._streams[stream.stream_id] = MuxedStream(self, stream)
         return muxed
 
-    # For MuxedStream
-
-    async def send(self, stream: MuxedStream, data: bytes) -> None:
-        """Sends all of `data`; waits for capacity in the queue and in the flow-control window."""
-        left = memoryview(data)
-        while left:
-            if self._ended or not stream.writable():
-                raise UnreachableError("the stream was reset")
-            if self._yamux.outgoing_bytes >= _BACKLOG_BYTES:
-                await self._room.park()
-                continue
-            size = self._yamux.write(stream.state, left[:_BACKLOG_BYTES])
-            left = left[size:]
-            self._send_queued()
-            if not size:
-                with trio.move_on_after(_WRITE_S) as scope:
-                    await stream.changed.park()
-                if scope.cancelled_caught:
-                    raise UnreachableError(f"the peer read nothing for {_WRITE_S:.0f} s")
-
-    def receive(self, stream: MuxedStream) -> bytes:
-        """Removes and returns what has arrived on a stream."""
-        data = self._yamux.read(stream.state, _READ_BYTES)
-        self._send_queued()
-        return data
-
-    def finish(self, stream: MuxedStream) -> None:
-        """Ends our side of a stream."""
-        self._yamux.finish(stream.state)
-        self._send_queued()
-
     def end(self, stream: MuxedStream) -> None:
         """Aborts a stream in both directions."""
-        self._yamux.reset(stream.state)
+        self.yamux.reset(stream.state)
         if self._streams.get(stream.state.stream_id) is stream:
             del self._streams[stream.state.stream_id]
         stream.changed.unpark_all()
-        self._send_queued()
+        self.send_queued()
 
 
 class MuxedStream:
-    """One stream of a `MuxedConnection`; a `streams.ByteStream`. The connection owns `state`."""
+    """One stream of a `MuxedConnection`; a `streams.Pipe`."""
 
     def __init__(self, connection: MuxedConnection, state: Stream) -> None:
         self.state = state
@@ -241,23 +213,40 @@ class MuxedStream:
 
     async def read(self) -> bytes:
         """Some bytes; b"" once the peer has closed its side."""
-        while not (data := self._connection.receive(self)):
+        while not (data := self._connection.yamux.read(self.state, _READ_BYTES)):
             if self.state.is_reset or not self._connection.alive():
                 raise UnreachableError("the stream was reset")
             if self.state.finished_there:
                 return b""
             await self.changed.park()
+        self._connection.send_queued()  # reading may have queued a window update
         return data
 
     async def write(self, data: bytes) -> None:
-        await self._connection.send(self, data)
+        """Sends all of `data`; waits for capacity in the queue and in the flow-control window."""
+        connection, left = self._connection, memoryview(data)
+        while left:
+            if not (connection.alive() and self.writable()):
+                raise UnreachableError("the stream was reset")
+            if connection.yamux.outgoing_bytes >= _BACKLOG_BYTES:
+                await connection.room.park()
+                continue
+            size = connection.yamux.write(self.state, left[:_BACKLOG_BYTES])
+            left = left[size:]
+            connection.send_queued()
+            if not size:
+                with trio.move_on_after(_WRITE_S) as scope:
+                    await self.changed.park()
+                if scope.cancelled_caught:
+                    raise UnreachableError(f"the peer read nothing for {_WRITE_S:.0f} s")
 
     async def close(self) -> None:
-        """Ends our side of the stream."""
-        self._connection.finish(self)
+        """Ends our side of the stream. Never raises."""
+        self._connection.yamux.finish(self.state)
+        self._connection.send_queued()
 
     async def reset(self) -> None:
-        """Aborts the stream in both directions."""
+        """Aborts the stream in both directions. Never raises."""
         self._connection.end(self)
 
     def writable(self) -> bool:

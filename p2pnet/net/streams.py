@@ -16,6 +16,7 @@ import trio
 
 from p2pnet.base.text import printable
 from p2pnet.errors import MalformedError, RefusedError, UnreachableError
+from p2pnet.net.muxed_connection import MuxedStream
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Handler
 from p2pnet.net.varint import frame, take_frame
 
@@ -43,19 +44,6 @@ class Pipe(Protocol):
 
     async def write(self, data: bytes) -> None:
         """Writes all of `data`."""
-
-
-class ByteStream(Pipe, Protocol):
-    """One stream of a multiplexed connection."""
-
-    async def close(self) -> None:
-        """Ends our side of the stream. Never raises."""
-
-    async def reset(self) -> None:
-        """Aborts the stream in both directions. Never raises."""
-
-    def usable(self) -> bool:
-        """Whether neither side has closed it."""
 
 
 class StreamReader:
@@ -126,7 +114,7 @@ def answering(handler: Handler) -> StreamHandler:
     return serve
 
 
-async def answer(stream: ByteStream, peer_id: str, handlers: Mapping[str, StreamHandler]) -> None:
+async def answer(stream: MuxedStream, peer_id: str, handlers: Mapping[str, StreamHandler]) -> None:
     """Negotiates the protocol of a stream that a peer opened, and serves it to its end.
 
     Raises:
@@ -206,11 +194,11 @@ class Pool:
     cancelled, only its own stream ends.
     """
 
-    def __init__(self, open_stream: Callable[[], Awaitable[ByteStream]], protocol: str) -> None:
+    def __init__(self, open_stream: Callable[[], Awaitable[MuxedStream]], protocol: str) -> None:
         self._slots = trio.Semaphore(_STREAMS_PER_PROTOCOL)
         self._open_stream = open_stream
         self._protocol = protocol
-        self._idle: list[tuple[ByteStream, StreamReader]] = []
+        self._idle: list[tuple[MuxedStream, StreamReader]] = []
 
     @asynccontextmanager
     async def slot(self) -> AsyncIterator[None]:
@@ -254,7 +242,7 @@ class Pool:
         return await self._exchange(stream, reader)
 
     async def _exchange(
-        self, stream: ByteStream, reader: StreamReader, request: bytes = b""
+        self, stream: MuxedStream, reader: StreamReader, request: bytes = b""
     ) -> bytes:
         try:
             if request:
@@ -269,7 +257,7 @@ class Pool:
         return reply
 
 
-async def _end(stream: ByteStream) -> bytes:
+async def _end(stream: MuxedStream) -> bytes:
     """Ends a stream whose only message wants no reply, and waits until the peer does too.
 
     This shows that the message was read. The stream cannot be reused: some peers reply

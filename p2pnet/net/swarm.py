@@ -34,10 +34,10 @@ from p2pnet.net.connections import Connection, Connections, enable_keepalive
 from p2pnet.net.interfaces import is_offline, reachable_addrs
 from p2pnet.net.listener import InboundHandshakes
 from p2pnet.net.multiaddr import ip_group
-from p2pnet.net.muxed_connection import MuxedConnection
+from p2pnet.net.muxed_connection import MuxedConnection, MuxedStream
 from p2pnet.net.nat import tunnel
 from p2pnet.net.network import MESSAGE_BYTES_MAX, NEXT_DIAL_S, ConnectionChange, Handler
-from p2pnet.net.streams import ByteStream, NotSpokenError, StreamHandler, answer, answering
+from p2pnet.net.streams import NotSpokenError, StreamHandler, answer, answering
 
 _log = logging.getLogger(__name__)
 
@@ -446,7 +446,7 @@ class Swarm:
         full = self._answering >= _STREAMS_MAX
         return full or connection.answering >= _CONNECTION_STREAMS_MAX
 
-    async def _answer(self, connection: Connection, stream: ByteStream) -> None:
+    async def _answer(self, connection: Connection, stream: MuxedStream) -> None:
         """Serves one stream. Errors end only this stream."""
         who = short(connection.peer_id)
         connection.used_at = trio.current_time()

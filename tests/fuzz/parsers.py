@@ -417,7 +417,7 @@ def read_link(data: bytes) -> None:
 
 
 class Bytes:
-    """A `streams.ByteStream` on which the peer has finished sending."""
+    """A stream on which the peer has finished sending."""
 
     def __init__(self, data: bytes, rng: Random) -> None:
         self._left = data
@@ -469,7 +469,7 @@ def start_answering(rng: Random) -> ReadAsync:
 
 def start_asking(rng: Random) -> ReadAsync:
     async def read(data: bytes) -> None:
-        async def open_stream() -> streams.ByteStream:
+        async def open_stream() -> Bytes:
             return Bytes(data, rng)
 
         await streams.Pool(open_stream, ECHO).ask(b"hello", wants_reply=True)

@@ -32,9 +32,10 @@ from p2pnet.errors import (
 )
 from p2pnet.net import connections, interfaces, multiaddr, swarm
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
+from p2pnet.net.muxed_connection import MuxedStream
 from p2pnet.net.nat.relay import join
 from p2pnet.net.network import MESSAGE_BYTES_MAX, ConnectionChange, Network
-from p2pnet.net.streams import ByteStream, StreamReader, propose
+from p2pnet.net.streams import StreamReader, propose
 from p2pnet.net.varint import encode_varint, frame
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -88,7 +89,7 @@ def port_of(network: Network) -> int:
     return int(network.addrs()[0].rsplit("/", 1)[1])
 
 
-async def until_end(stream: ByteStream) -> None:
+async def until_end(stream: MuxedStream) -> None:
     """Reads a stream until the peer has closed or reset it."""
     try:
         while await stream.read():
