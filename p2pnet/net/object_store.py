@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict
 from datetime import timedelta
 from functools import lru_cache
 from pathlib import Path
@@ -245,14 +244,13 @@ def open_bucket(url: str) -> Bucket:
         from obstore.store import S3Store
     except ImportError:
         raise UsageError(f"{url} needs the package obstore: pip install obstore") from None
-    settings = s3_settings()
-    given = {name: value for name, value in asdict(settings).items() if value}
+    settings: dict[str, Any] = s3_settings()
 
     def store(timeout_s: float, retry_timeout_s: float) -> S3Store:
         client: dict[str, Any] = {
             "timeout": timedelta(seconds=timeout_s),
             "connect_timeout": timedelta(seconds=CONNECT_TIMEOUT_S),
-            "allow_http": settings.endpoint.startswith("http://"),
+            "allow_http": settings.get("endpoint", "").startswith("http://"),
         }
         return S3Store(
             parts.netloc,
@@ -267,7 +265,7 @@ def open_bucket(url: str) -> Bucket:
                     "base": 2,
                 },
             },
-            **given,
+            **settings,
         )
 
     transfers = store(PART_TIMEOUT_S, PART_TIMEOUT_S * RETRIES_MAX)

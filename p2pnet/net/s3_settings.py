@@ -8,25 +8,15 @@ from __future__ import annotations
 
 import configparser
 import os
-from dataclasses import dataclass
 from pathlib import Path
 
 from p2pnet.errors import UsageError
 
-
-@dataclass(frozen=True)
-class S3Settings:
-    """S3 connection settings. An empty value means unset, so that AWS's default applies."""
-
-    endpoint: str = ""
-    region: str = ""
-    access_key_id: str = ""
-    secret_access_key: str = ""
-    session_token: str = ""
+_KEYS = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
 
 
-def s3_settings() -> S3Settings:
-    """Reads the settings for this process.
+def s3_settings() -> dict[str, str]:
+    """Reads the settings for this process, by obstore's names. Unset ones are omitted.
 
     Raises:
         UsageError: the profile in AWS_PROFILE does not exist, or has no access keys of its own.
@@ -38,20 +28,19 @@ def s3_settings() -> S3Settings:
 
     keys = profile
     if from_env("AWS_ACCESS_KEY_ID"):  # never mix credentials from two sources
-        names = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
-        keys = {name: from_env(name.upper()) for name in names}
+        keys = {name: from_env(name.upper()) for name in _KEYS}
     elif os.environ.get("AWS_PROFILE") and "aws_access_key_id" not in profile:
         raise UsageError(
             f"the profile {os.environ['AWS_PROFILE']!r} has no aws_access_key_id: p2pnet reads no "
             "other kind of login; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
-    return S3Settings(
-        from_env("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL") or profile.get("endpoint_url", ""),
-        from_env("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region", ""),
-        keys.get("aws_access_key_id", ""),
-        keys.get("aws_secret_access_key", ""),
-        keys.get("aws_session_token", ""),
-    )
+    endpoint = from_env("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL") or profile.get("endpoint_url")
+    settings = {
+        "endpoint": endpoint,
+        "region": from_env("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region"),
+        **{name.removeprefix("aws_"): keys.get(name) for name in _KEYS},
+    }
+    return {name: value for name, value in settings.items() if value}
 
 
 def _profile() -> dict[str, str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2pnet.errors import UsageError
-from p2pnet.net.s3_settings import S3Settings, s3_settings
+from p2pnet.net.s3_settings import s3_settings
 
 CONFIG = """
 [default]
@@ -44,14 +44,20 @@ def write(home: Path, config: str = CONFIG, credentials: str = CREDENTIALS) -> N
 
 
 def test_nothing_is_set() -> None:
-    assert s3_settings() == S3Settings()
+    assert s3_settings() == {}
 
 
 def test_a_profile_is_read_from_both_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path)
-    assert s3_settings() == S3Settings("", "eu-west-1", "A", "B")
+    assert s3_settings() == {"region": "eu-west-1", "access_key_id": "A", "secret_access_key": "B"}
     monkeypatch.setenv("AWS_PROFILE", "lab")
-    assert s3_settings() == S3Settings("http://minio.lab:9000", "us-east-2", "C", "D%1", "E")
+    assert s3_settings() == {
+        "endpoint": "http://minio.lab:9000",
+        "region": "us-east-2",
+        "access_key_id": "C",
+        "secret_access_key": "D%1",
+        "session_token": "E",
+    }
 
 
 def test_variables_take_precedence_and_keys_are_never_mixed(
@@ -63,9 +69,14 @@ def test_variables_take_precedence_and_keys_are_never_mixed(
     monkeypatch.setenv("AWS_DEFAULT_REGION", "r")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "X")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "Y")
-    assert s3_settings() == S3Settings("https://a", "r", "X", "Y")
+    assert s3_settings() == {
+        "endpoint": "https://a",
+        "region": "r",
+        "access_key_id": "X",
+        "secret_access_key": "Y",
+    }
     monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://b")
-    assert s3_settings().endpoint == "http://b"
+    assert s3_settings()["endpoint"] == "http://b"
 
 
 def test_unusable_profile_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
