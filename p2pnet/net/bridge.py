@@ -137,12 +137,11 @@ def _log(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
 class Bridge:
     """Calls from either loop into the other. Created by `open_bridge`."""
 
-    def __init__(self, thread: AsyncioThread, nursery: trio.Nursery, crossings_max: int) -> None:
+    def __init__(self, thread: AsyncioThread, nursery: trio.Nursery) -> None:
         self.thread = thread
         self._nursery = nursery
         self._token = trio.lowlevel.current_trio_token()
         self._calls = 0  # used only on the trio thread, like `_closed`
-        self._crossings_max = crossings_max
         self._closed = False
 
     async def to_trio(
@@ -215,7 +214,7 @@ class Bridge:
             return  # the caller has given up
         if self._closed:
             future.set_exception(CancelledByUs(_STOPPING))
-        elif self._calls >= self._crossings_max:
+        elif self._calls >= CROSSINGS_MAX:
             future.set_exception(
                 ResourceError(f"busy: {self._calls} calls are already in progress")
             )
@@ -242,7 +241,7 @@ class Bridge:
 
 
 @asynccontextmanager
-async def open_bridge(crossings_max: int = CROSSINGS_MAX) -> AsyncIterator[Bridge]:
+async def open_bridge() -> AsyncIterator[Bridge]:
     """On trio: starts the asyncio thread and connects the two loops.
 
     At the end, calls in progress in either direction are cancelled, and their callers get
@@ -252,7 +251,7 @@ async def open_bridge(crossings_max: int = CROSSINGS_MAX) -> AsyncIterator[Bridg
     thread.start()
     try:
         async with trio.open_nursery() as nursery:
-            bridge = Bridge(thread, nursery, crossings_max)
+            bridge = Bridge(thread, nursery)
             try:
                 yield bridge
             finally:

@@ -20,9 +20,9 @@ LONG_S = 20.0  # only reached if there is a bug
 
 
 @asynccontextmanager
-async def a_bridge(crossings_max: int = 4096) -> AsyncIterator[Bridge]:
+async def a_bridge() -> AsyncIterator[Bridge]:
     with trio.fail_after(LONG_S):
-        async with open_bridge(crossings_max) as bridge:
+        async with open_bridge() as bridge:
             yield bridge
 
 
@@ -79,8 +79,9 @@ async def test_thousand_concurrent_calls() -> None:
         assert results == [2 * i for i in range(1000)]
 
 
-async def test_more_than_the_bound_are_refused() -> None:
-    async with a_bridge(crossings_max=1) as bridge:
+async def test_more_than_the_bound_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pnet.net.bridge.CROSSINGS_MAX", 1)
+    async with a_bridge() as bridge:
         release = trio.Event()
 
         async def there() -> None:

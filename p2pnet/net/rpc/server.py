@@ -83,7 +83,6 @@ class RpcServer:
         certificate: ServerCertificate | None = None,
         *,
         versions: tuple[int, int] = PROTOCOL_VERSIONS,
-        calls_per_peer_max: int = CALLS_PER_PEER_MAX,
         causality: Causality | None = None,
         admits: Admits = admit_all,
         refuses: Refuses | None = None,
@@ -94,7 +93,7 @@ class RpcServer:
         A caller that proves `peer_id` is this node's own user, whose traffic is not counted.
         """
         self._certificate = certificate
-        self._dispatcher = _Dispatcher(calls_per_peer_max, causality, peer_id)
+        self._dispatcher = _Dispatcher(causality, peer_id)
         if certificate is not None:
             self._dispatcher.sessions = SessionTable(
                 certificate.digest, versions, admits=admits, refuses=refuses
@@ -189,11 +188,10 @@ class _Dispatcher(grpc.GenericRpcHandler):
     Callers without a session are refused before their request is read.
     """
 
-    def __init__(self, calls_per_peer_max: int, causality: Causality | None, me: str) -> None:
+    def __init__(self, causality: Causality | None, me: str) -> None:
         self._causality, self._me = causality, me
         self.methods: dict[str, Method] = {}
         self.sessions: SessionTable | None = None
-        self._calls_per_peer_max = calls_per_peer_max
         self._calls: dict[str, int] = {}  # in progress, by peer
         self._throttle = CallThrottle()
         self.gate: ConnectionGate | None = None
@@ -323,7 +321,7 @@ class _Dispatcher(grpc.GenericRpcHandler):
     @contextmanager
     def _counted(self, peer_id: str) -> Iterator[None]:
         calls = self._calls.get(peer_id, 0)
-        if calls >= self._calls_per_peer_max:
+        if calls >= CALLS_PER_PEER_MAX:
             raise ResourceError(f"{calls} of your calls are in progress: wait until some are done")
         self._calls[peer_id] = calls + 1
         try:

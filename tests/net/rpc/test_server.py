@@ -293,8 +293,9 @@ async def test_thousand_concurrent_calls() -> None:
         assert [reply.detail for reply in replies] == [str(i) for i in range(1000)]
 
 
-async def test_concurrent_calls_per_caller_are_bounded() -> None:
-    async with a_bench(calls_per_peer_max=1) as bench:
+async def test_concurrent_calls_per_caller_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pnet.net.rpc.server.CALLS_PER_PEER_MAX", 1)
+    async with a_bench() as bench:
         entered, release = asyncio.Event(), asyncio.Event()
 
         async def wait(request: pb.Refusal, caller: Caller) -> pb.Refusal:
