@@ -23,7 +23,7 @@ from dataclasses import KW_ONLY, dataclass, field
 
 from p2pnet.dht.routing_table import UNKNOWN_GROUP, group_limit
 from p2pnet.dht.wire import ADDRS_MAX
-from p2pnet.net.multiaddr import GroupOf
+from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, position
 
@@ -89,7 +89,6 @@ class Lookup:
     key: bytes
     _: KW_ONLY
     width: int
-    group_of: GroupOf
     holders_wanted: int = 0
     narrow: int = 0
     alpha: int = ALPHA
@@ -131,7 +130,7 @@ class Lookup:
                 referrer.named_answered += 1
         self._set_state(candidate, _State.ANSWERED)
         candidate.holder = holder
-        candidate.group = self.group_of(peer_id, addr) if addr else UNKNOWN_GROUP
+        candidate.group = ip_group(peer_id, addr) if addr else UNKNOWN_GROUP
         self._groups[candidate.group] = None
 
     def failed(self, peer_id: str) -> None:
@@ -292,7 +291,7 @@ class Lookup:
                 peer_id=peer.peer_id,
                 distance=peer_position(peer.peer_id) ^ self.target,
                 addrs=peer.addrs if by is None else peer.addrs[:_REFERRAL_ADDRS_MAX],
-                group=self.group_of(peer.peer_id, (peer.addrs or ("",))[0]),
+                group=ip_group(peer.peer_id, (peer.addrs or ("",))[0]),
                 path=path,
                 hops=by.hops + 1 if by else 0,
             )

@@ -23,7 +23,6 @@ from p2pnet.dht.routing_table import HEDGE_S_MAX, K
 from p2pnet.dht.store import PROVIDERS_MAX
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.errors import MalformedError
-from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, position
 from p2pnet.records.record import OpenRecord, merge, serialise_set
@@ -61,7 +60,6 @@ class Search(ABC):
             local.peer_id,
             key,
             width=K,
-            group_of=ip_group,
             holders_wanted=self.holders,
             alpha=self.alpha,
             avoid=lambda peer_id: peer_id in local.stalled,

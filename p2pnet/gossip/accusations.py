@@ -14,7 +14,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.gossip.gossip_events import GossipConfig, State
 from p2pnet.gossip.member_ring import Entry, Roster, position
 from p2pnet.gossip.statements import OpenAccusation
-from p2pnet.net.multiaddr import GroupOf
+from p2pnet.net.multiaddr import ip_group
 
 _REACH = 4  # look for different IP groups among up to this many times K members
 
@@ -22,11 +22,10 @@ _REACH = 4  # look for different IP groups among up to this many times K members
 class Observers:
     """Computes each member's observers, and the members that this node (`me`) observes."""
 
-    def __init__(self, me: str, config: GossipConfig, roster: Roster, group_of: GroupOf) -> None:
+    def __init__(self, me: str, config: GossipConfig, roster: Roster) -> None:
         self._me = me
         self._config = config
         self._roster = roster
-        self._group_of = group_of
         self._seen_at: dict[str, str] = {}
         self._subjects: list[str] | None = None  # cached until live members near us change
         # the cache depends only on members from here to us; None: on all
@@ -58,7 +57,7 @@ class Observers:
         entry = self._roster.get(peer_id)
         if entry is not None and (not addr or entry.record.capabilities.relays):
             addr = next(iter(entry.record.addrs), addr)
-        return self._group_of(peer_id, addr)
+        return ip_group(peer_id, addr)
 
     def observers(self, peer_id: str) -> list[str]:
         """The live members that monitor a member."""

@@ -18,19 +18,16 @@ from p2pnet.gossip.accusations import Mutes, Observers, Referee
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import Entry, Roster
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation
-from p2pnet.net.multiaddr import GroupOf
 
 
 class MemberStates:
     """The members' states by peer id. This node (`me`) counts as an accuser like any other."""
 
-    def __init__(
-        self, me: str, config: GossipConfig, group_of: GroupOf, base: Roster | None = None
-    ) -> None:
+    def __init__(self, me: str, config: GossipConfig, base: Roster | None = None) -> None:
         self.me = me
         self._config = config
         self.roster = Roster(base)
-        self.watchers = Observers(me, config, self.roster, group_of)
+        self.watchers = Observers(me, config, self.roster)
         self.referee = Referee(me, config, self.roster, self.watchers)
         self._accused: dict[str, None] = {}  # live members with accusations
         self._due: list[tuple[float, str]] = []  # a heap: (end of the time to refute, peer id)

@@ -35,7 +35,6 @@ from p2pnet.gossip.messages import Kinds, MessageBuilder, read_message
 from p2pnet.gossip.receiving import Receiver
 from p2pnet.gossip.statements import Versions
 from p2pnet.gossip.vivaldi import Coordinate, Coordinates
-from p2pnet.net.multiaddr import GroupOf, ip_group
 
 
 class Membership:
@@ -59,14 +58,13 @@ class Membership:
         client: bool = False,
         config: ev.GossipConfig | None = None,
         versions: Versions | None = None,
-        group_of: GroupOf = ip_group,
         base: Roster | None = None,
     ) -> None:
         self._me = keypair.peer_id
         self._client = client
         self._config = config = config or ev.GossipConfig()
         self._versions = versions = versions or Versions()
-        self._table = table = MemberStates(self._me, config, group_of, base)
+        self._table = table = MemberStates(self._me, config, base)
         self._detector = detector = FailureDetector(config, table, rng)
         self._coordinates = coordinates = Coordinates(rng)
         self._builder = builder = MessageBuilder(config, table, rng, versions, client=client)

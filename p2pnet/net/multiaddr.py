@@ -279,9 +279,6 @@ def is_private(host: str) -> bool:
 # Identities are free, IP addresses are not: so quorums count subnets instead of peers.
 # A peer with a loopback or private address is a group of its own.
 
-# (peer id, multiaddr or "") -> group
-GroupOf = Callable[[str, str], str]
-
 _V4_BITS = 24  # the usual allocation to one customer
 _V6_BITS = 48
 

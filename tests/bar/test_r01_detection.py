@@ -21,6 +21,7 @@ from p2pnet.features.sim.scenario import Report, quantile
 from p2pnet.features.sim.scenarios.detection import SCENARIO
 from p2pnet.gossip.accusations import Observers
 from p2pnet.gossip.failure_detector import Watch
+from p2pnet.net.multiaddr import ip_group
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -99,7 +100,7 @@ def test_r01_mutant_whose_members_do_not_agree_on_observers(
     def group(watchers: Observers, peer_id: str) -> str:
         entry = watchers._roster.get(peer_id)
         addrs = () if entry is None else entry.record.addrs
-        return watchers._group_of(peer_id, watchers._seen_at.get(peer_id, next(iter(addrs), "")))
+        return ip_group(peer_id, watchers._seen_at.get(peer_id, next(iter(addrs), "")))
 
     monkeypatch.setattr(Observers, "group", group)
     assert "detections are missing" in str(

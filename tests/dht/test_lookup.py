@@ -29,13 +29,17 @@ def group_of(peer_id: str, addr: str) -> str:
     return addr.split("/")[2] if addr else peer_id
 
 
+@pytest.fixture(autouse=True)
+def named_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pnet.dht.lookup.ip_group", group_of)
+
+
 def lookup(*, holders: int = 0, narrow: int = 0, shy: frozenset[str] = frozenset()) -> Lookup:
     """A lookup without candidates."""
     return Lookup(
         US,
         KEY,
         width=20,
-        group_of=group_of,
         holders_wanted=holders,
         narrow=narrow,
         avoid=lambda peer_id: peer_id in shy,

@@ -50,6 +50,7 @@ NOW = 50.0
 CONFIG = GossipConfig(observers=4, quorum=2)
 LATER = NOW + 2.0  # the time to refute is over: 0.4 s * log2(25) = 1.9 s at most, here
 KIND_PROBE = Kinds.KIND_PROBE
+SAME_ADDR = "/ip4/9.9.9.9/tcp/1"  # public, so that its peers share an IP group
 
 
 def core(number: int = 1, config: GossipConfig | None = None, **options: object) -> Membership:
@@ -108,7 +109,7 @@ def acquainted(count: int) -> Membership:
 
 def nearest(node: Membership, count: int, subject: int) -> list[int]:
     """The members in the order in which they follow `subject` on the ring."""
-    table = MemberStates(keypair(1).peer_id, GossipConfig(observers=1000), lambda p, a: p)
+    table = MemberStates(keypair(1).peer_id, GossipConfig(observers=1000))
     for number in range(1, count + 1):
         table.add_member_record(member_record(number), NOW)
     numbers = {keypair(number).peer_id: number for number in range(1, count + 1)}
@@ -270,10 +271,10 @@ def test_accusations_of_non_members_are_ignored() -> None:
 
 
 def test_accusers_of_one_ip_group_count_once() -> None:
-    node = core(group_of=lambda peer_id, addr: addr or peer_id)
+    node = core()
     deliver(node, *(member_record(number) for number in range(2, 8)))
     for number in (3, 4):
-        node.handle(PeerConnected(keypair(number).peer_id, "same"), NOW)
+        node.handle(PeerConnected(keypair(number).peer_id, SAME_ADDR), NOW)
     convict(node, 5, 3, 4)
     assert state(node, 5) is State.SUSPECT
     node.handle(Request(keypair(2).peer_id, message(accusation(6, 5))), LATER)
@@ -282,11 +283,11 @@ def test_accusers_of_one_ip_group_count_once() -> None:
 
 
 def test_accusers_of_one_ip_group_do_not_displace_others() -> None:
-    node = core(group_of=lambda peer_id, addr: addr or peer_id)
+    node = core()
     deliver(node, *(member_record(number) for number in range(2, 30)))
     near = [n for n in nearest(node, 29, 5) if n != 1][:8]
     for number in near[:6]:
-        node.handle(PeerConnected(keypair(number).peer_id, "same"), NOW)
+        node.handle(PeerConnected(keypair(number).peer_id, SAME_ADDR), NOW)
     convict(node, 5, *near[:6])
     assert state(node, 5) is State.SUSPECT
     assert len(node._table.accusations(keypair(5).peer_id)) == 1

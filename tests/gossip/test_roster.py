@@ -227,14 +227,17 @@ def test_member_that_feigns_death_does_not_mute_its_observers_for_others() -> No
 
 @pytest.mark.parametrize("groups", [1, 3, 8, COUNT])
 @pytest.mark.parametrize("seed", range(20))
-def test_subjects_are_the_inverse_of_observers(groups: int, seed: int) -> None:
+def test_subjects_are_the_inverse_of_observers(
+    groups: int, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng = random.Random(seed)
     roster = plain(MEMBER_RECORDS)
     me = MEMBER_RECORDS[0].peer_id
     for number in rng.sample(range(2, COUNT + 1), seed):
         roster.put(MEMBER_RECORDS[number - 1].peer_id, entry(number, State.FAILED))
     group = {member_record.peer_id: str(rng.randrange(groups)) for member_record in MEMBER_RECORDS}
-    watchers = Observers(me, GossipConfig(), roster, lambda peer_id, _: group[peer_id])
+    monkeypatch.setattr("p2pnet.gossip.accusations.ip_group", lambda peer_id, _: group[peer_id])
+    watchers = Observers(me, GossipConfig(), roster)
     live = [member.peer_id for member in roster.members() if member.state.live]
     watched = [p for p in live if p != me and me in watchers.observers(p)]
     assert sorted(watchers.subjects()) == sorted(watched)
