@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from p2pnet.dht.dht_events import Failed, Records, ReplyArrived, Result, Stored
 from p2pnet.dht.operations import Ask, Search
@@ -31,7 +30,6 @@ class Direct(Search):
         self._is_holder = len(self._others) < len(holders)
         self._is_late: dict[str, bool] = {}  # by holder that has not replied
         self._results: dict[bool, Result] = {}
-        self._started_at = now
 
     def join(
         self, then: Callable[[Result, float], None], is_lookup: bool, result: Result, now: float
@@ -99,7 +97,7 @@ class DirectRead(Direct):
 
     def _collect(self, peer_id: str, message: Message, event: ReplyArrived, now: float) -> None:
         found = self.local.store.sift(self.local.open(self.key, message.value, event.wall_ms), now)
-        aged = (replace(record, age_s=record.age_s + now - self._started_at) for record in found)
+        aged = self._aged(found, now)
         self._records = merge([*self._records, *(r for r in aged if r.expires_in_s > 0)])
 
     def _converged(self, now: float) -> list[Ask]:

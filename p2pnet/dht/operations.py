@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, zip_longest
 
@@ -66,6 +66,7 @@ class Search(ABC):
         )
         self.answers = 0
         self._question = Message(self.kind, key)
+        self._started_at = now
 
     @property
     def hedges_early(self) -> bool:
@@ -134,6 +135,11 @@ class Search(ABC):
     def _converged(self, now: float) -> list[Ask]:
         """Called when the lookup ends. Sets `result`, or returns follow-up requests."""
 
+    def _aged(self, records: Iterable[OpenRecord], now: float) -> list[OpenRecord]:
+        """Adds the time since the start to records' ages: a reply may have taken that long."""
+        since = now - self._started_at
+        return [replace(record, age_s=record.age_s + since) for record in records]
+
     def _end(self, result: Result) -> None:
         self.result = self.result or result
         self.over = True
@@ -191,7 +197,6 @@ class RecordSearch(Search):
         self.quorum = quorum
         self._records: list[OpenRecord] = []
         self._copies: dict[str, dict[str, tuple[int, int, bytes]]] = {}
-        self._started_at = now
 
     @property
     def hedges_early(self) -> bool:
@@ -208,11 +213,7 @@ class RecordSearch(Search):
     def _collect(self, peer_id: str, message: Message, event: ReplyArrived, now: float) -> None:
         records = self.local.open(self.key, message.value, event.wall_ms)
         records = self.local.store.sift(records, now)
-        # The reply may have been in transit since the search began. Add that time to the ages,
-        # which may only grow.
-        since = now - self._started_at
-        aged = [replace(record, age_s=record.age_s + since) for record in records]
-        self._records = merge([*self._records, *aged])
+        self._records = merge([*self._records, *self._aged(records, now)])
         if event.holder:
             self._copies[peer_id] = {record.author: record.rank for record in records}
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterable
-from dataclasses import replace
 
 from p2pnet.dht.dht_events import Failed, ReplyArrived, Stored
 from p2pnet.dht.lookup import QUORUM
@@ -143,7 +142,6 @@ class RecordWrite(Write):
         self, local: LocalState, records: Iterable[OpenRecord], now: float, timeout_s: float
     ) -> None:
         self._records = tuple(records)
-        self._started_at = now
         self._radius = local.neighbourhood()
         super().__init__(local, self._records[0].key, now, timeout_s)
         self._initial_put = self._message(now)
@@ -177,12 +175,8 @@ class RecordWrite(Write):
             p for p in places if p.peer_id in self._stored_on or p.peer_id not in self._piggybacked
         ]
 
-    def _aged(self, now: float) -> list[OpenRecord]:
-        since = now - self._started_at
-        return [replace(record, age_s=record.age_s + since) for record in self._records]
-
     def _message(self, now: float) -> Message:
-        return Message(Kind.PUT_VALUE, self.key, serialise_set(self._aged(now)))
+        return Message(Kind.PUT_VALUE, self.key, serialise_set(self._aged(self._records, now)))
 
     def _is_confirmed(self, message: Message | None) -> bool:
         # The reply must contain the signed bytes, read back from the store. A confirmation of
@@ -192,7 +186,7 @@ class RecordWrite(Write):
         return any(record.signed.payload in message.value for record in self._records)
 
     def _store_here(self, now: float) -> bool:
-        taken = [self.local.store.put(record, now) for record in self._aged(now)]
+        taken = [self.local.store.put(record, now) for record in self._aged(self._records, now)]
         return any(taken)
 
 
