@@ -53,12 +53,10 @@ class StoreSnapshot:
     dropped: Counter[str] = field(default_factory=Counter)  # what was not restored, by reason
 
 
-def serialise(
-    held: StoreSnapshot, wall_ms: int, *, records_bytes_max: int = TOTAL_BYTES_MAX
-) -> bytes:
+def serialise(held: StoreSnapshot, wall_ms: int) -> bytes:
     """Serialises a snapshot for a file, omitting data beyond the size limits."""
     out = pb.KeptStore(saved_at_ms=wall_ms)
-    room_bytes = records_bytes_max
+    room_bytes = TOTAL_BYTES_MAX
     for record, source in held.records[:RECORDS_MAX]:
         room_bytes -= record.size_bytes
         if room_bytes < 0:

@@ -6,7 +6,7 @@ Concurrent requests to one peer are batched into one message, if that peer is a 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import trio
@@ -86,12 +86,9 @@ class Transport:
         """This node with its current addresses."""
         return PeerInfo(self.network.peer_id, self.network.addrs()[: wire.ADDRS_MAX])
 
-    def _with_own_addrs(self, requests: Sequence[ev.SendRequest]) -> list[Message]:
-        us = self.us()
-        return [
-            wire.request_with_us(request.message, us, server=self.core.local.server)
-            for request in requests
-        ]
+    def _serialised(self, request: ev.SendRequest) -> bytes:
+        is_server = self.core.local.server
+        return wire.serialise(wire.request_with_us(request.message, self.us(), server=is_server))
 
     def _send_batched(self, peer_id: str, requests: list[ev.SendRequest]) -> None:
         requests = [request for request in requests if self.core.requests.get(request.rpc_id)]
@@ -105,7 +102,7 @@ class Transport:
         wants_reply = effect.message.kind is not Kind.ADD_PROVIDER
         event: ev.Event
         try:
-            request = wire.serialise(*self._with_own_addrs([effect]))
+            request = self._serialised(effect)
             data = await self._ask(effect, self.protocol, request, wants_reply=wants_reply)
             message = wire.parse(data) if wants_reply else None
             event = await self._arrived(effect, message)
@@ -118,7 +115,7 @@ class Transport:
         events: list[ev.Event] = []
         replies: list[bytes] = []
         try:
-            batch = wire.serialise_batch(self._with_own_addrs(effects))
+            batch = wire.join_batch([self._serialised(effect) for effect in effects])
             if len(batch) <= MESSAGE_BYTES_MAX:
                 reply = await self._ask(effects[0], RECORD_PROTOCOL, batch, wants_reply=True)
                 replies = wire.parse_batch(reply)

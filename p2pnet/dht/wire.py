@@ -15,7 +15,7 @@ from functools import lru_cache
 from p2pnet.base.keys import parse_message, peer_id_bytes, peer_id_from_bytes
 from p2pnet.errors import MalformedError
 from p2pnet.net import multiaddr
-from p2pnet.net.network import PeerInfo
+from p2pnet.net.network import MESSAGE_BYTES_MAX, PeerInfo
 from p2pnet.v1 import kad_pb2 as pb
 
 KAD_PROTOCOL = "/p2pnet/kad/1.0.0"
@@ -33,7 +33,6 @@ _ADDRS_SENT_MAX = 64
 # Other implementations may append the target peer to the 20 closest, and list every provider that
 # they know.
 _PEERS_READ_MAX = 32
-_MESSAGE_BYTES_MAX = 1 << 20
 _PEERS_CACHED = 512  # the same neighbours are named often
 
 
@@ -108,7 +107,7 @@ def parse(data: bytes) -> Message:
     Raises:
         MalformedError: not a kad-dht message, or over a limit.
     """
-    if len(data) > _MESSAGE_BYTES_MAX:
+    if len(data) > MESSAGE_BYTES_MAX:
         raise MalformedError(f"a DHT message of {len(data)} bytes is too long")
     message = parse_message(pb.KadMessage, data)
     try:
@@ -132,13 +131,8 @@ def parse(data: bytes) -> Message:
     )
 
 
-def serialise_batch(messages: Sequence[Message]) -> bytes:
-    """Serialises up to `BATCHED_MAX` requests to a record holder as one message."""
-    return join_batch([serialise(message) for message in messages])
-
-
 def join_batch(messages: Sequence[bytes]) -> bytes:
-    """Joins serialised messages into a batch."""
+    """Joins up to `BATCHED_MAX` serialised messages into a batch."""
     return pb.KadBatch(messages=messages).SerializeToString()
 
 
@@ -148,7 +142,7 @@ def parse_batch(data: bytes) -> list[bytes]:
     Raises:
         MalformedError: not a batch, or over a limit.
     """
-    if len(data) > _MESSAGE_BYTES_MAX:
+    if len(data) > MESSAGE_BYTES_MAX:
         raise MalformedError(f"a batch of {len(data)} bytes is too long")
     messages = list(parse_message(pb.KadBatch, data).messages)
     if not 0 < len(messages) <= BATCHED_MAX:

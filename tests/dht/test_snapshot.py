@@ -107,9 +107,10 @@ def test_file_is_read_in_batches_and_time_passes_between_them() -> None:
     assert [len(part.marks) for part in parts] == [1, 0, 0]
 
 
-def test_closest_records_are_kept_when_over_the_limit() -> None:
-    size_bytes = RECORDS[0].size_bytes
-    data = serialise(HELD, WALL_MS, records_bytes_max=3 * size_bytes + 10)
+def test_closest_records_are_kept_when_over_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshot, "TOTAL_BYTES_MAX", 3 * RECORDS[0].size_bytes + 10)
+        data = serialise(HELD, WALL_MS)
     (held,) = read(data)
     assert [r for r, _ in held.records] == RECORDS[:3]
 
