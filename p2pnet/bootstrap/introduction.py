@@ -103,14 +103,10 @@ def usable(addrs: Iterable[str]) -> tuple[str, ...]:
     Loopback addresses count only if there are no others, as in a swarm on one machine. Public
     addresses come first, so that the limit drops the others.
     """
-    ends = [parse(addr) for addr in addrs if can_dial(addr)]
-    ranked = [(_scope(end), end.where) for end in ends]
-    loopback_only = min((rank for rank, _ in ranked), default=0) == _LOOPBACK
-    good = [(rank, where) for rank, where in ranked if rank < _LOOPBACK or loopback_only]
-    in_order = sorted(good, key=lambda item: item[0])  # stable
-    return tuple(dict.fromkeys(where for rank, where in in_order if rank < _UNUSABLE))[
-        :INTRODUCED_ADDRS_MAX
-    ]
+    ends = sorted((parse(addr) for addr in addrs if can_dial(addr)), key=_scope)
+    good = [end.where for end in ends if _scope(end) < _LOOPBACK]
+    good = good or [end.where for end in ends if _scope(end) == _LOOPBACK]
+    return tuple(dict.fromkeys(good))[:INTRODUCED_ADDRS_MAX]
 
 
 _PUBLIC, _PRIVATE, _LOOPBACK, _UNUSABLE = range(4)
