@@ -279,6 +279,7 @@ def is_private(host: str) -> bool:
 # Identities are free, IP addresses are not: so quorums count subnets instead of peers.
 # A peer with a loopback or private address is a group of its own.
 
+VIA = "via "  # begins the group of a connection that was passed on; see `origins`
 _V4_BITS = 24  # the usual allocation to one customer
 _V6_BITS = 48
 

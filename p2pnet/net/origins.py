@@ -14,9 +14,7 @@ from functools import lru_cache
 from p2pnet.base import clock
 from p2pnet.base.core import add_count, keep_latest
 from p2pnet.net.connection_limits import group_of
-from p2pnet.net.multiaddr import parse
-
-VIA = "via "  # begins the group of a connection that was passed on
+from p2pnet.net.multiaddr import VIA, parse
 
 # A call may still wait in gRPC's queue when its connection ends, so the far end is remembered.
 _ENDED_S = 30.0

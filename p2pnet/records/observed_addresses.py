@@ -13,7 +13,7 @@ from collections.abc import Container
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, parse_canonical
 from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.net.origins import VIA
+from p2pnet.net.multiaddr import VIA
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
 CHALLENGE_BYTES = 16

@@ -16,7 +16,7 @@ from p2pnet.features.diloco.community.roster import (
 )
 from p2pnet.features.verification.standings import Standings
 from p2pnet.hops.refusals import NO_MEMORY
-from p2pnet.net.origins import VIA
+from p2pnet.net.multiaddr import VIA
 from p2pnet.v1.common_pb2 import Notice
 from p2pnet.v1.orchestrator_pb2 import VolunteerStatus
 

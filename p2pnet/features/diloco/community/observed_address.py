@@ -9,7 +9,7 @@ from p2pnet.base.tasks import cancel_all
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import FAILED, clip, raise_refusal
-from p2pnet.net.origins import VIA
+from p2pnet.net.multiaddr import VIA
 from p2pnet.records.observed_addresses import open_observed_address
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
