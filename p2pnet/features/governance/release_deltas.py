@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import P2PNetError
+from p2pnet.features.governance.succession import lineage_of
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.frozen import frozen_states
@@ -60,8 +61,8 @@ class ReleaseDeltaRole(Role):
         for release in await self._node.on_trio(self._releases):
             if release.network_id not in self._recorded:
                 try:
-                    await add_deltas(self._store, release, logs)
-                    self._recorded.add(release.network_id)
+                    if await add_deltas(self._store, release, logs):
+                        self._recorded.add(release.network_id)
                 except P2PNetError as error:
                     logger.info("the release %s is stored in full: %s", release.name, error)
         unused, used = set[bytes](), set[bytes]()
@@ -82,26 +83,33 @@ class ReleaseDeltaRole(Role):
         return list({release.network_id: release for release in found if release.of}.values())
 
 
-async def add_deltas(store: DeltaStore, release: Release, logs: Sequence[History]) -> None:
-    """Adds deltas to a release's states, as far as the commit's states are on this disk."""
+async def add_deltas(store: DeltaStore, release: Release, logs: Sequence[History]) -> bool:
+    """Adds deltas to a release's states; False if a log or a state that it needs is not here."""
+    sources = [
+        log for log in logs if release.of in lineage_of(log) and release.step in log.restorable
+    ]
+    if not sources:
+        return False
     made = next((log for log in logs if log.manifest and is_release(release, log.manifest)), None)
-    for log in logs:
-        lineage = log.network_id, *(log.parsed_manifest.predecessors if log.parsed_manifest else ())
-        commit = log.restorable.get(release.step) if release.of in lineage else None
-        if made is None or commit is None or log.genesis is None:
-            continue
-        from p2pnet.features.language.export.lora_merge import patch_for
+    if made is None:
+        return False
+    from p2pnet.features.language.export.lora_merge import patch_for
 
-        graph, states = from_json(log.genesis.graph), commit.states
+    merged, is_complete = frozen_states(made.genesis), True
+    for log in sources:
+        assert log.genesis is not None
+        graph, states = from_json(log.genesis.graph), log.restorable[release.step].states
         for vnode, adapter in adapters_of(graph).items():
-            merged = frozen_states(made.genesis).get(vnode)
-            if merged is None or not graph.is_frozen(vnode) or {vnode, adapter.id} - {*states}:
+            if vnode not in merged or not graph.is_frozen(vnode) or {vnode, adapter.id} - {*states}:
                 continue
-            digest, base = merged.digest.hex(), states[vnode].digest.hex()
-            if await asyncio.to_thread(store.accepts_delta, digest, base):
+            digest, base = merged[vnode].digest.hex(), states[vnode].digest.hex()
+            if not await asyncio.to_thread(all, map(store.has, (digest, base))):
+                is_complete = False
+            elif await asyncio.to_thread(store.accepts_delta, digest, base):
                 state = await asyncio.to_thread(store.get, states[adapter.id].digest.hex())
                 patch = patch_for(log.genesis.graph, vnode, state)
                 await asyncio.to_thread(store.add_delta, digest, base, patch)
+    return is_complete
 
 
 def _apply(base: bytes, patch: bytes) -> bytes:
