@@ -14,15 +14,16 @@ import logging
 import re
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from p2pnet.base.core import add_count
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.versioned_files import seal, unseal
 from p2pnet.errors import LocalError, NewerError, NotFoundError, ResourceError
-from p2pnet.platforms.files import open_shared
 from p2pnet.storage.blob_store import BlobStore
 
 logger = logging.getLogger(__name__)
@@ -48,17 +49,19 @@ class DeltaStore(BlobStore):
     def __init__(self, path: Path, bytes_max: int) -> None:
         super().__init__(path, bytes_max)
         self.apply: Callable[[bytes, bytes], bytes] | None = None
+        self._full_copies = BlobStore(path, bytes_max)  # only for reading
         names = [name for name, _ in self._files()]
         found = filter(None, map(_DELTA.fullmatch, names))
         self._deltas = {each[1]: _Delta(each[2], int(each[3])) for each in found}
+        self._bases = Counter(delta.base for delta in self._deltas.values())
         self._dropped = {name.removesuffix(_DROPPED) for name in names if name.endswith(_DROPPED)}
-        self._changing = threading.RLock()  # guards these two
+        self._changing = threading.RLock()  # guards these three
         self._restoring = threading.Lock()  # so that readers of one blob share the work
 
     def accepts_delta(self, digest: str, base: str) -> bool:
         """Whether `add_delta` would add one. A blob that is a base already gets none."""
         with self._changing:
-            is_new = digest != base and digest not in self._deltas and not self._is_base(digest)
+            is_new = digest != base and digest not in self._deltas and digest not in self._bases
             is_short = len(self._chain(base)) <= CHAIN_MAX
             return is_new and is_short and self.has(digest) and self.has(base)
 
@@ -75,6 +78,7 @@ class DeltaStore(BlobStore):
                 delta = _Delta(base, size_bytes)
                 write_whole(self._delta_file(digest, delta), seal(_KIND, _VERSION, patch))
                 self._deltas[digest] = delta
+                add_count(self._bases, base, 1)
 
     def shrink(self, digest: str, age_s: float) -> None:
         """Deletes a blob's full copy if it is that old and has a delta; raises like `get`."""
@@ -98,7 +102,7 @@ class DeltaStore(BlobStore):
 
     def drop(self, digest: str) -> None:
         with self._changing:
-            if self._is_base(digest):
+            if digest in self._bases:
                 self._marker(digest).touch()
                 self._dropped.add(digest)
                 if digest in self._deltas:
@@ -136,10 +140,8 @@ class DeltaStore(BlobStore):
 
     def _rebuilt(self, digest: str) -> bytes:
         """A blob, even a dropped one, without restoring its full copy."""
-        with suppress(NotFoundError), super()._reading(digest) as path, open_shared(path) as file:
-            if hashlib.sha256(data := file.read()).hexdigest() == digest:
-                return data
-            raise self._damaged(digest)
+        with suppress(NotFoundError):
+            return self._full_copies.get(digest)
         return self._from_delta(digest)
 
     def _from_delta(self, digest: str) -> bytes:
@@ -169,12 +171,10 @@ class DeltaStore(BlobStore):
         delta = self._deltas.get(digest)
         return [digest] if delta is None else [digest, *self._chain(delta.base)]
 
-    def _is_base(self, digest: str) -> bool:
-        return any(delta.base == digest for delta in self._deltas.values())
-
     def _forget_delta(self, digest: str) -> _Delta | None:
         with self._changing:
             if (delta := self._deltas.pop(digest, None)) is not None:
+                add_count(self._bases, delta.base, -1)
                 self._delta_file(digest, delta).unlink(missing_ok=True)
             return delta
 
