@@ -14,11 +14,10 @@ import numpy as np
 from p2pnet.data import tables
 from p2pnet.data.column_selection import ALL_COLUMNS, LABELS, Selection
 from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
+from p2pnet.data.columns import Array as Array
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import Names, read_labels
 from p2pnet.errors import UsageError
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 ARRAY_SUFFIXES = (".npz", ".npy", ".safetensors", *tables.TABLE_SUFFIXES)
 BY_ROWS = (*ROW_SUFFIXES, ".parquet")

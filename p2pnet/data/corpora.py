@@ -12,10 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.data.columns import Array
 from p2pnet.data.files import read_text
 from p2pnet.errors import UsageError
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 BYTE_TOKENS = 256
 SORTED_MAX = 1024  # tokens

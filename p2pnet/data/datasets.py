@@ -21,7 +21,7 @@ import numpy as np
 
 from p2pnet.base.text import counted
 from p2pnet.data import hub, images
-from p2pnet.data.arrays import ARRAY_SUFFIXES, BY_ROWS, Samples, read_samples
+from p2pnet.data.arrays import ARRAY_SUFFIXES, BY_ROWS, Array, Samples, read_samples
 from p2pnet.data.column_selection import Selection
 from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
@@ -31,8 +31,6 @@ from p2pnet.data.references import rows_of as rows_of
 from p2pnet.data.split_files import with_files
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import path_of
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 DIGITS_TRAIN = "digits:train"
 DIGITS_TEST = "digits:test"

@@ -12,13 +12,11 @@ import numpy as np
 
 from p2pnet.base.text import counted
 from p2pnet.data import arrays
-from p2pnet.data.arrays import Samples
+from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.files import needs_package
 from p2pnet.data.labels import Names, normalize_name, remap_labels
 from p2pnet.data.references import files_of
 from p2pnet.errors import UsageError
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 _HEIF = (".heic", ".heif")
 IMAGE_SUFFIXES = (

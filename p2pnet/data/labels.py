@@ -11,14 +11,13 @@ import math
 import re
 import unicodedata
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from p2pnet.base.text import printable
+from p2pnet.data.columns import Array
 from p2pnet.errors import UsageError
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 _SHOWN = 10
 # What spreadsheets, databases and pandas write where a value is missing.

@@ -12,13 +12,11 @@ import numpy as np
 
 from p2pnet.base.tasks import all_of
 from p2pnet.data import token_shards
-from p2pnet.data.arrays import Samples
+from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.token_samples import TokenSamples, TokenWriter
 from p2pnet.errors import ForgedError, ResourceError, UsageError
 from p2pnet.v1 import records_pb2
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 NAMES_BYTES_MAX = 1 << 20
 FETCHED_AT_ONCE = 4

@@ -28,12 +28,11 @@ from p2pnet.data.column_selection import (
     reject_text_columns,
     unique_names,
 )
-from p2pnet.data.columns import Column
+from p2pnet.data.columns import Array, Column
 from p2pnet.data.files import needs_package, read_text
 from p2pnet.data.labels import finite, normalize_name
 from p2pnet.errors import UsageError
 
-Array = np.ndarray[Any, np.dtype[Any]]
 Rows = list[tuple[int, list[str]]]
 """Each row's line number and cells."""
 

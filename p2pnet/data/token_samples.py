@@ -26,10 +26,9 @@ from typing import IO, Any, NamedTuple
 
 import numpy as np
 
+from p2pnet.data.columns import Array as Array
 from p2pnet.errors import MalformedError, ResourceError, UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED as IGNORED
-
-Array = np.ndarray[Any, np.dtype[Any]]
 
 FORMAT = 1
 ROWS_AT_ONCE = 1 << 14
