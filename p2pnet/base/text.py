@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import unicodedata
+from collections.abc import Collection
 from datetime import datetime
 
 from p2pnet.errors import MalformedError
@@ -23,6 +24,12 @@ _AROUND_PASTED = "\"'`<>()[].,;!?*“”„‘’‚«»‹›。"
 def counted(number: int, one: str) -> str:
     """A count with its noun, such as "1 step" or "1,204 steps"."""
     return f"{number:,} {one}{'' if number == 1 else 's'}"
+
+
+def listed(names: Collection[str], count_max: int = 12, between: str = ", ") -> str:
+    """The first of some names, such as "a, b and 3 more"."""
+    more = f" and {len(names) - count_max:,} more" if len(names) > count_max else ""
+    return between.join(list(names)[:count_max]) + more
 
 
 def clock_time(wall_ms: int) -> str:

@@ -25,7 +25,7 @@ from typing import IO, Any
 import numpy as np
 
 from p2pnet.base.tasks import check_cancelled
-from p2pnet.base.text import counted, printable
+from p2pnet.base.text import counted, listed, printable
 from p2pnet.base.waits import waiting
 from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.files import read_errors
@@ -46,7 +46,6 @@ from p2pnet.data.record_files import (
 )
 from p2pnet.data.references import Reference, glob_bucket, is_pattern, parse_reference
 from p2pnet.data.split_files import with_files
-from p2pnet.data.splits import listed
 from p2pnet.data.token_cache import file_identity
 from p2pnet.data.token_samples import Array
 from p2pnet.errors import MalformedError, UsageError

@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
-from p2pnet.base.text import counted, printable
+from p2pnet.base.text import counted, listed, printable
 from p2pnet.data import hub, splits
 from p2pnet.data.files import read_errors
 from p2pnet.data.images import has_images
@@ -104,7 +104,7 @@ def _in_folder(named: Reference, folder: str, held_out: bool, is_corpus: bool) -
     split, chosen = _choose(named, config, found, held_out)
     _check_count(named.place, chosen, everything)
     title, others = _title(named.place, config, split), sorted({*names} - {*chosen})
-    left_out = f"; not read: {printable(splits.listed(others))}" if others else ""
+    left_out = f"; not read: {printable(listed(others))}" if others else ""
     log.warning("%s is %s%s", title, counted(len(chosen), "file"), left_out)
     files = {os.path.join(named.place, name): Path(folder, name) for name in chosen}
     return replace(named, place=title, files=files)
@@ -149,7 +149,7 @@ def _choose(named: Reference, config: str, found: Splits, held_out: bool) -> tup
 def _check_count(place: str, chosen: Sequence[str], everything: Collection[str]) -> None:
     if not chosen:
         kinds = ", ".join(group[0] for group in splits.FORMATS)
-        seen = f", only {printable(splits.listed(everything))}" if everything else ""
+        seen = f", only {printable(listed(everything))}" if everything else ""
         raise UsageError(f"{place} selects no files of the types {kinds}{seen}: name other files")
     if len(chosen) > FILES_MAX:
         raise UsageError(f"{place} has over {FILES_MAX:,} files: name some of them by a pattern")
@@ -169,7 +169,7 @@ def _warn_of_held_out(place: str, pattern: str, matches: Sequence[str]) -> None:
     if files and {*found, *splits.HELD_OUT}.intersection(spelled) <= {TRAIN}:
         log.warning(
             "%s includes %s, named like validation or test data: to train without that, choose "
-            "the other files by a pattern", place, printable(splits.listed(files)),
+            "the other files by a pattern", place, printable(listed(files)),
         )  # fmt: skip
 
 

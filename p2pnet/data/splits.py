@@ -15,6 +15,7 @@ from typing import Any
 
 import yaml
 
+from p2pnet.base.text import listed
 from p2pnet.data.record_files import plain_suffix
 from p2pnet.data.references import path_matches
 from p2pnet.errors import UsageError
@@ -40,13 +41,6 @@ _SHARD = re.compile(r"data/([^/]+)-\d{5}-of-\d{5}[^/]*\.[^/]*")
 _IN_FOLDER = r"(?:\A|[-._ 0-9/])(?:{})(?:[-._ 0-9][^/]*)?/"
 _IN_FILE = r"(?:\A|[-._ 0-9/])(?:{})[-._ 0-9][^/]*\Z"
 _FRONT_MATTER = re.compile(r"\s*---[ \t]*\r?\n(.*?)\n---[ \t]*(?:\r?\n|\Z)", re.DOTALL)
-_SHOWN = 12
-
-
-def listed(names: Collection[str]) -> str:
-    """The first of some names, for a message."""
-    more = f" and {len(names) - _SHOWN:,} more" if len(names) > _SHOWN else ""
-    return ", ".join(list(names)[:_SHOWN]) + more
 
 
 def data_files(names: Collection[str]) -> list[str]:

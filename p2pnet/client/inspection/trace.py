@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pnet.base.hlc import Timestamp, parse_timestamp
 from p2pnet.base.keys import short
-from p2pnet.base.text import printable
+from p2pnet.base.text import listed, printable
 from p2pnet.client.inspection.timeline import (
     NodeEvent,
     Timeline,
@@ -125,8 +125,7 @@ def value_text(value: Any) -> str:
     if isinstance(value, dict):
         value = [f"{name} on {value_text(inner)}" for name, inner in value.items()]
     if isinstance(value, list):
-        shown = " ".join(value_text(item) for item in value[:_SHOWN_MAX])
-        return f"{shown} and {len(value) - _SHOWN_MAX} more" if value[_SHOWN_MAX:] else shown
+        return listed([value_text(item) for item in value], _SHOWN_MAX, " ")
     text = str(value)
     if re.fullmatch(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", text):
         return short(text)

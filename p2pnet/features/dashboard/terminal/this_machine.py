@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from textwrap import wrap
 from typing import Any
 
-from p2pnet.base.text import clock_time, counted, printable
+from p2pnet.base.text import clock_time, counted, listed, printable
 from p2pnet.base.units import format_duration, format_size
 
 LAST_EVENTS = 3
@@ -68,17 +68,18 @@ def _swarm(others: Sequence[Mapping[str, Any]]) -> str:
         + ("" if member["round_trip_ms"] is None else f" {member['round_trip_ms']:g} ms")
         for member in near
     ]
-    return f"{counted(len(others), 'other')}: {_listed(named)}"
+    return f"{counted(len(others), 'other')}: {listed(named, ITEMS_NAMED_MAX)}"
 
 
 def _hosted(hosted: Sequence[Mapping[str, Any]]) -> str:
     parts = [
-        f"{_listed(network['vnodes'])} of {network['network']}, step {network['step']:,}"
+        f"{listed(network['vnodes'], ITEMS_NAMED_MAX)} of {network['network']}, "
+        f"step {network['step']:,}"
         if network["vnodes"]
         else f"all of {network['network']}, for inference"
         for network in hosted
     ]
-    return _listed(parts, "; ") or "nothing yet"
+    return listed(parts, ITEMS_NAMED_MAX, "; ") or "nothing yet"
 
 
 def _done(today: Mapping[str, float]) -> str:
@@ -100,8 +101,3 @@ _DONE: Mapping[str, Callable[[float], str]] = {
 def _events(events: Sequence[Mapping[str, Any]]) -> list[Row]:
     last = [event for event in events if not event["routine"]][-LAST_EVENTS:]
     return [(clock_time(event["ms"]), event["text"]) for event in last]
-
-
-def _listed(names: Sequence[str], between: str = ", ") -> str:
-    more = len(names) - ITEMS_NAMED_MAX
-    return between.join(names[:ITEMS_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")

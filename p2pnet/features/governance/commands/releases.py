@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import click
 
 from p2pnet.base.keys import short
-from p2pnet.base.text import printable
+from p2pnet.base.text import listed, printable
 from p2pnet.cli.fingerprints import is_interactive
 from p2pnet.cli.options import CommonOptions, client_options
 from p2pnet.features.governance.commands.charter import charter_option
@@ -59,8 +59,7 @@ def _release_text(row: Mapping[str, Any]) -> Iterator[str]:
     if row["data"]:
         yield f"    data: {', '.join(each['name'] or each['id'] for each in row['data'])}"
     if names := [each["name"] or short(each["peer_id"]) for each in row["contributors"]]:
-        more = f" and {len(names[CONTRIBUTORS_SHOWN:])} more" if names[CONTRIBUTORS_SHOWN:] else ""
-        yield f"    contributors: {', '.join(names[:CONTRIBUTORS_SHOWN])}{more}"
+        yield f"    contributors: {listed(names, CONTRIBUTORS_SHOWN)}"
     if options := (row["score"] or {}).get("evaluate"):
         words = [
             row["name"],
