@@ -12,7 +12,7 @@ import asyncio
 import json
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -155,6 +155,18 @@ class Watcher:
                     view[part["name"]] = part["value"]
                     yield view
             await asyncio.sleep(VIEW_RETRY_S)
+
+    async def read_once(
+        self, is_complete: Callable[[Mapping[str, Any]], bool], timeout_s: float
+    ) -> Mapping[str, Any]:
+        """Returns the parts once they are complete, or else those that have arrived in time."""
+        view: Mapping[str, Any] = {}
+        with closing(self), suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s), aclosing(self.views()) as views:
+                async for view in views:
+                    if is_complete(view):
+                        break
+        return view
 
     def close(self) -> None:
         """Stops polling."""

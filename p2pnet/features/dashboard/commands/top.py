@@ -68,18 +68,11 @@ def top(data_dir: Path, as_json: bool) -> None:
 
 
 async def _snapshot(session: Session) -> Mapping[str, Any]:
-    import asyncio
-
     from p2pnet.features.dashboard.terminal.swarm import is_complete, snapshot
     from p2pnet.features.dashboard.watcher import Watcher
 
-    view: Mapping[str, Any] = {}
-    try:
-        async with asyncio.timeout(VIEW_TIMEOUT_S):
-            async for view in Watcher(session).views():
-                if is_complete(view):
-                    break
-    except TimeoutError:
+    view = await Watcher(session).read_once(is_complete, VIEW_TIMEOUT_S)
+    if not is_complete(view):
         click.echo("p2pnet: not all networks have answered: some may be missing", err=True)
     return snapshot(view)
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import aclosing, suppress
 from typing import Any
 
 from p2pnet.base.waits import waiting
@@ -32,16 +30,8 @@ async def snapshot(session: Session, dnsaddr: Sequence[str]) -> dict[str, Any]:
     """
     invitation = await _invitation(session, dnsaddr)
     watcher = Watcher(session, lambda board: CommunityPoller(session, board).run())
-    view: Mapping[str, Any] = {}
-    try:
-        with suppress(TimeoutError), waiting("the trusted nodes"):
-            async with asyncio.timeout(READ_VIEW_S), aclosing(watcher.views()) as views:
-                async for view in views:
-                    _check_state(view.get("community/state"))
-                    if not any(_missing(view)) and not any(_missing_details(view)):
-                        break
-    finally:
-        watcher.close()
+    with waiting("the trusted nodes"):
+        view = await watcher.read_once(_is_complete, READ_VIEW_S)
     for part in _missing(view):
         why = view.get(f"problem/{part}") or "peers do not answer in time"
         raise _unreadable(why)
@@ -54,11 +44,14 @@ def _unreadable(why: str) -> UnreachableError:
     return UnreachableError(f"{why}, so the page was not written: try again later")
 
 
-def _check_state(state: Mapping[str, Any] | None) -> None:
+def _is_complete(view: Mapping[str, Any]) -> bool:
+    """Raises UnreachableError if it cannot become complete now."""
+    state = view.get("community/state")
     if state and state["state"] == "offline":
         raise _unreadable("too few trusted nodes are online")
     if state and state["state"] == "unknown":
         raise _unreadable("the trusted nodes do not answer, or need a newer p2pnet")
+    return not any(_missing(view)) and not any(_missing_details(view))
 
 
 def _missing(view: Mapping[str, Any]) -> Iterator[str]:
