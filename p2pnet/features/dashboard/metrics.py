@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
@@ -33,12 +33,7 @@ class Sample:
     peer_id: str
     bootstrap_peers: int
     members: Sequence[Mapping[str, Any]]
-    dht: Mapping[str, float]
-    events: Mapping[str, int]
-    decided: Sequence[Mapping[str, Any]]
-    sent: Mapping[tuple[str, str], int] = field(default_factory=dict)
-    """Bytes sent, by network name and id."""
-    traffic: pb.Traffic = field(default_factory=pb.Traffic)
+    figures: pb.FiguresReply
 
     @property
     def others(self) -> list[Mapping[str, Any]]:
@@ -57,16 +52,7 @@ async def sample_node(session: Session) -> Sample:
     info = await session.ask_node(pb.InfoRequest())
     members = await session.ask_node(pb.MembersRequest())
     figures = await session.ask_node(pb.FiguresRequest())
-    return Sample(
-        info.peer_id,
-        info.peers_wanted,
-        [member_json(row) for row in members.members],
-        dict(figures.dht),
-        dict(figures.events),
-        [json.loads(line) for line in figures.decided],
-        {(sent.network, sent.network_id): sent.size_bytes for sent in figures.sent},
-        figures.traffic,
-    )
+    return Sample(info.peer_id, info.peers_wanted, list(map(member_json, members.members)), figures)
 
 
 def write(sample: Sample, accept: str, *, in_node: bool = True) -> tuple[bytes, str]:
@@ -107,7 +93,7 @@ def _swarm_metrics(sample: Sample) -> Iterator[Metric]:
     events = CounterMetricFamily(
         "p2pnet_events", "Events of this node since its start; docs/events.md.", labels=["event"]
     )
-    for name, count in sorted(sample.events.items()):
+    for name, count in sorted(sample.figures.events.items()):
         events.add_metric([name], count)
     yield events
 
@@ -134,7 +120,7 @@ def _machine_metrics(sample: Sample) -> Iterator[Metric]:
 
 
 def _traffic_metrics(sample: Sample) -> Iterator[Metric]:
-    traffic = sample.traffic
+    traffic = sample.figures.traffic
     for verb, by_kind in (("sent", traffic.sent_by_kind), ("received", traffic.received_by_kind)):
         what = f"Bytes that this node has {verb}: libp2p, grpc, or relayed for others."
         family = CounterMetricFamily(f"p2pnet_{verb}_bytes", what, labels=["kind"])
@@ -150,13 +136,14 @@ def _traffic_metrics(sample: Sample) -> Iterator[Metric]:
 
 def _network_metrics(sample: Sample) -> Iterator[Metric]:
     """Only a network's orchestrator reports its progress, so that it is never reported twice."""
+    decided = [json.loads(line) for line in sample.figures.decided]
     for name, what, key in (
         ("p2pnet_network_step", "The last decided step.", "step"),
         ("p2pnet_network_loss", "The mean loss of the last step.", "loss"),
         ("p2pnet_network_accuracy_ratio", "The accuracy in the last step.", "accuracy"),
     ):
         family = GaugeMetricFamily(name, f"{what} For networks orchestrated here.", labels=_NETWORK)
-        for step in sample.decided:
+        for step in decided:
             if step.get(key) is not None:
                 family.add_metric([str(step[label]) for label in _NETWORK], step[key])
         yield family
@@ -165,8 +152,8 @@ def _network_metrics(sample: Sample) -> Iterator[Metric]:
         "Bytes of tensors sent from VNodes here to other hosts.",
         labels=_NETWORK,
     )
-    for network, size_bytes in sample.sent.items():
-        sent.add_metric(network, size_bytes)
+    for row in sample.figures.sent:
+        sent.add_metric([row.network, row.network_id], row.size_bytes)
     yield sent
 
 
@@ -182,6 +169,6 @@ def _dht_metrics(sample: Sample) -> Iterator[Metric]:
         (counter, "requests_failed", "Requests that no peer answered.", "requests_failed"),
         (counter, "requests_answered", "Requests from peers.", "requests_answered"),
     ):
-        value = sample.dht.get(key)
+        value = sample.figures.dht.get(key)
         if value is not None:
             yield family(f"p2pnet_dht_{name}", what, value)

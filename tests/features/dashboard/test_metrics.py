@@ -12,7 +12,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pnet.features.dashboard.metrics import Sample, write
-from p2pnet.v1.control_pb2 import Traffic
+from p2pnet.v1.control_pb2 import FiguresReply, SentFigure, Traffic
 
 DOCS = Path(__file__).parents[3] / "docs"
 UNITS = ("_bytes", "_seconds", "_ratio", "_total", "_info")
@@ -37,19 +37,21 @@ SEEN = Sample(
         member("b", round_trip_s=0.03),
         member("c", state="failed", round_trip_s=9.0),
     ],
-    {
-        "peers": 3, "records": 2, "record_bytes": 99, "round_trip_s": 0.02, "records_refused": 0,
-        "requests_sent": 5, "requests_failed": 1, "requests_answered": 4,
-    },
-    {"decided": 7, "member_came": 3},
-    [
-        {"network": 'di"gits\n', "network_id": "ab", "step": 7, "loss": 0.5, "accuracy": 0.75},
-        {"network": "bare", "network_id": "cd", "step": 2},
-    ],
-    {("bare", "cd"): 4096},
-    Traffic(
-        sent_by_kind={"grpc": 7}, received_by_kind={"relayed": 8}, month_bytes=15,
-        month_limit_bytes=99,
+    FiguresReply(
+        dht={
+            "peers": 3, "records": 2, "record_bytes": 99, "round_trip_s": 0.02,
+            "records_refused": 0, "requests_sent": 5, "requests_failed": 1, "requests_answered": 4,
+        },
+        events={"decided": 7, "member_came": 3},
+        decided=map(json.dumps, [
+            {"network": 'di"gits\n', "network_id": "ab", "step": 7, "loss": 0.5, "accuracy": 0.75},
+            {"network": "bare", "network_id": "cd", "step": 2},
+        ]),
+        sent=[SentFigure(network="bare", network_id="cd", size_bytes=4096)],
+        traffic=Traffic(
+            sent_by_kind={"grpc": 7}, received_by_kind={"relayed": 8}, month_bytes=15,
+            month_limit_bytes=99,
+        ),
     ),
 )  # fmt: skip
 
@@ -86,7 +88,7 @@ def test_metrics_have_the_nodes_values() -> None:
 
 @pytest.mark.parametrize(("wanted", "ready"), [(1, False), (0, True)])
 def test_a_lone_node_is_ready_only_if_it_started_the_swarm(wanted: int, ready: bool) -> None:
-    assert Sample("me", wanted, [member("me")], {}, {}, []).ready is ready
+    assert Sample("me", wanted, [member("me")], FiguresReply()).ready is ready
 
 
 def names() -> dict[str, Metric]:
