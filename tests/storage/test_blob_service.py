@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from dht_samples import manifest
 from memory_swarm import NOTICE_S, MemorySwarm
 from memory_wire import PendingCall
 from s3_server import S3Server, serving
@@ -20,14 +21,17 @@ from s3_server import S3Server, serving
 from p2pnet.base.keys import sha256
 from p2pnet.errors import (
     ForgedError,
+    NotFoundError,
     RefusedError,
     ResourceError,
     UnreachableError,
 )
+from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.net import object_store
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.platforms import files
+from p2pnet.records.manifest import network_id_of
 from p2pnet.storage import blob_service, blob_store, transfers
 from p2pnet.storage import blob_service as keeping
 from p2pnet.storage.blob_service import BlobService
@@ -569,3 +573,68 @@ async def test_large_state_is_hashed_once_and_off_the_event_loop(
         assert len(hashed) == 2  # once by the sender and once by the receiver
         assert await swarm["c"].blobs.fetch(ref_to(swarm, "b"), NET, "") == DATA
         assert hashed == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("held", "dead", "kept"), [("abc", "c", "abd"), ("abc", "cd", "ab"), ("ac", "cd", None)]
+)
+async def test_unchanged_state_gets_a_new_holder_for_a_dead_one(
+    tmp_path: Path, held: str, dead: str, kept: str | None
+) -> None:
+    async with MemorySwarm(tmp_path, "abcde") as swarm:
+        swarm.kill(swarm["e"].peer_id)
+        blobs = swarm["a"].blobs
+        ref = await blobs.store(DATA, NET, ids(swarm, held[1:]), "")
+        for name in dead:
+            swarm.kill(swarm[name].peer_id)
+        await asyncio.sleep(2 * NOTICE_S)
+        repair = blobs.keep_copies(ref, NET, ids(swarm, "de"), "")
+        if kept is None:
+            with pytest.raises(ResourceError, match="no other peer"):
+                await repair
+        else:  # with two copies left, a failure waits for the next snapshot
+            alive = [name for name in swarm.names((await repair).holders) if name not in dead]
+            assert alive == list(kept)
+            assert all(has(swarm, name) for name in kept)
+
+
+async def test_restricted_state_is_not_adopted_by_another_network(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        blobs, guard = swarm["a"].blobs, manifest()
+        own = network_id_of(guard)
+        assert not await blobs.adopt(ref_to(swarm, "a"), own)
+        ref = await blobs.store(DATA, own, [], "", guard)
+        assert (await blobs.adopt(ref, own), await blobs.adopt(ref, NET)) == (True, False)
+
+
+async def test_prefetching_stops_without_access_but_reports_a_loss(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        refs = [await swarm["a"].blobs.store(data, NET, [], "") for data in (b"1", b"2", b"3")]
+        lost = ref_to(swarm, "a")
+
+        async def check(digest: bytes, network_id: str, caller: Caller) -> None:
+            if digest == refs[1].digest:
+                raise RefusedError("no export", code=NO_ACCESS)
+
+        swarm["a"].blobs._guards.check = check  # type: ignore[method-assign]
+        assert await swarm["b"].blobs.prefetch(refs, manifest()) == (refs[0].digest,)
+        assert not has(swarm, "b", b"3")
+        with pytest.raises(RefusedError, match="a state is lost"):
+            await swarm["b"].blobs.prefetch([lost], manifest())
+
+
+async def test_shard_is_fetched_from_the_first_holder_that_has_it(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "abc") as swarm:
+        swarm["c"].store.put(DATA)
+        with pytest.raises(NotFoundError, match="missing on all its holders"):
+            await swarm["a"].blobs.keep_all(NET, [sha256(DATA)], ids(swarm, "b"))
+        await swarm["a"].blobs.keep_all(NET, [sha256(DATA)], ids(swarm, "bc"))
+        assert has(swarm, "a")
+
+
+async def test_peer_without_space_refuses_to_fetch_a_copy(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        swarm["a"].store.put(DATA)
+        swarm["b"].store.bytes_max = 1000
+        with pytest.raises(RefusedError, match="no room for the state"):
+            await swarm["a"].has_blob(swarm["b"].peer_id, ref_to(swarm, "a"), network_id=NET)

@@ -21,9 +21,11 @@ from memory_swarm import MemorySwarm
 from p2pnet.base import waits
 from p2pnet.base.keys import sha256
 from p2pnet.errors import RefusedError, ResourceError, UnreachableError
-from p2pnet.hops.refusals import NO_ACCESS, STATE_LOST
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STATE_LOST
+from p2pnet.storage import blob_server
 from p2pnet.storage.blob_store import BlobStore
-from p2pnet.storage.chunk_file import ChunkFile
+from p2pnet.storage.chunk_file import ChunkFile, chunk_count
+from p2pnet.storage.chunk_picker import to_bitmap
 from p2pnet.storage.transfers import CHUNK_BYTES
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.vnode_pb2 import BlobChunk, ChunksRequest, TrackRequest
@@ -233,3 +235,44 @@ def test_chunk_that_does_not_fit_on_the_disk_is_not_counted() -> None:
     with pytest.raises(ResourceError, match="cannot be written to disk: No space left"):
         file.write(0, b"chunk")
     assert not file.have
+
+
+async def answer(swarm: MemorySwarm, name: str, *requests: ChunksRequest) -> BlobChunk | None:
+    """A node's first reply on a stream of these requests."""
+    peer_id = swarm[name].peer_id
+    async with swarm["y"].stream(peer_id, "Blob/Chunks", BlobChunk, timeout_s=9) as stream:
+        for request in requests:
+            await stream.write(request)
+        await stream.done_writing()
+        return await stream.read()
+
+
+@pytest.mark.parametrize("why", ["RECEIVERS_MAX", "UPLOADS_MAX", "paused"])
+async def test_only_a_volunteer_is_too_busy_to_send(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
+    async with community(tmp_path, "ax") as (swarm, _):
+        first = ChunksRequest(digest=DIGEST, chunks=b"\1")
+        assert (await answer(swarm, "x", first)).data == DATA[:CHUNK_BYTES]
+        if why == "paused":
+            swarm["a"].blobs.server.is_paused = swarm["x"].blobs.server.is_paused = lambda: True
+        else:
+            monkeypatch.setattr(blob_server, why, 0)
+        assert (await answer(swarm, "x", first)).refusal.code == BUSY
+        assert (await answer(swarm, "a", first)).data == DATA[:CHUNK_BYTES]
+
+
+async def test_chunks_that_a_peer_lacks_are_refused(tmp_path: Path) -> None:
+    async with community(tmp_path) as (swarm, _):
+        beyond = ChunksRequest(digest=DIGEST, chunks=to_bitmap(1 << chunk_count(len(DATA))))
+        assert (await answer(swarm, "a", beyond)).refusal.code == BAD_REQUEST
+        assert (await answer(swarm, "b", beyond)).refusal.code == STATE_LOST
+        assert await answer(swarm, "a") is None
+
+
+async def test_tracker_states_no_digests_of_a_damaged_copy(tmp_path: Path) -> None:
+    async with community(tmp_path) as (swarm, _):
+        (swarm["a"].store.path / DIGEST.hex()).write_bytes(bytes(64) + DATA[64:])
+        reply = await swarm.ask("a", TrackRequest(digest=DIGEST, wants_digests=True))
+        assert (reply.refusal.code, reply.chunk_digests) == (STATE_LOST, [])
+        assert not swarm["a"].store.has(DIGEST.hex())

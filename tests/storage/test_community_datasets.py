@@ -19,15 +19,18 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.inspection.dataset_contents import list_rows
 from p2pnet.data.arrays import Samples
 from p2pnet.errors import LocalError, RefusedError, UnreachableError, UsageError
+from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset, sign_dataset, sign_drop
 from p2pnet.storage import community_datasets, contributions
 from p2pnet.storage.dataset_service import UPKEEP_S
 from p2pnet.v1 import data_pb2, records_pb2
+from p2pnet.v1.vnode_pb2 import BlobChunk, BlobPutReply
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 LIMIT = 2500  # two datasets of `samples`
 SETTLED_S = 3 * UPKEEP_S
+SHARD = b"x" * 2000
 
 
 def samples(seed: int = 0) -> Samples:
@@ -53,9 +56,9 @@ def disks_with(swarm: MemorySwarm, dataset: OpenDataset) -> str:
     return "".join(sorted(node.name for node in nodes))
 
 
-def described(user: str, shard: bytes, size_bytes: int) -> OpenDataset:
+def described(user: str, shard: bytes, size_bytes: int, **more: int) -> OpenDataset:
     about = records_pb2.Dataset(
-        samples=1, part_samples=1, parts=[sha256(shard)], size_bytes=size_bytes
+        samples=1, part_samples=1, parts=[sha256(shard)], size_bytes=size_bytes, **more
     )
     about.columns.extend([records_pb2.Column(dtype="uint8")] * 2)
     return sign_dataset(keypair_of(user), about)
@@ -275,12 +278,12 @@ async def test_stored_or_deleted_dataset_takes_no_upload(tmp_path: Path) -> None
             MemorySession(swarm, "ann"),
             swarm["a"],
         )
-        upload = node.peer_id, dataset.signed, b"shard", dataset.about.parts[0]
+        shard = node.peer_id, dataset.signed, b"shard", dataset.about.parts[0]
         with pytest.raises(RefusedError, match="has the dataset already"):
-            await ann.put_shard(*upload)
+            await ann.put_shard(*shard)
         await drop(swarm, "ann", "facts")
         with pytest.raises(RefusedError, match="this dataset was deleted"):
-            await ann.put_shard(*upload)
+            await ann.put_shard(*shard)
         assert disks_with(swarm, dataset) == ""
 
 
@@ -290,3 +293,179 @@ async def test_error_names_a_damaged_file_of_statuses(tmp_path: Path) -> None:
         file.write_bytes(b"damaged")
         with pytest.raises(LocalError, match=r"statuses: .* other trusted nodes restore it"):
             community_datasets.CommunityDatasets(node, node.blobs, tmp_path / "datasets", file)
+
+
+async def upload(
+    swarm: MemorySwarm, to: str, *chunks: data_pb2.ShardChunk, hold_s: float = 0
+) -> str:
+    """Sends these messages as "ann", and ends the stream later. Returns why it is refused."""
+    session, peer_id = MemorySession(swarm, "ann"), swarm[to].peer_id
+    async with session.stream(peer_id, "Data/PutShard", BlobPutReply, timeout_s=60) as stream:
+        for chunk in chunks:
+            await stream.write(chunk)
+        await asyncio.sleep(hold_s)
+        await stream.done_writing()
+        return (await stream.read()).refusal.detail
+
+
+def only_chunk(dataset: OpenDataset, data: bytes = SHARD) -> data_pb2.ShardChunk:
+    chunk = BlobChunk(digest=sha256(SHARD), size_bytes=len(SHARD), data=data)
+    return data_pb2.ShardChunk(dataset=dataset.signed, chunk=chunk)
+
+
+async def keep(swarm: MemorySwarm, user: str, to: str, dataset: OpenDataset, holders: str) -> str:
+    """Asks a node to store a dataset. Returns why it is refused."""
+    ids = [swarm[name].peer_id for name in holders]
+    request = data_pb2.KeepRequest(dataset=dataset.signed, holders=ids)
+    return (await swarm.ask(to, request, by=user)).refusal.detail
+
+
+async def test_empty_or_concurrent_upload_is_refused(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        swarm.found("a")
+        dataset = described("ann", SHARD, len(SHARD))
+        assert await upload(swarm, "a") == "an upload has no shard"
+        assert await upload(swarm, "a", only_chunk(dataset, b"")) == "a shard has no data"
+        slow = asyncio.ensure_future(upload(swarm, "a", only_chunk(dataset), hold_s=5))
+        await asyncio.sleep(1)
+        assert "another shard" in await upload(swarm, "a", only_chunk(dataset))
+        assert await slow == await keep(swarm, "ann", "a", dataset, "") == ""
+
+
+async def test_trusted_node_without_storage_takes_no_upload(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        swarm.found("a")
+        swarm["a"].datasets._enabled = False
+        chunk = only_chunk(described("ann", SHARD, len(SHARD)))
+        assert await upload(swarm, "a", chunk) == "this peer contributes no storage"
+
+
+async def test_accepted_datasets_are_limited_in_number(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(contributions, "ACCEPTED_MAX", 1)
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        swarm.found("a")
+        await register(swarm, "ann", "pending", 1)
+        await register(swarm, "owner", "first", 2)
+        with pytest.raises(UnreachableError, match="up to 1 datasets: drop some"):
+            await register(swarm, "owner", "second", 3)
+
+
+async def test_expired_dataset_is_neither_uploaded_nor_fetched(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        swarm.found("a")
+        swarm["b"].store.put(SHARD)
+        dataset = described("owner", SHARD, len(SHARD), expires_at_ms=wall_ms() - 1)
+        owner = MemorySession(swarm, "owner")
+        with pytest.raises(RefusedError, match="has expired: check the clock"):
+            await owner.put_shard(swarm["a"].peer_id, dataset.signed, SHARD, sha256(SHARD))
+        assert "has expired" in await keep(swarm, "owner", "a", dataset, "b")
+        assert disks_with(swarm, dataset) == "b"
+
+
+async def test_governor_recovers_a_dataset_from_an_untrusted_node(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "abc") as swarm:
+        swarm.found("a")
+        swarm["b"].store.put(SHARD)
+        dataset, store = described("ann", SHARD, len(SHARD)), swarm["a"].store
+        assert "missing on all its holders" in await keep(swarm, "owner", "a", dataset, "c")
+        store.bytes_max = 1000
+        assert "no space" in await keep(swarm, "owner", "a", dataset, "b")
+        store.bytes_max = 1 << 20
+        assert await keep(swarm, "owner", "a", dataset, "b") == ""
+        (status,) = (await swarm.ask("a", data_pb2.ListDatasetsRequest())).statuses
+        assert (status.by_governor, disks_with(swarm, dataset)) == (True, "ab")
+
+
+async def test_dataset_that_is_being_fetched_takes_no_upload(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        swarm.found("a")
+        swarm["b"].store.put(SHARD)
+        swarm.freeze(swarm["b"].peer_id)
+        dataset = described("ann", SHARD, len(SHARD))
+        fetching = asyncio.ensure_future(keep(swarm, "owner", "a", dataset, "b"))
+        await asyncio.sleep(1)
+        assert await upload(swarm, "a", only_chunk(dataset)) == "this peer is fetching the dataset"
+        swarm.thaw(swarm["b"].peer_id)
+        assert await fetching == ""
+
+
+async def test_full_trusted_node_warns_once_and_catches_up(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        swarm.found("a")
+        dataset = await register(swarm, "owner", "facts")
+        swarm["b"].store.bytes_max = 100
+        decide(swarm, trust=(swarm["b"].peer_id,))
+        await asyncio.sleep(SETTLED_S)
+        assert sum("this trusted node lacks the dataset" in line for line in caplog.messages) == 1
+        swarm["b"].store.bytes_max = 1 << 20
+        await asyncio.sleep(SETTLED_S)
+        assert disks_with(swarm, dataset) == "ab"
+
+
+async def test_maintenance_goes_on_after_a_failed_write(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        swarm.found("a")
+        dataset, file = await register(swarm, "owner", "facts"), tmp_path / "b" / "dataset_statuses"
+        file.mkdir()
+        decide(swarm, trust=(swarm["b"].peer_id,))
+        await asyncio.sleep(SETTLED_S)
+        assert "cannot maintain the community's datasets" in caplog.text
+        file.rmdir()
+        await asyncio.sleep(SETTLED_S)
+        assert disks_with(swarm, dataset) == "ab"
+
+
+async def test_nothing_is_deleted_before_the_charter_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(contributions, "PENDING_MS", 10_000)
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        community = swarm.found("a")
+        dataset = await register(swarm, "ann", "facts")
+        swarm.adopt(Community(community.community_id))
+        request = data_pb2.DropDatasetRequest(drop=sign_drop(keypair_of("ann"), dataset.dataset_id))
+        reply = await swarm.ask("a", request, by="a")  # the gate refuses all but its own user
+        assert "has not found its community's charter" in reply.refusal.detail
+        await asyncio.sleep(SETTLED_S)
+        assert disks_with(swarm, dataset) == "a"
+        swarm.adopt(community)
+        await asyncio.sleep(SETTLED_S)
+        assert disks_with(swarm, dataset) == ""
+
+
+async def test_tombstone_of_a_trusted_node_does_not_delete_a_listed_dataset(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        swarm.found("ab")
+        dataset = await register(swarm, "ann", "facts")
+        request = data_pb2.DropDatasetRequest(drop=sign_drop(keypair_of("ann"), dataset.dataset_id))
+        await swarm.ask("a", request)
+        assert disks_with(swarm, dataset) == "b"
+        decide(swarm, datasets=(dataset.dataset_id,))
+        await asyncio.sleep(SETTLED_S)
+        assert disks_with(swarm, dataset) == "ab"
+
+
+async def test_untrusted_node_stores_no_dataset_even_for_its_own_user(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        swarm.found("a")
+        dataset = await register(swarm, "owner", "facts")
+        assert "only a community's trusted nodes" in await keep(swarm, "b", "b", dataset, "a")
+
+
+async def test_dataset_from_before_the_community_stays_its_owners(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        anns, own = await register(swarm, "ann", "facts"), await register(swarm, "owner", "x", 1)
+        swarm.found("a")
+        reply = await swarm.ask("a", data_pb2.ListDatasetsRequest())
+        assert [status.dataset_id for status in reply.statuses] == [own.dataset_id]
+        for user, is_kept in (("owner", True), ("ann", False)):
+            signed = sign_drop(keypair_of(user), anns.dataset_id)
+            await swarm.ask("a", data_pb2.DropDatasetRequest(drop=signed), by=user)
+            reply = await swarm.ask("a", data_pb2.ListDatasetsRequest())
+            assert (anns.signed in reply.datasets) == is_kept
