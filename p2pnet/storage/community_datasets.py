@@ -21,7 +21,15 @@ from p2pnet.base.tasks import ask_each, cancel_all
 from p2pnet.base.versioned_files import seal, unseal_message, unusable
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, RefusedError, ResourceError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, NO_ACCESS, NO_MEMORY, NOT_GRANTED
+from p2pnet.hops.refusals import (
+    BAD_REQUEST,
+    BUSY,
+    CLOSED,
+    NO_ACCESS,
+    NO_MEMORY,
+    NOT_GRANTED,
+    refused_as,
+)
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.charter import LAPSE_MS_MAX
 from p2pnet.records.community import Community
@@ -60,7 +68,7 @@ class CommunityDatasets(DatasetService):
     before the node joined, and are left alone.
 
     Args:
-        file: where the statuses are saved; None: they are not persisted.
+        file: where the statuses are saved.
     """
 
     def __init__(
@@ -68,7 +76,7 @@ class CommunityDatasets(DatasetService):
         swarm: Peers,
         blobs: BlobService,
         directory: Path,
-        file: Path | None = None,
+        file: Path,
         *,
         enabled: bool = True,
         state_url: str = "",
@@ -76,7 +84,7 @@ class CommunityDatasets(DatasetService):
         """Raises LocalError if a file is damaged."""
         super().__init__(swarm, blobs, directory, enabled=enabled, state_url=state_url)
         self._file, self._saving = file, asyncio.Lock()
-        self._statuses = {} if file is None else _load(file)
+        self._statuses = _load(file)
         self._saved = self._serialized()
         self._uploads: dict[str, _Upload] = {}
         self._copying: dict[str, asyncio.Task[None]] = {}
@@ -216,13 +224,9 @@ class CommunityDatasets(DatasetService):
             return await super()._keep(request, caller)
         community, dataset = self._as_trusted(), open_dataset(request.dataset)
         name = dataset.dataset_id
-        try:
-            if not self._holds(name):
+        if not self._holds(name):
+            with refused_as(BAD_REQUEST, NotFoundError), refused_as(NO_MEMORY, ResourceError):
                 await self._obtain(community, dataset, request, caller)
-        except NotFoundError as error:
-            raise RefusedError(str(error), code=BAD_REQUEST) from None
-        except ResourceError as error:
-            raise RefusedError(str(error), code=NO_MEMORY) from None
         if request.proposed_until_ms and _is_governor(community, caller) and name in self._kept:
             status = self._statuses.setdefault(
                 name, contributions.new_status(community, dataset, "", wall_ms())
@@ -286,9 +290,6 @@ class CommunityDatasets(DatasetService):
         return None
 
     # Storage
-
-    def _holds(self, name: str) -> bool:
-        return name in self._kept and name not in self._suspect
 
     def _status_of(self, community: Community, dataset: OpenDataset) -> DatasetStatus | None:
         """A stored dataset's current status; None if it is not the community's."""
@@ -373,7 +374,7 @@ class CommunityDatasets(DatasetService):
 
     async def _save(self) -> None:
         async with self._saving:
-            if self._file is not None and (data := self._serialized()) != self._saved:
+            if (data := self._serialized()) != self._saved:
                 await asyncio.to_thread(write_whole, self._file, seal(_KIND, _VERSION, data))
                 self._saved = data
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -89,19 +89,18 @@ class DatasetService:
             swarm, blobs, directory.with_name(STATES_DIRECTORY), enabled=enabled
         )
         for file in finished_files(directory):
-            self._recall(file.name, file.read_bytes)
+            self._recall(file)
 
-    def _recall(self, name: str, read: Callable[[], bytes]) -> None:
+    def _recall(self, file: Path) -> None:
         try:
-            signed = common_pb2.Signed.FromString(read())
-            if name.endswith(_DROPPED):
+            signed = common_pb2.Signed.FromString(file.read_bytes())
+            if file.name.endswith(_DROPPED):
                 self._dropped[open_drop(signed)[0]] = signed
             else:
                 found = open_dataset(signed)
                 self._kept[found.dataset_id] = found
                 self._suspect[found.dataset_id] = False
         except (DecodeError, RemoteError, OSError) as error:
-            file = self._directory / name
             otherwise = f"cannot use {file}: {error}; delete the file to drop the dataset"
             raise unusable(file, error, otherwise) from None
 
@@ -124,12 +123,15 @@ class DatasetService:
         """The ids of the datasets that this node holds, or is fetching."""
         return [*self._kept, *self._busy]
 
+    def _holds(self, name: str) -> bool:
+        return name in self._kept and name not in self._suspect
+
     # Calls
 
     async def _list(
         self, request: data_pb2.ListDatasetsRequest, caller: Caller
     ) -> data_pb2.ListDatasetsReply:
-        complete = (held.signed for name, held in self._kept.items() if name not in self._suspect)
+        complete = (held.signed for name, held in self._kept.items() if self._holds(name))
         return data_pb2.ListDatasetsReply(datasets=complete)
 
     async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
@@ -139,17 +141,14 @@ class DatasetService:
             no = refusal(CLOSED, "the owner has deleted this dataset")
             return data_pb2.KeepReply(refusal=no, dropped=self._dropped[name])
         self._asked_at[name] = self._swarm.now()
-        if name in self._kept and name not in self._suspect:
+        if self._holds(name):
             return data_pb2.KeepReply()
         if why := self._why_refused(dataset):
             raise RefusedError(why, code=NO_MEMORY)
         self._busy[name] = None
         try:
-            await self._store(dataset, request.holders[:COPIES])
-        except NotFoundError as error:
-            raise RefusedError(str(error), code=STATE_LOST) from None
-        except ResourceError as error:
-            raise RefusedError(str(error), code=NO_MEMORY) from None
+            with refused_as(STATE_LOST, NotFoundError), refused_as(NO_MEMORY, ResourceError):
+                await self._store(dataset, request.holders[:COPIES])
         finally:
             self._busy.pop(name, None)
         return data_pb2.KeepReply()
