@@ -253,8 +253,8 @@ class TextGenerator:
         self.check_length(text)
         session = TextSession(self._router, self._together, self._budget)
         found = [TokenLogprob(text[0], None)]
-        await self._budget.reserve(session, len(text))
         try:
+            await self._budget.reserve(session, len(text))
             async with aclosing(session.score(np.array(text, np.int64), count)) as parts:
                 async for logprobs in parts:
                     following = zip(logprobs, text[len(found) :], strict=False)
@@ -276,8 +276,8 @@ class TextGenerator:
         self.check_length(text)
         tokens = np.array(text, np.int64)
         session = self._embedding.pop() if self._embedding else TextSession(self._router, False)
-        await self._budget.reserve(session, len(tokens))
         try:
+            await self._budget.reserve(session, len(tokens))
             hidden = await session.embed(tokens, last=pooling == LAST)
             hidden = hidden[:1] if pooling == FIRST else hidden
         finally:

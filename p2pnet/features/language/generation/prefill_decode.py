@@ -70,7 +70,7 @@ class KVCacheBudget:
         self._changed = asyncio.Event()
 
     async def reserve(self, text: object, tokens: int) -> None:
-        """Waits until a sequence may have this many tokens."""
+        """Waits until a sequence may have this many tokens. Call `release` even if cancelled."""
         self._taken[text] = tokens
         while not self._fits(text):
             self._changed.clear()

@@ -7,17 +7,19 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from chat_models import ALTERNATING, ScriptedReplyModel
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from tiny_language import CONTEXT, language_graph, plain_greedy
 
+from p2pnet.base.tasks import all_of
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data.corpora import decode, encode
 from p2pnet.errors import P2PNetError
 from p2pnet.features.language.generation.generator import TextGenerator
-from p2pnet.features.language.generation.prefill_decode import REDUCED_S, KVCacheBudget
+from p2pnet.features.language.generation.prefill_decode import REDUCED_S, TEXTS_MAX, KVCacheBudget
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.text.tokenizer import ByteTokenizer
 from p2pnet.graph.compiled import CompiledGraph
@@ -103,6 +105,20 @@ async def test_after_an_eviction_newer_sequences_wait_for_older_ones() -> None:
     await asyncio.sleep(REDUCED_S)
     async with asyncio.timeout(1):
         await room.reserve("third", 80)
+
+
+@pytest.mark.parametrize("kind", ["embed", "score"])
+async def test_texts_that_are_cancelled_while_they_wait_free_their_memory(kind: str) -> None:
+    model = ScriptedReplyModel(ALTERNATING)
+    model.computes.clear()
+    work = (
+        model.embed([1, 2]) if kind == "embed" else model.score([1, 2], 1)
+        for _ in range(2 * TEXTS_MAX)
+    )
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(all_of(work), 1)
+    model.computes.set()
+    assert len(await asyncio.wait_for(model.score([1, 2], 1), 1)) == 2
 
 
 @pytest.mark.parametrize("spare_bytes", [0, MIB])
