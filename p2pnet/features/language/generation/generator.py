@@ -27,7 +27,6 @@ from p2pnet.features.language.generation.prefill_decode import (
     Writing,
 )
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
-from p2pnet.features.language.text.detokenizer import Decoder
 from p2pnet.features.language.text.encoding import too_long
 from p2pnet.features.language.text.model_defaults import FIRST, LAST
 from p2pnet.features.language.text.roles import leading_system_messages
@@ -150,22 +149,29 @@ class TextGenerator:
         """
         top_logprobs = chances if top_logprobs is None else top_logprobs
         matcher = await self.check(sampling)
-        window = np.array(prompt, np.int64)
-        if not endless:
-            self.check_length(prompt)
-        session = self._session_for(window)
-        try:
-            decoder = self.tokenizer.decoder()
-            if begins:
-                decoder = self.tokenizer.reply_decoder(prompt, continues=continues)
-            pieces = self._pieces(
-                session, window, sampling, matcher, decoder, endless, top_logprobs
-            )
-            async with aclosing(pieces):
-                async for piece in pieces:
-                    yield piece
-        finally:
-            self._keep(session)
+        decoder = self.tokenizer.decoder()
+        if begins:
+            decoder = self.tokenizer.reply_decoder(prompt, continues=continues)
+        text, end, number, logprob = _StopDetector(sampling.stops), LENGTH, 0, None
+        tokens = self.sample(prompt, sampling, matcher, endless, top_logprobs)
+        async with aclosing(tokens):
+            async for token, logprob in tokens:
+                number += 1
+                if token in self.tokenizer.ends:
+                    end = STOP
+                    break
+                piece = text.feed(decoder.feed(token))
+                if text.found:
+                    yield Piece(piece, number, STOP, logprob, text.found)
+                    return
+                yield Piece(piece, number, logprob=logprob)
+                logprob = None
+                if matcher and matcher.complete:
+                    end = STOP
+                    break
+        rest = text.feed(decoder.finish())
+        rest, end = (rest, STOP) if text.found else (rest + text.held, end)
+        yield Piece(rest, number, end, logprob, text.found)
 
     async def check(self, sampling: Sampling) -> GrammarMatcher | None:
         """Validates sampling parameters, and compiles their grammar; raises UsageError."""
@@ -182,18 +188,19 @@ class TextGenerator:
                 if piece.text:
                     yield piece.text
 
-    async def _pieces(
+    async def sample(
         self,
-        session: TextSession,
-        window: Array,
+        prompt: Sequence[int],
         sampling: Sampling,
-        matcher: GrammarMatcher | None,
-        decoder: Decoder,
-        endless: bool,
-        top_logprobs: int | None,
-    ) -> AsyncGenerator[Piece, None]:
-        sampler, text = Sampler(sampling, window.tolist(), matcher), _StopDetector(sampling.stops)
-        end, number, logprob = LENGTH, 0, None
+        matcher: GrammarMatcher | None = None,
+        endless: bool = False,
+        top_logprobs: int | None = None,
+    ) -> AsyncGenerator[tuple[int, TokenLogprob | None], None]:
+        """Yields the tokens that `write` decodes, including the end token. Call `check` first."""
+        if not endless:
+            self.check_length(prompt)
+        window = np.array(prompt, np.int64)
+        sampler = Sampler(sampling, window.tolist(), matcher)
         # Request all logits only if needed: a large vocabulary takes long to transfer.
         if not self._together or sampling.bias or matcher:
             choice = ALL_LOGITS
@@ -204,43 +211,32 @@ class TextGenerator:
         else:
             choice = TopLogits(likeliest=max(BATCHED_TOP_K, sampling.top_k))
         needs_logits = sampling.bias or matcher or top_logprobs is not None
-        while number < sampling.tokens:
-            if len(window) > self.context:
-                if not endless:
+        session = self._session_for(window)
+        try:
+            for left in range(sampling.tokens, 0, -1):
+                if len(window) > self.context:
+                    if not endless:
+                        break
+                    window = window[-max(1, self.context // 2) :]
+                    session.restart()
+                if self._together:
+                    await self._budget.reserve(session, self._fixed + len(window))
+                draft_model, ahead = None, self._budget.is_quiet
+                if ahead and self._draft_model is not None and self._draft_model.follow(window):
+                    draft_model = partial(self._draft_model.draft, sampler)
+                writing = None if needs_logits else Writing(sampler, left, self.tokenizer.ends)
+                logits = await session.read(
+                    window, choice, ahead=ahead, draft_model=draft_model, writing=writing
+                )
+                token, logprob = sampler.choose(logits), None
+                if top_logprobs is not None:
+                    logprob = _token_logprob(log_softmax(logits), token, top_logprobs)
+                yield token, logprob
+                if token in self.tokenizer.ends:
                     break
-                window = window[-max(1, self.context // 2) :]
-                session.restart()
-            if self._together:
-                await self._budget.reserve(session, self._fixed + len(window))
-            draft_model, ahead = None, self._budget.is_quiet
-            if ahead and self._draft_model is not None and self._draft_model.follow(window):
-                draft_model = partial(self._draft_model.draft, sampler)
-            writing = None
-            if not needs_logits:
-                writing = Writing(sampler, sampling.tokens - number, self.tokenizer.ends)
-            logits = await session.read(
-                window, choice, ahead=ahead, draft_model=draft_model, writing=writing
-            )
-            token = sampler.choose(logits)
-            number += 1
-            if top_logprobs is not None:
-                logprob = _token_logprob(log_softmax(logits), token, top_logprobs)
-            if token in self.tokenizer.ends:
-                end = STOP
-                break
-            window = np.append(window, token)
-            piece = text.feed(decoder.feed(token))
-            if text.found:
-                yield Piece(piece, number, STOP, logprob, text.found)
-                return
-            yield Piece(piece, number, logprob=logprob)
-            logprob = None
-            if matcher and matcher.complete:
-                end = STOP
-                break
-        rest = text.feed(decoder.finish())
-        rest, end = (rest, STOP) if text.found else (rest + text.held, end)
-        yield Piece(rest, number, end, logprob, text.found)
+                window = np.append(window, token)
+        finally:
+            self._keep(session)
 
     async def score(self, text: Sequence[int], count: int) -> list[TokenLogprob]:
         """The logprob of each token of a text, with the top `count` logprobs at its position.
