@@ -12,8 +12,8 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Array
 from p2pnet.errors import UsageError
-from p2pnet.features.language.data.prompts import prompts_of
-from p2pnet.features.language.generation.generator import LENGTH, TextGenerator
+from p2pnet.features.language.data.prompts import prompts_of, reply_text
+from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.import_export import tokenizer_of
@@ -53,12 +53,11 @@ async def score_replies(
     """
     if not (count := len(y)):
         raise UsageError("there is no data to evaluate on")
-    reward, sampling = (
-        parse_reward(terms.reward),
-        Sampling(tokens=terms.reply_tokens, temperature=0),
-    )
+    reward = parse_reward(terms.reward)
+    sampling = Sampling(tokens=terms.reply_tokens, temperature=0)
     tokenizer = await tokenizer_of(session, router.graph)
     generator = TextGenerator(router, tokenizer, together=True)
+    await generator.check(sampling)
     router.require_step(step)
     rows, results = iter(range(count)), list[tuple[float, int, bool]]()
 
@@ -70,9 +69,9 @@ async def score_replies(
                     f"the data was tokenized for another reward, and an answer is not {needed}: "
                     "name its source instead"
                 )
-            pieces = [piece async for piece in generator.write(prompt, sampling)]
-            earned = await asyncio.to_thread(reward, "".join(each.text for each in pieces), answer)
-            results.append((earned, pieces[-1].tokens, pieces[-1].end == LENGTH))
+            reply = [token async for token, _ in generator.sample(prompt, sampling)]
+            earned = await asyncio.to_thread(reward, reply_text(tokenizer, reply), answer)
+            results.append((earned, len(reply), reply[-1] not in tokenizer.ends))
             progress(len(results), count)
 
     progress(0, count)
