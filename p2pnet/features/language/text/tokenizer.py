@@ -60,6 +60,8 @@ class Tokenizer(ABC):
     pooling = MEAN
     delimiters: Mapping[int, str] = {}
     digest = "bytes"
+    _templates: Mapping[str, Template] = {}
+    _special: re.Pattern[str] | None = None  # matches the text of any special token
 
     @cached_property
     def size(self) -> int:
@@ -82,7 +84,7 @@ class Tokenizer(ABC):
 
     def has_special_tokens(self, text: str) -> bool:
         """Whether a text spells a special token."""
-        return False
+        return bool(self._special and self._special.search(text))
 
     @cached_property
     def ends(self) -> frozenset[int]:
@@ -92,12 +94,15 @@ class Tokenizer(ABC):
     @property
     def converses(self) -> bool:
         """Whether the model has a chat template."""
-        return False
+        return bool(self._templates)
 
     @property
     def calls(self) -> CallFormat:
         """The model's format for tool calls."""
-        return TAGGED
+        from p2pnet.features.language.text.chat_templates import DEFAULT, TOOL_USE
+
+        template = self._templates.get(TOOL_USE) or self._templates.get(DEFAULT)
+        return template.calls if template else TAGGED
 
     @abstractmethod
     def encode(self, text: str, limit: int | None = None) -> list[int]:
@@ -131,7 +136,12 @@ class Tokenizer(ABC):
         Raises:
             UsageError: the model has no chat template, or it rejects these messages.
         """
-        raise _no_template()
+        template, messages, tools = self._for_template(messages, tools)
+        render = template.write_unfinished if continues else template.write
+        text = render(messages, tools, settings)
+        if constrained:
+            text = channels.past_reasoning(text, self.delimiters, has_tools=bool(tools))
+        return self.encode_rendered(text, limit)
 
     def render(
         self,
@@ -142,7 +152,38 @@ class Tokenizer(ABC):
         prompt: bool = True,
     ) -> str:
         """The first half of `converse`. Without `prompt`, the text ends after the last message."""
-        raise _no_template()
+        template, messages, tools = self._for_template(messages, tools)
+        return template.write(messages, tools, settings, prompt=prompt)
+
+    def _for_template(
+        self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]
+    ) -> tuple[Template, Sequence[Mapping[str, Any]], Sequence[Mapping[str, Any]]]:
+        """Chooses the template, and converts messages and tools to what it takes."""
+        from p2pnet.features.language.text.chat_templates import DEFAULT, TOOL_USE, marked
+
+        if not self.writes:
+            raise UsageError(
+                "this is an embedding model and cannot generate text: use /v1/embeddings"
+            )
+        if not self.converses:
+            raise _no_template()
+        calls = bool(tools) or any(
+            message.get("tool_calls") or message["role"] == "tool" for message in messages
+        )
+        template = self._templates.get(TOOL_USE) if calls else None
+        if template is None:
+            template = self._templates[DEFAULT]
+            if calls and not template.takes_tools:
+                messages, tools = with_tools(messages, tools), ()
+        if self.delimiters:
+            messages = [channels.for_template(message, self.delimiters) for message in messages]
+        if self._special is not None:
+            messages = [
+                message if message.get("role") == "assistant" else marked(message, self._special)
+                for message in messages
+            ]
+            tools = marked(list(tools), self._special)
+        return template, messages, tools
 
     def encode_rendered(self, text: str, limit: int | None = None) -> list[int]:
         """The second half of `converse`: tokenizes a text from `render`."""
@@ -154,7 +195,7 @@ class Tokenizer(ABC):
 
     def accepts(self, setting: str, value: Any) -> bool:
         """Whether the chat template can use this setting."""
-        return False
+        return any(template.accepts(setting, value) for template in self._templates.values())
 
     @abstractmethod
     def spell(self, token: int) -> bytes:
@@ -255,17 +296,6 @@ class PretrainedTokenizer(Tokenizer):
             )
         warn_of_unsupported(self._settings[GENERATION])
 
-    @property
-    def converses(self) -> bool:
-        return bool(self._templates)
-
-    @property
-    def calls(self) -> CallFormat:
-        from p2pnet.features.language.text.chat_templates import DEFAULT, TOOL_USE
-
-        template = self._templates.get(TOOL_USE) or self._templates.get(DEFAULT)
-        return template.calls if template else TAGGED
-
     @cached_property
     def ends(self) -> frozenset[int]:
         return frozenset(self._ends())
@@ -294,9 +324,6 @@ class PretrainedTokenizer(Tokenizer):
     def encode_plain(self, texts: Sequence[str]) -> list[list[int]]:
         return self._encoder.plain(texts)
 
-    def has_special_tokens(self, text: str) -> bool:
-        return bool(self._special and self._special.search(text))
-
     def special_id(self, kind: str) -> int | None:
         """The id of a special token, such as "bos" or "eos"; None if the tokenizer names none."""
         text = self._special_tokens.get(f"{kind}_token")
@@ -308,34 +335,6 @@ class PretrainedTokenizer(Tokenizer):
     def pieces(self, text: str, longest: int) -> list[list[int]]:
         return [piece or self._begin() for piece in self._encoder.pieces(text, longest)]
 
-    def converse(
-        self,
-        messages: Sequence[Mapping[str, Any]],
-        tools: Sequence[Mapping[str, Any]] = (),
-        settings: Mapping[str, Any] = {},
-        *,
-        limit: int | None = None,
-        continues: bool = False,
-        constrained: bool = False,
-    ) -> list[int]:
-        template, messages, tools = self._for_template(messages, tools)
-        render = template.write_unfinished if continues else template.write
-        text = render(messages, tools, settings)
-        if constrained:
-            text = channels.past_reasoning(text, self.delimiters, has_tools=bool(tools))
-        return self.encode_rendered(text, limit)
-
-    def render(
-        self,
-        messages: Sequence[Mapping[str, Any]],
-        tools: Sequence[Mapping[str, Any]] = (),
-        settings: Mapping[str, Any] = {},
-        *,
-        prompt: bool = True,
-    ) -> str:
-        template, messages, tools = self._for_template(messages, tools)
-        return template.write(messages, tools, settings, prompt=prompt)
-
     def encode_rendered(self, text: str, limit: int | None = None) -> list[int]:
         from p2pnet.features.language.text.chat_templates import parts_of
 
@@ -343,39 +342,6 @@ class PretrainedTokenizer(Tokenizer):
 
     def encode_continuation(self, text: str) -> list[int]:
         return self._encoder.continuation(text)
-
-    def _for_template(
-        self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]
-    ) -> tuple[Template, Sequence[Mapping[str, Any]], Sequence[Mapping[str, Any]]]:
-        """Chooses the template, and converts messages and tools to what it takes."""
-        from p2pnet.features.language.text.chat_templates import DEFAULT, TOOL_USE, marked
-
-        if not self.writes:
-            raise UsageError(
-                "this is an embedding model and cannot generate text: use /v1/embeddings"
-            )
-        if not self.converses:
-            raise _no_template()
-        calls = bool(tools) or any(
-            message.get("tool_calls") or message["role"] == "tool" for message in messages
-        )
-        template = self._templates.get(TOOL_USE) if calls else None
-        if template is None:
-            template = self._templates[DEFAULT]
-            if calls and not template.takes_tools:
-                messages, tools = with_tools(messages, tools), ()
-        if self.delimiters:
-            messages = [channels.for_template(message, self.delimiters) for message in messages]
-        if self._special is not None:
-            messages = [
-                message if message.get("role") == "assistant" else marked(message, self._special)
-                for message in messages
-            ]
-            tools = marked(list(tools), self._special)
-        return template, messages, tools
-
-    def accepts(self, setting: str, value: Any) -> bool:
-        return any(template.accepts(setting, value) for template in self._templates.values())
 
     def spell(self, token: int) -> bytes:
         return self._spelling.spell(token)
@@ -449,7 +415,7 @@ class PretrainedTokenizer(Tokenizer):
         return found
 
     @cached_property
-    def _templates(self) -> dict[str, Template]:
+    def _templates(self) -> Mapping[str, Template]:
         """The chat templates by name, including a default; empty if the model has none."""
         from p2pnet.features.language.text.chat_templates import templates_of
 
