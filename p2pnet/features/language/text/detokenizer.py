@@ -58,10 +58,6 @@ class Detokenizer:
         byte = _BYTE.fullmatch(piece)
         return bytes([int(byte[1], 16)]) if byte else piece.replace(_SPACE, " ").encode()
 
-    def words(self) -> list[bytes]:
-        numbers = range(1 + max(self._model.get_vocab().values(), default=0))
-        return [b"" if number in self._hidden else self.spell(number) for number in numbers]
-
     def decoder(self, *, begins: bool = False) -> Decoder:
         strips_space = any(
             step["type"] == "Strip" or step.get("prepend_scheme") in ("first", "always")

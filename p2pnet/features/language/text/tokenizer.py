@@ -60,8 +60,8 @@ class Tokenizer(ABC):
     pooling = MEAN
     delimiters: Mapping[int, str] = {}
     digest = "bytes"
-    _templates: Mapping[str, Template] = {}
     _special: re.Pattern[str] | None = None  # matches the text of any special token
+    _hidden: frozenset[int] = frozenset()  # the tokens that produce no text
 
     @cached_property
     def size(self) -> int:
@@ -90,6 +90,11 @@ class Tokenizer(ABC):
     def ends(self) -> frozenset[int]:
         """The end-of-generation tokens."""
         return frozenset()
+
+    @cached_property
+    def _templates(self) -> dict[str, Template]:
+        """The chat templates by name, including a default; empty if the model has none."""
+        return {}
 
     @property
     def converses(self) -> bool:
@@ -201,9 +206,9 @@ class Tokenizer(ABC):
     def spell(self, token: int) -> bytes:
         """A token's UTF-8 bytes, which may be part of a character."""
 
-    @abstractmethod
     def words(self) -> list[bytes]:
         """The bytes of all tokens, by id; b"" for those that produce no text."""
+        return [b"" if token in self._hidden else self.spell(token) for token in range(self.size)]
 
     @abstractmethod
     def decoder(self, *, begins: bool = False) -> Decoder:
@@ -229,9 +234,6 @@ class ByteTokenizer(Tokenizer):
 
     def spell(self, token: int) -> bytes:
         return bytes([token])
-
-    def words(self) -> list[bytes]:
-        return [bytes([token]) for token in range(corpora.BYTE_TOKENS)]
 
     def decoder(self, *, begins: bool = False) -> Decoder:
         return corpora.Decoder()
@@ -270,9 +272,9 @@ class PretrainedTokenizer(Tokenizer):
         self._added: dict[int, str] = {number: token.content for number, token in added.items()}
         self.delimiters = channels.delimiters_of(self._added)
         special = {id for id, token in added.items() if token.special} | set(self.delimiters)
-        hidden = frozenset(number for number in special if self._added[number] not in _TAGS)
+        self._hidden = frozenset(number for number in special if self._added[number] not in _TAGS)
         self._encoder = Encoder(self._model)
-        self._spelling = Detokenizer(self._model, self._added, hidden)
+        self._spelling = Detokenizer(self._model, self._added, self._hidden)
         names = sorted((self._added[token] for token in special), key=len, reverse=True)
         self._special = re.compile("|".join(map(re.escape, names))) if names else None
         self.pooling = POOLINGS.get(pooling_of(self._settings[POOLING]), "")
@@ -346,9 +348,6 @@ class PretrainedTokenizer(Tokenizer):
     def spell(self, token: int) -> bytes:
         return self._spelling.spell(token)
 
-    def words(self) -> list[bytes]:
-        return self._spelling.words()
-
     def decoder(self, *, begins: bool = False) -> Decoder:
         return self._spelling.decoder(begins=begins)
 
@@ -415,8 +414,7 @@ class PretrainedTokenizer(Tokenizer):
         return found
 
     @cached_property
-    def _templates(self) -> Mapping[str, Template]:
-        """The chat templates by name, including a default; empty if the model has none."""
+    def _templates(self) -> dict[str, Template]:
         from p2pnet.features.language.text.chat_templates import templates_of
 
         given = self._settings["tokenizer_config.json"].get("chat_template")
