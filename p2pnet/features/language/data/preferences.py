@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pnet.data.token_samples import IGNORED, Array
-from p2pnet.errors import TooLongError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.features.language.data.messages import SkippedError
 from p2pnet.features.language.data.records import Conversation, Pair, Preference, parse_record
 from p2pnet.features.language.data.replies import Sample
@@ -48,10 +48,7 @@ class PreferenceEncoder(RecordEncoder):
         if not isinstance(record, Preference):
             raise UsageError("dpo needs chosen and rejected: add them, or leave out --objective")
         self.report.add_unused(unused)
-        try:
-            (prompt, chosen), (_, rejected) = map(self._tokens, record)
-        except TooLongError:
-            raise SkippedError(self._too_long) from None
+        (prompt, chosen), (_, rejected) = map(self._tokens, record)
         if chosen == rejected:
             raise SkippedError(_EQUAL)
         # A token may span the end of the prompt.

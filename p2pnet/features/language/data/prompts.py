@@ -13,7 +13,7 @@ from typing import Any
 
 from p2pnet.data.arrays import Array
 from p2pnet.data.token_samples import IGNORED
-from p2pnet.errors import TooLongError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.features.language.data.messages import SkippedError, decoded, is_null
 from p2pnet.features.language.data.records import Conversation, parse_record
 from p2pnet.features.language.data.replies import Sample
@@ -94,10 +94,7 @@ class PromptEncoder(RecordEncoder):
         if needed := self._reward.unmet_need(answer):
             unusable = Remark(SKIPPED, f"the answer is not {needed}")
             raise SkippedError(unusable if answer else _NO_ANSWER)
-        try:
-            tokens = self._prompt(prompt, self.length - 1)
-        except TooLongError:
-            raise SkippedError(self._too_long) from None
+        tokens = self._prompt(prompt, self.length - 1)
         sample = Sample().add(tokens, [*answer.encode(errors="replace"), 0])
         if not self._fits(sample):
             raise SkippedError(self._too_long)
@@ -105,13 +102,12 @@ class PromptEncoder(RecordEncoder):
 
     def _prompt(self, prompt: Conversation, limit: int) -> list[int]:
         """A text is a user's message, unless there is no template or it is applied already."""
-        tokenizer, start = self.tokenizer, self.tokenizer.text_prefix
+        tokenizer = self.tokenizer
         text = "\n\n".join(message["content"] for message in prompt.messages)
         if prompt.is_instruction and (
             not tokenizer.converses or tokenizer.has_special_tokens(text)
         ):
-            tokens = tokenizer.encode(text, limit)
-            return tokens[len(start) :] if tokens[: 2 * len(start)] == 2 * start else tokens
+            return self._plain_prompt(text, limit)
         settings = {**prompt.settings, **self._clock}
         return tokenizer.converse(prompt.messages, prompt.tools, settings, limit=limit)
 

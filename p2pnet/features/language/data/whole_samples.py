@@ -66,6 +66,9 @@ class RecordEncoder:
         except SkippedError as error:
             self.report.add(error.remark, row.place)
             return []
+        except TooLongError:
+            self.report.add(self._too_long, row.place)
+            return []
         except UsageError as error:
             raise UsageError(f"{row.place}: {error}") from None
         for remark in self._remarks:
@@ -94,20 +97,19 @@ class RecordEncoder:
     def _pair(self, pair: Pair) -> list[Sample]:
         if not pair.completion:
             raise SkippedError(_NO_REPLY)
-        try:
-            prompt = self.tokenizer.encode(pair.prompt, self.length)
-            self.tokenizer.encode(pair.completion, 2 * self.length)  # bounds the next one's cost
-        except TooLongError:
-            raise SkippedError(self._too_long) from None
-        start = self.tokenizer.text_prefix
-        if pair.prompt and prompt[: 2 * len(start)] == 2 * start:  # its template is applied already
-            prompt = prompt[len(start) :]
+        prompt = self._plain_prompt(pair.prompt, self.length)
+        self.tokenizer.encode(pair.completion, 2 * self.length)  # bounds the next one's cost
         sample = Sample().add(prompt, self._completion(pair.completion))
         if not self._fits(sample):
             raise SkippedError(self._too_long)
         if not pair.prompt.strip():
             self._remarks[EMPTY_QUESTION] = None
         return [sample]
+
+    def _plain_prompt(self, text: str, limit: int) -> list[int]:
+        """Tokenizes a prompt. One whose template is applied already gets no second start token."""
+        tokens, start = self.tokenizer.encode(text, limit), self.tokenizer.text_prefix
+        return tokens[len(start) :] if text and tokens[: 2 * len(start)] == 2 * start else tokens
 
     def _completion(self, text: str) -> list[int]:
         """Tokenizes a completion. As in TRL, `eos_token` is added unless it has its end already."""
