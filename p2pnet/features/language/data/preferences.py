@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import datetime
-from itertools import takewhile
 from typing import NamedTuple
 
 import numpy as np
@@ -20,6 +19,7 @@ from p2pnet.features.language.data.records import Conversation, Pair, Preference
 from p2pnet.features.language.data.replies import Sample
 from p2pnet.features.language.data.report import SKIPPED, Remark
 from p2pnet.features.language.data.whole_samples import RecordEncoder
+from p2pnet.features.language.generation.rollouts import common_prefix
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 
 _EQUAL = Remark(SKIPPED, "chosen and rejected are equal")
@@ -39,7 +39,6 @@ class PreferenceEncoder(RecordEncoder):
 
     def __init__(self, tokenizer: Tokenizer, length: int, date: datetime) -> None:
         super().__init__(tokenizer, length, date)
-        self._clock = {"strftime_now": date.strftime}
         why = f"both answers, each with the prompt, are longer than {length:,} tokens together"
         self._too_long = Remark(SKIPPED, why)
 
@@ -51,9 +50,7 @@ class PreferenceEncoder(RecordEncoder):
         (prompt, chosen), (_, rejected) = map(self._tokens, record)
         if chosen == rejected:
             raise SkippedError(_EQUAL)
-        # A token may span the end of the prompt.
-        columns = zip(prompt, chosen, rejected, strict=False)
-        shared = sum(1 for _ in takewhile(lambda tokens: len(set(tokens)) == 1, columns))
+        shared = len(common_prefix([prompt, chosen, rejected]))  # a token may span the prompt's end
         if not 0 < shared < min(len(chosen), len(rejected)):
             raise SkippedError(_NO_ANSWER if shared else _NO_PROMPT)
         sample = Sample().add(prompt[:shared], chosen[shared:])
@@ -74,9 +71,8 @@ class PreferenceEncoder(RecordEncoder):
         if not side.trained:
             raise SkippedError(_NO_ANSWER)
         side = self._with_usable_replies(replace(side, trained=side.trained[:1]))
-        settings, before = {**side.settings, **self._clock}, side.messages[: side.trained[0]]
-        prompt = tokenizer.render(before, side.tools, settings)
-        text = tokenizer.render(side.messages, side.tools, settings, prompt=False)
+        prompt = self._replies.render(side, side.messages[: side.trained[0]])
+        text = self._replies.render(side, side.messages, prompt=False)
         return tokenizer.encode_rendered(prompt, limit), tokenizer.encode_rendered(text, limit)
 
 

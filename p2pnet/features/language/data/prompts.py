@@ -84,7 +84,7 @@ class PromptEncoder(RecordEncoder):
 
     def __init__(self, tokenizer: Tokenizer, length: int, date: datetime, reward: str) -> None:
         super().__init__(tokenizer, length, date)
-        self._reward, self._clock = parse_reward(reward), {"strftime_now": date.strftime}
+        self._reward = parse_reward(reward)
         self._too_long = Remark(SKIPPED, f"prompt and answer are longer than {length:,} tokens")
 
     def _row(self, text: str) -> list[Sample]:
@@ -108,8 +108,7 @@ class PromptEncoder(RecordEncoder):
             not tokenizer.converses or tokenizer.has_special_tokens(text)
         ):
             return self._plain_prompt(text, limit)
-        settings = {**prompt.settings, **self._clock}
-        return tokenizer.converse(prompt.messages, prompt.tools, settings, limit=limit)
+        return tokenizer.encode_rendered(self._replies.render(prompt, prompt.messages), limit)
 
 
 def prompts_of(x: Array, y: Array) -> list[tuple[list[int], str]]:

@@ -85,7 +85,7 @@ class ReplyEncoder:
     def fits(self, conversation: Conversation, tokens: int) -> bool:
         """Whether the last reply and its prompt have at most that many tokens."""
         *before, message = conversation.messages[: conversation.trained[-1] + 1]
-        prompt = self._render(conversation, before)
+        prompt = self.render(conversation, before)
         text = prompt + self._reply(conversation, before, prompt, message)
         try:
             self._tokenizer.encode_rendered(text, tokens)
@@ -116,7 +116,7 @@ class ReplyEncoder:
         messages, (_, _, second_call, result, _) = roles.probe(
             ("user", roles.TWO_CALLS, "tool", "tool")
         )
-        text = self._render(Conversation(messages, (), [roles.PROBE_TOOL]), messages)
+        text = self.render(Conversation(messages, (), [roles.PROBE_TOOL]), messages)
         return second_call in text.partition(result)[0]
 
     # Texts
@@ -131,12 +131,12 @@ class ReplyEncoder:
         known: tuple[list[Message] | None, str] = None, ""  # the last messages rendered
         for place, following in zip_longest(places, places[1:]):
             context = list(context_of(place))
-            prompt = known[1] if known[0] == context else self._render(conversation, context)
+            prompt = known[1] if known[0] == context else self.render(conversation, context)
             reply = self._reply(conversation, context, prompt, messages[place])
             before, later = gap if run else prompt, ""
             if following is not None:
                 context += messages[place:following]
-                known = context, later = context, self._render(conversation, context)
+                known = context, later = context, self.render(conversation, context)
             # Qwen3 writes an empty reasoning only into the last reply.
             forms = (reply, _NO_REASONING.sub("", reply))
             kept = next((form for form in forms if later.startswith(prompt + form)), None)
@@ -169,12 +169,13 @@ class ReplyEncoder:
         except (UsageError, SkippedError):
             return []
         prompt = "".join(text for _, *texts in run for text in texts).removesuffix(run[-1][2])
-        is_exact = prompt == self._render(conversation, messages[: places[-1]])
+        is_exact = prompt == self.render(conversation, messages[: places[-1]])
         return [run] if is_exact and len(run) == len(places) else []
 
-    def _render(
+    def render(
         self, conversation: Conversation, messages: Sequence[Message], *, prompt: bool = True
     ) -> str:
+        """Renders messages with a conversation's tools and settings, and the data's date."""
         tools, settings = conversation.tools, {**conversation.settings, **self._clock}
         return self._tokenizer.render(messages, tools, settings, prompt=prompt)
 
@@ -186,7 +187,7 @@ class ReplyEncoder:
         reasoning, calls = apart.get("reasoning_content", "").strip(), message.get("tool_calls", ())
         if reasoning and not calls:
             message = {**message, "thinking": reasoning}  # gpt-oss's name for it
-        whole = self._render(conversation, [*context, message], prompt=False)
+        whole = self.render(conversation, [*context, message], prompt=False)
         if whole.startswith(prompt):
             reply = whole[len(prompt) :]
         else:
@@ -219,8 +220,8 @@ class ReplyEncoder:
         Only the texts after the last message are compared, since the earlier ones may differ too.
         """
         marked = [*context[:-1], {**context[-1], "content": context[-1]["content"] + _MARK}]
-        prompt = self._render(conversation, marked)
-        whole = self._render(conversation, [*marked, message], prompt=False)
+        prompt = self.render(conversation, marked)
+        whole = self.render(conversation, [*marked, message], prompt=False)
         if _MARK not in prompt or _MARK not in whole:
             raise SkippedError(_REPLY_LOST)
         prompt, whole = prompt.rpartition(_MARK)[2], whole.rpartition(_MARK)[2]
