@@ -244,14 +244,11 @@ def _rope_table(rope: Rope | None, begin: int, tokens: int) -> tuple[int, Array 
     """The address and the array of the cosines and sines that `Attention` takes."""
     if rope is None:
         return 0, None
-    turns, scale = _frequencies(*rope)
+    turns, scale = frequencies(*rope, nearest=True)
     angles = np.arange(begin, begin + tokens, dtype=np.float32)[:, None] * turns.numpy()
     exact = angles.astype(np.float64)  # in float32, libraries round cosines differently
     both = (np.concatenate([np.cos(exact), np.sin(exact)], axis=1) * scale).astype(np.float32)
     return both.ctypes.data, both
-
-
-_frequencies = lru_cache(maxsize=8)(partial(frequencies, nearest=True))
 
 
 class _DeltaNet:

@@ -179,15 +179,10 @@ def pack_angles(
     rope: Rope, lengths: tuple[int, ...], device: torch.device
 ) -> tuple[Tensor, Tensor]:
     """RoPE's cosines and sines for the tokens of a pack, [tokens, 1, pairs]."""
-    inv_freq, scale = _frequencies_of(rope)
+    inv_freq, scale = frequencies(*rope)
     places = torch.cat([torch.arange(length, device=device) for length in lengths])
     angles = places[:, None, None].float() * moved(inv_freq, device)
     return angles.cos() * scale, angles.sin() * scale
-
-
-@lru_cache(maxsize=8)  # so that a GPU keeps them
-def _frequencies_of(rope: Rope) -> tuple[Tensor, float]:
-    return frequencies(*rope)
 
 
 def _rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
@@ -197,8 +192,9 @@ def _rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     return x * cos + torch.cat([-second, first], dim=-1) * sin
 
 
+@lru_cache(maxsize=16)  # also so that a GPU keeps them
 def frequencies(
-    head_dim: int, kind: str, theta: float, scaling: Sequence[float], *, nearest: bool = False
+    head_dim: int, kind: str, theta: float, scaling: tuple[float, ...], *, nearest: bool = False
 ) -> tuple[Tensor, float]:
     """RoPE's frequency for each pair of a head's values, and a factor for all values.
 

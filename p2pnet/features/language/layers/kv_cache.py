@@ -11,7 +11,7 @@ import math
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 
 import torch
 from torch import Tensor
@@ -210,10 +210,7 @@ class KVCacheBatch:
             end = max(begin) + 1
             keys, values = rows.keys[:, :, :end], rows.values[:, :, :end]
             return _decode_attention(query, keys, values, mask, scale)
-
-        def attend(cache: KVCache, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-            return _attend(cache, query, key, value, window, scale, sinks)
-
+        attend = partial(_attend, window=window, scale=scale, sinks=sinks)
         return self.each(attend, query, key, value)
 
     def places(self, samples: int, heads: int, tokens: int, size: int) -> list[Place]:
