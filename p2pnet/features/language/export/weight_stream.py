@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain
 from typing import Self
 
@@ -12,12 +12,7 @@ from p2pnet.client.release_checks import check_one_step
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.log.frozen import States
 from p2pnet.vnode.state import view_state
-from p2pnet.vnode.stored_weights import (
-    StoredWeight,
-    hashed_pieces,
-    in_order_of_names,
-    stored_weights,
-)
+from p2pnet.vnode.stored_weights import StoredWeight, hash_states, in_order_of_names, stored_weights
 
 
 class WeightStream:
@@ -51,13 +46,12 @@ class WeightStream:
     async def __anext__(self) -> dict[str, StoredWeight]:
         if (group := next(self._left, None)) is None:
             raise StopAsyncIteration
-        weights: dict[str, StoredWeight] = {}
-        for vnode in group:
-            tensors, step = view_state(await self._fetch(vnode))
-            weights |= stored_weights(vnode, tensors)
-            self._steps.add(step)
+        states = {vnode: await self._fetch(vnode) for vnode in group}
+        self._steps |= await asyncio.to_thread(hash_states, self._digest, states)
         check_one_step(self._steps)
-        await asyncio.to_thread(self._hash, weights)
+        weights: dict[str, StoredWeight] = {}
+        for vnode, state in states.items():
+            weights |= stored_weights(vnode, view_state(state)[0])
         return weights
 
     async def digest(self) -> str:
@@ -65,8 +59,3 @@ class WeightStream:
         async for weights in self:
             weights.clear()  # before the next ones arrive
         return self._digest.hexdigest()
-
-    def _hash(self, weights: Mapping[str, StoredWeight]) -> None:
-        for name in sorted(weights):
-            for piece in hashed_pieces(name, weights[name]):
-                self._digest.update(piece)

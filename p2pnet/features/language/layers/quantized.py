@@ -17,7 +17,8 @@ from p2pnet.features.language.layers.device_products import fused_product, has_f
 from p2pnet.features.language.layers.projections import FrozenMatrix
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.devices import copied
-from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, KINDS, SCALES
+from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
+from p2pnet.vnode.stored_weights import StoredWeight
 
 Stored = TypeVar("Stored", Tensor, Array)
 
@@ -25,12 +26,6 @@ Stored = TypeVar("Stored", Tensor, Array)
 # launches.
 _CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 22
 _FUSED_TOKENS_MAX = 16  # more share the cost of dequantizing, and get float32 products
-
-
-def shape_of(parts: Mapping[str, Array]) -> tuple[int, int]:
-    """The rows and columns of a quantized matrix."""
-    rows, columns = next(parts[kind].shape for kind in KINDS if kind in parts)
-    return rows, columns * (2 if INT4 in parts else 1)
 
 
 def dequantized(parts: Mapping[str, Tensor]) -> Tensor:
@@ -75,7 +70,7 @@ class _Matrix(FrozenMatrix):
         exact: bool = True,
     ) -> None:
         super().__init__()
-        kind = next(kind for kind in KINDS if kind in parts)
+        kind = StoredWeight(parts).kind
         is_fused = device.type != "cpu" and not (exact and kind == INT4)
         is_fused = is_fused and has_fused_product(kind, device)
         self.is_exact, self._device = not (is_fused and kind == INT4), device
@@ -83,7 +78,7 @@ class _Matrix(FrozenMatrix):
         self._parts = {suffix: copied(array).to(home) for suffix, array in parts.items()}
         self._fused = fused_product(self._parts, device) if is_fused else None
         self.bias = None if bias is None else copied(bias).to(device)
-        self.vocabulary, self.columns = shape_of(parts)
+        self.vocabulary, self.columns = StoredWeight(parts).shape
         self._step = max(1, (_CPU_VALUES if device.type == "cpu" else _GPU_VALUES) // self.columns)
 
     def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:

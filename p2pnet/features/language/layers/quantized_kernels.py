@@ -14,10 +14,11 @@ import torch
 from torch import Tensor
 
 from p2pnet.features.language.layers.projections import FrozenMatrix
-from p2pnet.features.language.layers.quantized import dequantized, selected, shape_of
+from p2pnet.features.language.layers.quantized import dequantized, selected
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.devices import copied
 from p2pnet.vnode.quantization import dequantize
+from p2pnet.vnode.stored_weights import StoredWeight
 
 if TYPE_CHECKING:
     from p2pnet.features.language.kernels.matmul import Product
@@ -46,7 +47,7 @@ class KernelLinear(FrozenMatrix):
         self.on_arrays = _product(parts, bias, scores, exact)
         self.is_exact = self.on_arrays.is_exact
         self.bias = None if bias is None else copied(bias)
-        self.vocabulary, self.columns = shape_of(parts)
+        self.vocabulary, self.columns = StoredWeight(parts).shape
 
     def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
         if isinstance(which, slice):
@@ -68,7 +69,7 @@ class KernelEmbedding(FrozenMatrix):
     def __init__(self, parts: Mapping[str, Array]) -> None:
         super().__init__()
         self._parts, self.bias = dict(parts), None
-        self.vocabulary, self.columns = shape_of(parts)
+        self.vocabulary, self.columns = StoredWeight(parts).shape
 
     @cached_property
     def on_arrays(self) -> Product:
@@ -95,7 +96,8 @@ def _product(parts: Mapping[str, Array], bias: Array | None, scores: bool, exact
     # Imported here, as a host without quantized weights needs no LLVM.
     from p2pnet.features.language.kernels.matmul import Product
 
-    return Product(parts, bias, scores=scores and shape_of(parts)[0] >= _VOCABULARY, exact=exact)
+    is_large = StoredWeight(parts).shape[0] >= _VOCABULARY
+    return Product(parts, bias, scores=scores and is_large, exact=exact)
 
 
 @cache
