@@ -11,6 +11,7 @@ import numpy as np
 
 from p2pnet.errors import SpecError
 from p2pnet.features.language.checkpoints.gguf_header import Tensor
+from p2pnet.features.language.models.config_json import CAUSAL_LM_CLASSES
 from p2pnet.features.language.models.positions import FULL, RECURRENT, SLIDING
 from p2pnet.hops.tensors import Array
 
@@ -359,35 +360,32 @@ class Architecture:
     """One of llama.cpp's architectures.
 
     Attributes:
-        model_type, model_class: its names in transformers.
+        model_type: its name in transformers.
         ends: end-of-generation tokens that llama.cpp recognizes by their text.
     """
 
     model_type: str
-    model_class: str
     config: Callable[[Metadata], Json]
     ends: tuple[str, ...] = ()
 
 
 _QWEN_ENDS = ("<|im_end|>", "<|endoftext|>")
 ARCHITECTURES = {
-    "llama": Architecture("llama", "LlamaForCausalLM", _llama),
-    "smollm3": Architecture("smollm3", "SmolLM3ForCausalLM", _llama),
-    "qwen2": Architecture("qwen2", "Qwen2ForCausalLM", _llama),
-    "qwen3": Architecture("qwen3", "Qwen3ForCausalLM", _llama),
-    "qwen3vl": Architecture("qwen3", "Qwen3ForCausalLM", _llama, _QWEN_ENDS),
-    "qwen3moe": Architecture("qwen3_moe", "Qwen3MoeForCausalLM", _qwen3_moe, _QWEN_ENDS),
-    "qwen3vlmoe": Architecture("qwen3_moe", "Qwen3MoeForCausalLM", _qwen3_moe, _QWEN_ENDS),
-    "qwen35": Architecture("qwen3_5_text", "Qwen3_5ForCausalLM", _qwen35, _QWEN_ENDS),
-    "qwen35moe": Architecture("qwen3_5_moe_text", "Qwen3_5MoeForCausalLM", _qwen35_moe, _QWEN_ENDS),
-    "gpt-oss": Architecture("gpt_oss", "GptOssForCausalLM", _gpt_oss, ("<|return|>", "<|call|>")),
-    "phi3": Architecture("phi3", "Phi3ForCausalLM", _phi3, ("<|end|>", *_QWEN_ENDS)),
-    "gemma3": Architecture("gemma3_text", "Gemma3ForCausalLM", _gemma3, ("<eos>", "<end_of_turn>")),
-    "gemma4": Architecture(
-        "gemma4_text", "Gemma4ForCausalLM", _gemma4, ("<eos>", "<turn|>", "<|tool_response>")
-    ),
-    "gpt2": Architecture("gpt2", "GPT2LMHeadModel", _gpt2),
-    "bert": Architecture("bert", "BertModel", _bert),
+    "llama": Architecture("llama", _llama),
+    "smollm3": Architecture("smollm3", _llama),
+    "qwen2": Architecture("qwen2", _llama),
+    "qwen3": Architecture("qwen3", _llama),
+    "qwen3vl": Architecture("qwen3", _llama, _QWEN_ENDS),
+    "qwen3moe": Architecture("qwen3_moe", _qwen3_moe, _QWEN_ENDS),
+    "qwen3vlmoe": Architecture("qwen3_moe", _qwen3_moe, _QWEN_ENDS),
+    "qwen35": Architecture("qwen3_5_text", _qwen35, _QWEN_ENDS),
+    "qwen35moe": Architecture("qwen3_5_moe_text", _qwen35_moe, _QWEN_ENDS),
+    "gpt-oss": Architecture("gpt_oss", _gpt_oss, ("<|return|>", "<|call|>")),
+    "phi3": Architecture("phi3", _phi3, ("<|end|>", *_QWEN_ENDS)),
+    "gemma3": Architecture("gemma3_text", _gemma3, ("<eos>", "<end_of_turn>")),
+    "gemma4": Architecture("gemma4_text", _gemma4, ("<eos>", "<turn|>", "<|tool_response>")),
+    "gpt2": Architecture("gpt2", _gpt2),
+    "bert": Architecture("bert", _bert),
 }
 
 
@@ -405,4 +403,5 @@ def config_of(meta: Metadata) -> Json:
     for key, neutral in (dict.fromkeys(_RARE, 0) | {"rope.scaling.attn_factor": 1}).items():
         if key not in meta.used:
             meta.only(key, neutral)
-    return {"model_type": known.model_type, "architectures": [known.model_class], **config}
+    model_class = {**CAUSAL_LM_CLASSES, "bert": "BertModel"}[known.model_type]
+    return {"model_type": known.model_type, "architectures": [model_class], **config}
