@@ -20,7 +20,7 @@ from p2pnet.features.language.data.replies import Sample
 from p2pnet.features.language.data.report import SKIPPED, Remark
 from p2pnet.features.language.data.whole_samples import RecordEncoder
 from p2pnet.features.language.generation.rollouts import common_prefix
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
+from p2pnet.features.language.text.tokenizer import Tokenizer
 
 _EQUAL = Remark(SKIPPED, "chosen and rejected are equal")
 _NO_PROMPT = Remark(SKIPPED, "there is no prompt, and the answers begin differently")
@@ -63,9 +63,7 @@ class PreferenceEncoder(RecordEncoder):
         tokenizer, limit = self.tokenizer, self.length
         if isinstance(side, Pair):
             whole = tokenizer.encode(side.prompt + side.completion, limit)
-            eos = (
-                tokenizer.special_id("eos") if isinstance(tokenizer, PretrainedTokenizer) else None
-            )
+            eos = tokenizer.special_id("eos")
             end = sorted(tokenizer.ends)[:1] if eos is None else [eos]
             return tokenizer.encode(side.prompt, limit), whole + end * (whole[-1:] != end)
         if not side.trained:

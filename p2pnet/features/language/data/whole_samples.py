@@ -13,7 +13,7 @@ from p2pnet.features.language.data.replies import ReplyEncoder, Sample
 from p2pnet.features.language.data.report import CHANGED, SHORTENED, SKIPPED, Remark, Report
 from p2pnet.features.language.data.rows import Row
 from p2pnet.features.language.text.roles import leading_system_messages
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
+from p2pnet.features.language.text.tokenizer import Tokenizer
 
 _NO_REPLY = Remark(SKIPPED, "there is no reply to train on")
 _EMPTY_TEXT = Remark(SKIPPED, "the text is empty")
@@ -119,7 +119,7 @@ class RecordEncoder:
             return tokens
         if text != text.rstrip():
             tokens = tokenizer.encode_continuation(text)
-        eos = tokenizer.special_id("eos") if isinstance(tokenizer, PretrainedTokenizer) else None
+        eos = tokenizer.special_id("eos")
         return tokens + ([eos] if eos in tokenizer.ends else sorted(tokenizer.ends)[:1])
 
     def _conversation(self, conversation: Conversation) -> list[Sample]:

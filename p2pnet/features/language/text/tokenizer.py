@@ -86,6 +86,10 @@ class Tokenizer(ABC):
         """Whether a text spells a special token."""
         return bool(self._special and self._special.search(text))
 
+    def special_id(self, kind: str) -> int | None:
+        """The id of a special token, such as "bos" or "eos"; None if the tokenizer names none."""
+        return None
+
     @cached_property
     def ends(self) -> frozenset[int]:
         """The end-of-generation tokens."""
@@ -327,7 +331,6 @@ class PretrainedTokenizer(Tokenizer):
         return self._encoder.plain(texts)
 
     def special_id(self, kind: str) -> int | None:
-        """The id of a special token, such as "bos" or "eos"; None if the tokenizer names none."""
         text = self._special_tokens.get(f"{kind}_token")
         return None if text is None else self._model.token_to_id(text)
 
