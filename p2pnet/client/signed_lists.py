@@ -70,8 +70,8 @@ async def released(
     last = lists.newest(charter_id).service
     if last is None or last.charter is None:
         return None
-    if not at and last.charter.HasField("release"):
-        return last, last.charter.release, named
+    if not at and last.release is not None:
+        return last, last.release, named
     releases = numbered(await find_all(connection, lists, last)) if at else []
     found = select(releases, last.name, wanted)
     return last, found.release, f"{charter_id}@v{found.number}"

@@ -7,8 +7,9 @@ from collections.abc import Iterable
 from p2pnet.errors import MalformedError
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.credits import credits
-from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
+from p2pnet.log.scores import known_entries
+from p2pnet.records.manifest import community_of
 from p2pnet.v1.log_pb2 import Credit
 
 COUNTS = "steps", "flops_per_sample", "stored_bytes"
@@ -17,13 +18,9 @@ ROUND_COUNTS = "updates", "samples", "replays"  # only where a community has tra
 
 def current_logs(community_id: str, histories: Iterable[History]) -> list[History]:
     """A community's logs, without those that were moved: their successors inherit the credits."""
-    own = [
-        (history, manifest)
-        for history in histories
-        if (manifest := history.parsed_manifest) and manifest.community == community_id
-    ]
-    moved = {each for _, manifest in own for each in manifest.predecessors}
-    return [history for history, _ in own if history.network_id not in moved]
+    own = [log for log in histories if log.manifest and community_of(log.manifest) == community_id]
+    moved = {each for log in own for each in log.lineage[1:]}
+    return [log for log in own if log.network_id not in moved]
 
 
 def credits_in(history: History) -> list[Credit]:
@@ -34,8 +31,7 @@ def credits_in(history: History) -> list[Credit]:
         graph = from_json(history.genesis.graph)
     except MalformedError:  # a graph from another version
         return []
-    entries = list(map(parse_entry, history.entries))
-    return credits((*map(parse_entry, entries[0].checkpoint.entries), *entries), graph)
+    return credits(known_entries(history), graph)
 
 
 def by_peer(found: Iterable[Credit]) -> dict[str, Credit]:

@@ -27,7 +27,7 @@ LISTS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Governed:
+class Delegation:
     """The charter that governs a network.
 
     `begun_as` is the id of the first list's governors; `lists` is the signed chain from that list
@@ -45,7 +45,7 @@ def owner_signed_terms(signed: common_pb2.Signed) -> common_pb2.Signed:
     return terms.owners if terms.HasField("owners") else signed
 
 
-def governed(signed: common_pb2.Signed | None) -> Governed | None:
+def governed(signed: common_pb2.Signed | None) -> Delegation | None:
     """The charter that these terms delegate to; None if the owner controls access.
 
     Raises:
@@ -55,7 +55,7 @@ def governed(signed: common_pb2.Signed | None) -> Governed | None:
 
 
 @lru_cache(maxsize=64)
-def _governed(payload: bytes) -> Governed | None:
+def _governed(payload: bytes) -> Delegation | None:
     # Cached, because every commit and heartbeat needs it, and each list has many signatures.
     terms = AccessTerms.FromString(payload)
     lists = tuple(terms.charter)
@@ -77,7 +77,7 @@ def _governed(payload: bytes) -> Governed | None:
         access.train, access.infer, access.export
     ):  # fmt: skip
         raise ForgedError("the terms are not those of the charter that they name")
-    return Governed(newest.service_id, service, lists)
+    return Delegation(newest.service_id, service, lists)
 
 
 def _opened(data: bytes) -> Service:

@@ -140,6 +140,11 @@ class History:
         return self._parsed
 
     @property
+    def lineage(self) -> tuple[str, ...]:
+        """The network's id, then those of the networks that it continues."""
+        return self.network_id, *(self.parsed_manifest.predecessors if self.parsed_manifest else ())
+
+    @property
     def first_replicas(self) -> tuple[str, ...]:
         """The acceptors of slot 1, which the manifest names; empty until the first claim."""
         return () if self.parsed_manifest is None else tuple(self.parsed_manifest.keepers)
@@ -576,7 +581,7 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
                 return why
         else:
             open_cancellation(entry.closing.cancellation, history.network_id, manifest)
-            if why := why_not_closed(history.access, history.network_id, *manifest.predecessors):
+            if why := why_not_closed(history.access, *history.lineage):
                 return why
     except (MalformedError, ForgedError) as error:
         return str(error)

@@ -62,11 +62,14 @@ class Community:
         return self.charter is None
 
     @property
+    def _decided(self) -> records_pb2.Charter:
+        """The content of the charter; empty until that is found."""
+        return (self.charter and self.charter.charter) or records_pb2.Charter()
+
+    @property
     def terms(self) -> records_pb2.Community:
         """The charter's terms for the community, such as `check` and `verifiers`."""
-        if self.charter is None or self.charter.charter is None:
-            return records_pb2.Community(id=self.community_id)
-        return self.charter.charter.community
+        return self._decided.community
 
     @property
     def name(self) -> str:
@@ -96,14 +99,12 @@ class Community:
     @property
     def release(self) -> records_pb2.Release | None:
         """The latest release, or None before the first."""
-        charter = None if self.charter is None else self.charter.charter
-        return charter.release if charter is not None and charter.HasField("release") else None
+        return None if self.charter is None else self.charter.release
 
     @property
     def access(self) -> Access:
         """Who may train, run and export the community's networks."""
-        charter = None if self.charter is None else self.charter.charter
-        return Access() if charter is None else access_of(charter)
+        return access_of(self._decided)
 
     @property
     def fixed_access(self) -> Mapping[str, object]:
@@ -120,8 +121,7 @@ class Community:
     @property
     def mix(self) -> dict[str, float]:
         """The training mix: the weight of each listed dataset, by id."""
-        charter = None if self.charter is None else self.charter.charter
-        return {} if charter is None else mix_of(charter)
+        return mix_of(self._decided)
 
     @property
     def hosts_note(self) -> str:

@@ -48,8 +48,8 @@ def numbered(versions: Sequence[Service]) -> list[NumberedRelease]:
     own = []
     for version in versions:
         assert version.charter is not None
-        if version.charter.HasField("release"):
-            own.append((version, version.charter.release))
+        if version.release is not None:
+            own.append((version, version.release))
         if not version.charter.previous or version.charter.HasField("origin"):
             break
     else:

@@ -85,6 +85,11 @@ class Service:
         else:
             yield "governors", self.threshold, self.governors
 
+    @property
+    def release(self) -> records_pb2.Release | None:
+        """The release that a charter names, if any."""
+        return self.charter.release if self.charter and self.charter.HasField("release") else None
+
     def lists(self, network_id: str, owner: bytes) -> bool:
         """Whether this service includes a network."""
         return network_id in self.networks or owner in self.owners

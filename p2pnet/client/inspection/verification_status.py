@@ -19,7 +19,7 @@ PEERS_LISTED_MAX = 20
 
 def verification_json(reply: StatusReply, graph: CompiledGraph) -> dict[str, Any]:
     """The keys of `p2pnet status --json` on verification."""
-    by = governed(reply.access) if reply.HasField("access") else None
+    by = governed(reply.access)
     policy = policy_of(None if by is None else by.newest)
     graph = as_verified(policy, graph)
     able = policy.verifiers if graph.rounds else int(any(row.standby for row in reply.locations))

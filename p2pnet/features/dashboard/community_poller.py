@@ -19,7 +19,7 @@ from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import dataset_json
 from p2pnet.client.networks import describe, runs_in
 from p2pnet.client.session import Session
-from p2pnet.client.signed_lists import find_all, find_names
+from p2pnet.client.signed_lists import find_names
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard import community_view
 from p2pnet.features.dashboard.community_state import CommunityState
@@ -117,8 +117,8 @@ class CommunityPoller:
         return known | invitation | community_view.summary_of(community, live, self._me, wall_ms())
 
     async def _decisions(self, community: Community) -> dict[str, Any]:
-        lists, state = await charters.find_charter(self._session, community.community_id)
-        versions = await find_all(self._session, lists, charters.current_version(state))
+        state = await charters.find_charter(self._session, community.community_id)
+        versions = await charters.versions_of(self._session, state)
         return {
             "releases": [
                 community_view.release_of(row) | pick(row, "proposed_at_ms why number current")

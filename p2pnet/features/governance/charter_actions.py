@@ -6,7 +6,7 @@ list, and of two concurrent decisions the later one wins (`p2pnet.records.charte
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 
 from p2pnet.base import keys
@@ -60,12 +60,13 @@ class Governed:
     """One machine's view of a charter.
 
     Attributes:
+        lists: the lists that the machine knows.
         newest: the charter's current state, found by following its lists from the first one.
         proposals: the proposals before its current governors, newest first.
     """
 
     def __init__(self, lists: ListStore, charter_id: str) -> None:
-        self.charter_id = charter_id
+        self.lists, self.charter_id = lists, charter_id
         self.newest = lists.newest(charter_id)
         self.proposals = lists.of(board_id(self.newest.found_by))
 
@@ -75,6 +76,27 @@ class Governed:
         return self.newest.in_force
 
     @property
+    def current(self) -> Service:
+        """The version in force; raises NotFoundError if there is none yet."""
+        if self.newest.service is None:
+            raise NotFoundError(
+                f"the charter {self.charter_id} is not in force: enough governors must sign its "
+                "first version, see `p2pnet proposals`"
+            )
+        return self.newest.service
+
+    @property
+    def terms(self) -> Charter:
+        """The content of `current`."""
+        assert self.current.charter is not None
+        return self.current.charter
+
+    @property
+    def access(self) -> Mapping[str, str | list[str]]:
+        """Who may use the model, in the format of `access` in a spec."""
+        return charters.access_of(self.terms).shown()
+
+    @property
     def community(self) -> Community | None:
         """The community that the current list defines, if any."""
         return Community.of(self.newest.service)
@@ -82,8 +104,7 @@ class Governed:
     @property
     def release(self) -> Release | None:
         """The current release, if any."""
-        charter = None if self.newest.service is None else self.newest.service.charter
-        return charter.release if charter is not None and charter.HasField("release") else None
+        return None if self.newest.service is None else self.newest.service.release
 
     def stage_of(self, proposal: Service, now_ms: int) -> Stage:
         """The state of a proposal at the given time."""
@@ -127,7 +148,7 @@ class Governed:
                 f"there is no charter {self.charter_id} yet: enough of its governors must sign its "
                 "first list, see `p2pnet proposals`"
             )
-        _check_governor(self.in_force[0].name, [self.in_force[0].governors], governor)
+        _check_governor(self.current.name, [self.current.governors], governor)
 
     def propose(
         self,
@@ -144,7 +165,7 @@ class Governed:
             UsageError: the proposal is invalid or changes nothing, or the key is not a governor's.
         """
         self.check_governor(governor)
-        last = self.in_force[0]
+        last = self.current
         manifest = charters.next_manifest(
             last.payload, changes, proposer=governor.public_key, now_ms=now_ms, why=why,
             lapse_ms=lapse_ms,
@@ -169,7 +190,7 @@ class Governed:
             raise UsageError(f"{name} cannot be signed: {_WHY_NOT[stage]}")
         if proposal.version > now_ms + SKEW_MS_MAX:  # no list could replace it until that time
             raise UsageError(f"{name} cannot be signed: it is from the future; compare your clocks")
-        if self.in_force and (why := why_not_successor(self.in_force[0], proposal)):
+        if self.in_force and (why := why_not_successor(self.current, proposal)):
             raise UsageError(f"{name} cannot be signed: {why}")
         for other in self.proposals:
             if other.version == proposal.version and me in other.signers:

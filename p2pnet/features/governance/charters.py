@@ -78,15 +78,14 @@ def chosen_id(data_dir: Path, given: str = "", community_id: str = "") -> str:
 # Reading
 
 
-async def find_charter(session: Session, charter_id: str) -> tuple[ListStore, Governed]:
+async def find_charter(session: Session, charter_id: str) -> Governed:
     """Returns a charter and its proposals, as the local node and the DHT know them.
 
     Raises:
         NotFoundError: no online peer knows the charter.
         UsageError: the id is a service's.
     """
-    lists = await find(session, charter_id)
-    state = Governed(lists, charter_id)
+    state = Governed(await find(session, charter_id), charter_id)
     if not state.in_force and not state.proposals:
         raise NotFoundError(
             f"no online peer knows the charter {charter_id}: check the id, or try again when "
@@ -94,23 +93,17 @@ async def find_charter(session: Session, charter_id: str) -> tuple[ListStore, Go
         )
     if any(each.charter is None for each in state.in_force):
         raise UsageError(f"{charter_id} is a service, not a charter: see `p2pnet service show`")
-    return lists, state
+    return state
+
+
+async def versions_of(session: Session, state: Governed) -> list[Service]:
+    """Returns the versions that peers still have, newest first; raises like `Governed.current`."""
+    return await find_all(session, state.lists, state.current)
 
 
 async def find_releases(session: Session, charter_id: str) -> list[NumberedRelease]:
     """Returns a charter's releases, oldest first; raises like `find_charter` and `numbered`."""
-    lists, state = await find_charter(session, charter_id)
-    return numbered(await find_all(session, lists, current_version(state)))
-
-
-def current_version(state: Governed) -> Service:
-    """Returns the version in force; raises NotFoundError if there is none yet."""
-    if not state.in_force:
-        raise NotFoundError(
-            f"the charter {state.charter_id} is not in force: enough governors must sign its "
-            "first version, see `p2pnet proposals`"
-        )
-    return state.in_force[0]
+    return numbered(await versions_of(session, await find_charter(session, charter_id)))
 
 
 # JSON output
@@ -118,7 +111,7 @@ def current_version(state: Governed) -> Service:
 
 def charter_json(state: Governed) -> dict[str, Any]:
     """Returns the terms in force, as `p2pnet charter show --json` prints them."""
-    last, clash = current_version(state), state.newest.clash
+    last, clash = state.current, state.newest.clash
     return {
         "id": state.charter_id,
         "name": last.name,
@@ -177,7 +170,7 @@ def proposal_json(state: Governed, proposal: Service) -> dict[str, Any]:
     """Returns a proposal as `p2pnet proposals --json` prints it."""
     charter = proposal.charter
     assert charter is not None
-    was = state.in_force[0] if state.in_force else None
+    was = state.newest.service
     return {
         "id": version_id(proposal.payload)[:SHORT],
         "charter": state.charter_id,
@@ -198,7 +191,7 @@ def _migrates_json(was: Service | None, proposal: Service) -> dict[str, bool]:
     before, after = Community.of(was), Community.of(proposal)
     if before is None or after is None:
         return {}
-    return {"migrates": before.terms.generation != after.terms.generation}
+    return {"migrates": before.generation != after.generation}
 
 
 def proposals_json(state: Governed, *, whole: bool = False) -> list[dict[str, Any]]:
@@ -211,16 +204,16 @@ def awaits(state: Governed, governor: KeyPair) -> bool:
     """Whether a charter has an open proposal that a governor has not signed or objected to."""
     me = governor.public_key
     return any(
-        me in current_version(state).governors
+        me in state.current.governors
         and me not in (*proposal.signers, *proposal.objections)
         and state.stage_of(proposal, wall_ms()) is Stage.OPEN
         for proposal in state.proposals
     )
 
 
-async def forked_from(session: Session, lists: ListStore, state: Governed) -> Governed | None:
+async def forked_from(session: Session, state: Governed) -> Governed | None:
     """Returns the charter that this one was forked from, or None if there is none to be found."""
-    for each in await find_all(session, lists, state.in_force[0]) if state.in_force else ():
+    for each in await versions_of(session, state) if state.in_force else ():
         if each.charter is not None and (left := each.charter.origin.charter_id):
             found = Governed(await find(session, left), left)
             return found if found.in_force else None
@@ -240,7 +233,7 @@ async def dashboard_json(session: Session, data_dir: Path) -> dict[str, Any] | N
         if served is None:
             return None
         charter_id = served["id"]
-    _, state = await find_charter(session, charter_id)
+    state = await find_charter(session, charter_id)
     if state.in_force and state.in_force[0].charter is None:
         return None  # a plain service, whose governors never change
     holds = charter_json(state) if state.in_force else None
@@ -282,7 +275,7 @@ async def propose(
     lapse_ms: int = charters.LAPSE_MS,
 ) -> dict[str, Any]:
     """Proposes a change and signs it. Returns the proposal."""
-    _, state = await find_charter(session, charter_id)
+    state = await find_charter(session, charter_id)
     signed = state.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
     await publish(session, signed)
     return proposal_json(state, open_list_or_proposal(signed))
@@ -304,12 +297,13 @@ async def sign(
         UnconfirmedError: `fingerprints` lacks a key that a community's proposal adds.
         ForgedError: its release has other weights than it states. Nothing is signed.
     """
-    _, state = await find_charter(session, charter_id)
+    state = await find_charter(session, charter_id)
     found = state.find(proposal) if proposal else state.only_open(wall_ms())
     signed, more = state.sign(found.signed, governor, wall_ms()), dict[str, Any]()
     if governor.public_key not in found.signers:
         await check_fingerprints(session, governor, state.community, found, fingerprints)
-        if (release := _new_release(state, found)) is not None:
+        release = found.release
+        if release is not None and all(each.release != release for each in state.in_force):
             await _check_release(session, state, release)
             more = {} if review is None else await review(state, release)
     await publish(session, signed)
@@ -329,22 +323,11 @@ async def _check_release(session: Session, state: Governed, release: records_pb2
         await check_proposed(session, release, state.community)
 
 
-def _new_release(state: Governed, proposal: Service) -> records_pb2.Release | None:
-    """Returns a proposal's release, unless that release is already in force."""
-    assert proposal.charter is not None
-    release = proposal.charter.release
-    holds = any(
-        version.charter is not None and version.charter.release == release
-        for version in state.in_force
-    )
-    return release if proposal.charter.HasField("release") and not holds else None
-
-
 async def oppose(
     session: Session, governor: KeyPair, charter_id: str, proposal: str, why: str
 ) -> dict[str, Any]:
     """Publishes an objection to a proposal. Returns the updated proposal."""
-    _, state = await find_charter(session, charter_id)
+    state = await find_charter(session, charter_id)
     signed = charter_actions.oppose(state.find(proposal).signed, governor, why)
     await publish(session, signed)
     return proposal_json(state, open_list_or_proposal(signed))
@@ -363,13 +346,8 @@ async def begin_fork(
         left: the original's charter, whose terms are kept.
         origin: the fork's provenance.
     """
-    last = current_version(left)
-    assert last.charter is not None
-    changes = Changes(
-        access=access_terms(left),
-        datasets=tuple(last.charter.datasets),
-        networks=(network.network_id,),
-    )
+    last, datasets = left.current, tuple(left.terms.datasets)
+    changes = Changes(access=left.access, datasets=datasets, networks=(network.network_id,))
     return await begin(
         session, founder, network.name, [founder.public_key], 1, why=f"fork of {last.name}",
         changes=changes, origin=origin, previous=sha256(last.payload),
@@ -390,22 +368,10 @@ def origin_of(
     )
 
 
-# Releases
-
-
 def governed_network(state: Governed) -> str:
     """Returns the id of a charter's main network; raises UsageError if that is ambiguous."""
-    last = current_version(state)
-    assert last.charter is not None
-    if last.charter.HasField("release"):
-        return last.charter.release.of
-    if len(last.networks) == 1:
-        return last.networks[0]
-    raise UsageError(f"which network of {last.name}? Name it with --of NETWORK")
-
-
-def access_terms(state: Governed) -> Mapping[str, str | list[str]]:
-    """Returns who may use the model, in the format of `access` in a spec."""
-    charter = current_version(state).charter
-    assert charter is not None
-    return charters.access_of(charter).shown()
+    if state.release is not None:
+        return state.release.of
+    if len(state.current.networks) == 1:
+        return state.current.networks[0]
+    raise UsageError(f"which network of {state.current.name}? Name it with --of NETWORK")

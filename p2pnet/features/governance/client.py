@@ -18,7 +18,6 @@ from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo
-from p2pnet.client.signed_lists import find_all
 from p2pnet.client.weights import copy_network
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import (
@@ -38,7 +37,6 @@ from p2pnet.features.governance.charter_actions import Governed, Stage
 from p2pnet.features.governance.community_logs import look_up_latest
 from p2pnet.log.frozen import pin_of
 from p2pnet.records.charter import LAPSE_MS, Changes, is_release, release_shown
-from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id, open_manifest
 from p2pnet.records.release_numbers import NumberedRelease, number_in, number_of, select
 from p2pnet.records.service import parse_public_key
@@ -147,9 +145,8 @@ class Governance(Connected):
 
     async def charter_history(self, charter: str = "") -> list[dict[str, Any]]:
         """Lists all decisions, including those before a fork, as `p2pnet charter history`."""
-        lists, state = await self._find_lists(charter)
-        last = charters.current_version(state)
-        return charters.history_json(await with_timeout(find_all(self.session, lists, last)))
+        state = await self._find_charter(charter)
+        return charters.history_json(await with_timeout(charters.versions_of(self.session, state)))
 
     async def release_key(self, charter: str = "") -> str:
         """Returns the public key that signs exported releases, as PEM; raises NotFoundError."""
@@ -166,14 +163,14 @@ class Governance(Connected):
         If the default charter is a fork, this warns of proposals in the original charter that await
         your signature.
         """
-        lists, state = await self._find_lists(charter)
+        state = await self._find_charter(charter)
         original = None
         if not charter:
-            original = await with_timeout(charters.forked_from(self.session, lists, state))
+            original = await with_timeout(charters.forked_from(self.session, state))
         if original is not None and charters.awaits(original, self.owner()):
             logger.warning(
                 "%s, which you have forked, has proposals for you to sign: `p2pnet proposals "
-                "--charter %s`", original.in_force[0].name, original.charter_id,
+                "--charter %s`", original.current.name, original.charter_id,
             )  # fmt: skip
         rows = charters.proposals_json(state, whole=closed)
         await with_timeout(data_proposals.describe(self.session, rows))
@@ -428,14 +425,14 @@ class Governance(Connected):
             UsageError: the charter's volunteers would not host what this user submits.
         """
         state = await self._find_charter(charter)
-        last = charters.current_version(state)
+        last = state.current
         if self.owner().public_key not in last.owners:
             raise UsageError(
                 f"the volunteers of {last.name} host only what its governors submit, and you are "
                 "not one: ask a governor, or submit without --charter and have one run `p2pnet "
                 "propose --host`"
             )
-        return charters.access_terms(state)
+        return state.access
 
     async def _find(self, name: str) -> NetworkInfo:
         return await with_timeout(self.session.find(name))
@@ -446,12 +443,9 @@ class Governance(Connected):
     async def _choose(self, charter_id: str) -> None:
         charters.choose(self._data_dir, charter_id, (await self.session.info()).community)
 
-    async def _find_lists(self, given: str) -> tuple[ListStore, Governed]:
+    async def _find_charter(self, given: str) -> Governed:
         charter_id = await self._charter_id(given)
         return await with_timeout(charters.find_charter(self.session, charter_id))
-
-    async def _find_charter(self, given: str) -> Governed:
-        return (await self._find_lists(given))[1]
 
     async def _propagate(self, proposal: dict[str, Any]) -> dict[str, Any]:
         """Returns a proposal, after writing it to the charter's networks if it is decided."""
@@ -465,7 +459,7 @@ class Governance(Connected):
         return proposal
 
     async def _select(self, charter_id: str, wanted: str) -> NumberedRelease:
-        name = charters.current_version(await self._find_charter(charter_id)).name
+        name = (await self._find_charter(charter_id)).current.name
         found = await with_timeout(charters.find_releases(self.session, charter_id))
         return select(found, name, wanted)
 
@@ -488,7 +482,7 @@ class Governance(Connected):
 
     async def _listed_ids(self, state: Governed, names: Sequence[str]) -> tuple[str, ...]:
         """Returns the ids under which a charter may list these networks, even if they are gone."""
-        listed, found = charters.current_version(state).networks, list[str]()
+        listed, found = state.current.networks, list[str]()
         for name in _as_list(names):
             found += (name,) if name in listed else (await self._find(name)).lineage
         return tuple(found)
@@ -508,7 +502,7 @@ class Governance(Connected):
     ) -> Release:
         from p2pnet.features.governance import releases
 
-        session, me, access = self.session, self.owner(), charters.access_terms(state)
+        session, me, access = self.session, self.owner(), state.access
         if isinstance(step, str) and number_in(step):
             if of or name or allow:
                 raise UsageError(f"{step} is a release already: omit --of, --as and --allow")

@@ -33,7 +33,7 @@ def check_options(
     state: Governed, train_on: Sequence[str] | None, member_data_bytes: int | None
 ) -> None:
     """Raises UsageError for options that do not suit the charter."""
-    if train_on is not None and Community.of(state.in_force[0]) is not None:
+    if train_on is not None and state.community is not None:
         raise UsageError(
             "a community trains on its mix and on its governors' data: change the mix with "
             "--add-data and --remove-data"
@@ -60,7 +60,7 @@ async def with_mix(
     """
     if not (add or remove):
         return changes
-    if (community := Community.of(state.in_force[0])) is None:
+    if (community := state.community) is None:
         raise UsageError("only a community has a training mix: use --train-on for this charter")
     joined = await session.community()
     if joined is None or joined.community_id != community.community_id:

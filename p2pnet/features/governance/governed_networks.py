@@ -11,22 +11,20 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client import ownership
 from p2pnet.client.networks import check_owner
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.signed_lists import find_all
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.features.governance.charter_actions import SHORT
-from p2pnet.features.governance.charters import access_terms, current_version, find_charter
+from p2pnet.features.governance.charter_actions import SHORT, Governed
+from p2pnet.features.governance.charters import find_charter, versions_of
 from p2pnet.log.frozen import is_community_release
-from p2pnet.log.governed import Governed, forward_terms, governed, owner_signed_terms
+from p2pnet.log.governed import Delegation, forward_terms, governed, owner_signed_terms
 from p2pnet.log.new_entries import new_access
 from p2pnet.log.stored_networks import STORED, is_superseded
 from p2pnet.records.access import Access
-from p2pnet.records.charter import differences
-from p2pnet.records.list_store import ListStore
+from p2pnet.records.charter import access_of, differences
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.policy import policy_of
 from p2pnet.records.proposals import version_id
 from p2pnet.records.service import Service, open_service, parse_signed
-from p2pnet.v1 import log_pb2, orchestrator_pb2
+from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -43,20 +41,19 @@ async def apply(
         UsageError: `user` is not the network's owner, or the network is under another charter.
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
-    lists, state = await find_charter(session, charter_id)
-    last = current_version(state)
+    state = await find_charter(session, charter_id)
+    last = state.current
     status = await session.status(network)
-    if (by := _governed(status)) is None:
+    if (by := governed(status.access)) is None:
         check_owner(network, user, "put it under a charter")
-        access = Access().changed(access_terms(state))
         before = log_pb2.AccessTerms.FromString(status.access.payload)
-        access = replace(access, revoked=tuple(sorted(before.revoked.items())))
+        access = replace(access_of(state.terms), revoked=tuple(sorted(before.revoked.items())))
         at_ms = max(wall_ms(), before.issued_at_ms + 1)
         signed = [last.signed.SerializeToString(deterministic=True)]
         terms = new_access(user, network.network_id, access, at_ms, charter=signed)
         await ownership.write_access(session, network, terms)
-        return access_terms(state)
-    decisions = await _decisions(session, lists, last)
+        return state.access
+    decisions = await _decisions(session, state)
     if not _is_among(by, decisions):
         raise UsageError(
             f"{network.name} is permanently under another charter, {by.newest.name}: `p2pnet fork` "
@@ -65,27 +62,25 @@ async def apply(
     if by.newest.version < last.version:
         since = [version for version in reversed(decisions) if version.version > by.newest.version]
         needed = [version for version in since if version.before_id or version == last]
-        known = [lists.of(version_id(version.payload))[0].signed for version in needed]
+        known = [state.lists.of(version_id(version.payload))[0].signed for version in needed]
         data = [signed.SerializeToString(deterministic=True) for signed in known]
         owners = log_pb2.AccessTerms.FromString(owner_signed_terms(status.access).payload)
         # Of the lists forwarded before, the chain needs only those that changed the governors.
         earlier = by.lists[len(owners.charter) :]
         data = [*(each for each in earlier if open_service(parse_signed(each)).before_id), *data]
         await ownership.write_access(session, network, forward_terms(user, status.access, data))
-    return access_terms(state)
+    return state.access
 
 
 async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None:
     """Forwards the latest decision to all of a charter's networks; warns where that fails."""
-    lists, state = await find_charter(session, charter_id)
-    last = current_version(state)
-    assert last.charter is not None
-    restricts = last.charter.datasets or access_terms(state) != Access().shown()
-    decisions = await _decisions(session, lists, last)
+    state = await find_charter(session, charter_id)
+    last, restricts = state.current, state.terms.datasets or state.access != Access().shown()
+    decisions = await _decisions(session, state)
     for network in await _candidates(session, decisions):
         how = f"`p2pnet charter apply {network.network_id} --charter {charter_id}`"
         try:
-            by = _governed(status := await session.status(network))
+            by = governed((status := await session.status(network)).access)
             if by is not None and _is_among(by, decisions):
                 if status.state != STORED or _concerns_stored(by.newest, last, network):
                     await apply(session, user, network, charter_id)
@@ -107,12 +102,11 @@ def _concerns_stored(known: Service, last: Service, network: NetworkInfo) -> boo
 
 async def under(session: Session, charter_id: str) -> list[NetworkInfo]:
     """Returns the networks that are under a charter, omitting those that do not answer."""
-    lists, state = await find_charter(session, charter_id)
-    decisions = await _decisions(session, lists, current_version(state))
+    decisions = await _decisions(session, await find_charter(session, charter_id))
     found = []
     for network in await _candidates(session, decisions):
         try:
-            by = _governed(await session.status(network))
+            by = governed((await session.status(network)).access)
         except (RemoteError, UsageError) as error:
             logger.warning("network %s does not answer: %s", network.name, error)
             continue
@@ -143,21 +137,17 @@ async def _candidates(session: Session, decisions: Sequence[Service]) -> list[Ne
     return found
 
 
-async def _decisions(session: Session, lists: ListStore, last: Service) -> list[Service]:
+async def _decisions(session: Session, state: Governed) -> list[Service]:
     """Returns a charter's own versions, newest first, without those from before a fork."""
     found = []
-    for decision in await find_all(session, lists, last):
+    for decision in await versions_of(session, state):
         found.append(decision)
         if decision.charter is not None and decision.charter.HasField("origin"):
             break
     return found
 
 
-def _governed(status: orchestrator_pb2.StatusReply) -> Governed | None:
-    return governed(status.access) if status.HasField("access") else None
-
-
-def _is_among(by: Governed, decisions: Sequence[Service]) -> bool:
+def _is_among(by: Delegation, decisions: Sequence[Service]) -> bool:
     """Whether a network's governors are, or were, those of these decisions."""
     known = {by.begun_as, by.newest.service_id}
     return any(

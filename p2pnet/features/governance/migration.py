@@ -21,7 +21,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import jobs
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
-from p2pnet.features.governance import succession
+from p2pnet.features.governance import communities, succession
 from p2pnet.features.governance.community_logs import ever_trusted, read_logs
 from p2pnet.features.governance.dataset_copies import copy_datasets
 from p2pnet.features.governance.succession import Succession, latest_networks, manifest_of
@@ -49,9 +49,8 @@ async def after_decision(
     session: Session, signer: KeyPair, charter_id: str
 ) -> list[dict[str, Any]] | None:
     """Migrates for the last signer of a decision; None if only somebody else can."""
-    community = await session.community()
-    is_member = community is not None and community.community_id == charter_id
-    if community is None or not is_member or signer.peer_id not in community.governors:
+    community = await session.policy()
+    if community.community_id != charter_id or signer.peer_id not in community.governors:
         logger.warning("the networks stay stopped until a governor runs %s on a member", COMMAND)
         return None
     logger.warning("decided: moving the networks now; if this is interrupted, run %s", COMMAND)
@@ -67,10 +66,8 @@ async def migrate(session: Session, governor: KeyPair) -> list[dict[str, Any]]:
         UsageError: the local node is in no community.
         RemoteError: something could not be moved now. Everything else was.
     """
-    community = await session.community()
-    if community is None or community.charter is None:
-        raise UsageError(f"this node is not in the community: run {COMMAND} on a member")
-    await _wait_for_trusted(session, community)
+    community, charter = await communities.joined(session)
+    await _wait_for_trusted(session, community, charter.version)
     sources = await ever_trusted(session, community)
     move = _Migration(session, governor, community, sources)
     logs = await read_logs(session, community, sources)
@@ -82,7 +79,7 @@ async def migrate(session: Session, governor: KeyPair) -> list[dict[str, Any]]:
             rows.append(await move.network(each))
         except (RemoteError, UsageError) as error:
             failures.append(f"the network {manifest_of(each.ended).name} ({error})")
-    _warn_of_missing_logs(community, logs)
+    _warn_of_missing_logs(charter.networks, logs)
     if failures:
         raise RemoteError(
             f"the trusted nodes of {community.name} have changed, but still lack "
@@ -91,23 +88,21 @@ async def migrate(session: Session, governor: KeyPair) -> list[dict[str, Any]]:
     return rows
 
 
-async def _wait_for_trusted(session: Session, community: Community) -> None:
+async def _wait_for_trusted(session: Session, community: Community, version: int) -> None:
     """Waits a limited time until the live trusted nodes follow this version of the charter."""
-    assert community.charter is not None
     with waiting("the trusted nodes to learn of the decision"), suppress(TimeoutError):
         async with asyncio.timeout(ADOPTION_S):
             while any(  # noqa: ASYNC110
-                member.capabilities.charter_version < community.charter.version
+                member.capabilities.charter_version < version
                 for member in await session.live_member_records()
                 if member.peer_id in community.trusted
             ):
                 await asyncio.sleep(DECISION_POLL_S)
 
 
-def _warn_of_missing_logs(community: Community, logs: Sequence[History]) -> None:
-    assert community.charter is not None
-    known = {each for log in logs for each in (log.network_id, *manifest_of(log).predecessors)}
-    if missing := [each for each in community.charter.networks if each not in known]:
+def _warn_of_missing_logs(listed: Sequence[str], logs: Sequence[History]) -> None:
+    known = {each for log in logs for each in log.lineage}
+    if missing := [each for each in listed if each not in known]:
         logger.warning(
             "no online node has the log of %s, which the charter lists: if a former trusted node "
             "comes back, run %s", ", ".join(missing), COMMAND,

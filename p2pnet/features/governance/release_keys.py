@@ -24,7 +24,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.weights import signature_path
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.features.governance.charters import current_version, find_charter
+from p2pnet.features.governance.charters import find_charter
 
 _PEM_BYTES_MAX = 4096
 _STATEMENT = "application/vnd.in-toto+json"
@@ -46,15 +46,12 @@ def read_public(path: Path) -> bytes:
 
 def pem_of(state: Governed) -> str:
     """Returns a charter's release key as PEM; raises NotFoundError."""
-    charter = current_version(state).charter
-    assert charter is not None
-    if not charter.release_key:
+    if not (point := state.terms.release_key):
         raise NotFoundError(
-            f"{current_version(state).name} has no release key: set one with `p2pnet propose "
-            "--release-key`"
+            f"{state.current.name} has no release key: set one with `p2pnet propose --release-key`"
         )
     try:
-        key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), charter.release_key)
+        key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
     except ValueError:
         raise MalformedError("the charter's release key is not a point on P-256") from None
     return _pem(key)
@@ -74,7 +71,7 @@ def read_private(path: Path, state: Governed) -> ec.EllipticCurvePrivateKey:
         raise UsageError(f"{path} has no private key, as PEM and without a password") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or _pem(key.public_key()) != named:
         raise UsageError(
-            f"{path} is not the release key of {current_version(state).name}, whose public one "
+            f"{path} is not the release key of {state.current.name}, whose public one "
             "`p2pnet charter show --release-key` prints"
         )
     return key
@@ -82,8 +79,7 @@ def read_private(path: Path, state: Governed) -> ec.EllipticCurvePrivateKey:
 
 async def signer(session: Session, charter_id: str, key_file: Path) -> Callable[[Path], Path]:
     """Returns `sign` with a charter's private release key; raises as `read_private`."""
-    _, state = await find_charter(session, charter_id)
-    return partial(sign, key=read_private(key_file, state))
+    return partial(sign, key=read_private(key_file, await find_charter(session, charter_id)))
 
 
 def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:

@@ -14,7 +14,7 @@ from p2pnet.client.training.data_sources import MEM_SCHEME
 from p2pnet.data.token_shards import holds_tokens, token_info
 from p2pnet.features.governance.charters import find_releases, release_json
 from p2pnet.features.governance.credits import credited_names
-from p2pnet.features.governance.succession import lineage_of, manifest_of
+from p2pnet.features.governance.succession import age_of, manifest_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.credits import credits
 from p2pnet.log.history import History
@@ -61,7 +61,7 @@ def _row(
     found: NumberedRelease, logs: Sequence[History], known: Mapping[str, Dataset]
 ) -> dict[str, Any]:
     release, row = found.release, release_json(found)
-    trained = min((log for log in logs if release.of in lineage_of(log)), key=_age, default=None)
+    trained = min((log for log in logs if release.of in log.lineage), key=age_of, default=None)
     own = [log for log in logs if log.manifest and is_release(release, log.manifest)]
     name = release.name.removesuffix(f"-{release.step}")
     date = datetime.fromtimestamp(found.decision.version // 1000, UTC)
@@ -86,12 +86,8 @@ def _row(
         "score": score,
         "data": [] if trained is None else _data(trained, release.step, known),
         "contributors": [] if trained is None else _contributors(trained, release.step),
-        "pruned": max(own, key=_age).closing is not None if own else None,
+        "pruned": max(own, key=age_of).closing is not None if own else None,
     }
-
-
-def _age(log: History) -> tuple[int, int]:
-    return manifest_of(log).generation, manifest_of(log).created_at_ms
 
 
 def _data(trained: History, step: int, known: Mapping[str, Dataset]) -> list[dict[str, Any]]:

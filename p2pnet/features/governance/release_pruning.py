@@ -17,8 +17,8 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import governed_networks
 from p2pnet.features.governance.charter_actions import Governed, Stage
-from p2pnet.features.governance.charters import current_version, find_charter, find_releases
-from p2pnet.features.governance.succession import lineage_of, manifest_of
+from p2pnet.features.governance.charters import find_charter, find_releases
+from p2pnet.features.governance.succession import manifest_of
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.stored_networks import is_storable
@@ -35,9 +35,9 @@ async def prune(
     Raises:
         UsageError, NotFoundError: one of them cannot be deleted. Then none is.
     """
-    _, state = await find_charter(session, charter_id)
+    state = await find_charter(session, charter_id)
     state.check_governor(owner)
-    name, releases = current_version(state).name, await find_releases(session, charter_id)
+    name, releases = state.current.name, await find_releases(session, charter_id)
     chosen: dict[int, NetworkInfo] = {}
     for text in wanted:
         suffix = text.removeprefix(f"{name}@").removeprefix(f"{charter_id}@")
@@ -57,7 +57,7 @@ async def prune(
 async def _prunable(
     session: Session, owner: KeyPair, state: Governed, found: NumberedRelease
 ) -> NetworkInfo:
-    last = current_version(state)
+    last = state.current
     title = f"{last.name}@v{found.number}"
     if found.is_current:
         raise UsageError(f"{title} is the current release, so it cannot be pruned")
@@ -82,10 +82,10 @@ async def _prune_undecided(session: Session, owner: KeyPair, charter_id: str) ->
 
     An overtaken proposal is usually made again, so its release stays until it lapses.
     """
-    _, state = await find_charter(session, charter_id)
+    state = await find_charter(session, charter_id)
     if (community := state.community) is None or (await session.info()).community != charter_id:
         return []
-    last, decided = current_version(state), await find_releases(session, charter_id)
+    last, decided = state.current, await find_releases(session, charter_id)
     needed = [*(each.release for each in decided), *_proposed(state, Stage.OPEN, Stage.OVERTAKEN)]
     names = {release.name for release in needed}
     others = {key: log for key, log in (await find_logs(session)).items() if log.name not in names}
@@ -97,7 +97,7 @@ async def _prune_undecided(session: Session, owner: KeyPair, charter_id: str) ->
             continue
         if by is not None and by.newest.version > last.version:
             continue  # this node has missed a decision, which may be about it
-        if {*lineage_of(log)} & {*last.networks}:
+        if {*log.lineage} & {*last.networks}:
             continue
         network = await session.find(log.network_id)
         await ownership.cancel(session, network, owner, "the governors did not release it")
@@ -108,4 +108,4 @@ async def _prune_undecided(session: Session, owner: KeyPair, charter_id: str) ->
 def _proposed(state: Governed, *stages: Stage) -> list[Release]:
     """The releases in the proposals that are in one of these stages."""
     found = (each for each in state.proposals if state.stage_of(each, wall_ms()) in stages)
-    return [each.charter.release for each in found if each.charter is not None]
+    return [each.release for each in found if each.release is not None]

@@ -41,11 +41,6 @@ def manifest_of(history: History) -> records_pb2.Manifest:
     return history.parsed_manifest
 
 
-def lineage_of(history: History) -> tuple[str, ...]:
-    """A network's id, then those of the networks that it continues."""
-    return history.network_id, *manifest_of(history).predecessors
-
-
 def newest_provable(
     remaining: History | None, removed: History | None, trusted: Container[str]
 ) -> History | None:
@@ -66,11 +61,12 @@ def latest_networks(community: Community, logs: Iterable[History]) -> list[Histo
     ours = [log for log in logs if log.manifest and not community.why_excluded(log.manifest)]
     continued = {each for log in ours for each in manifest_of(log).predecessors}
     found = [log for log in ours if log.network_id not in continued and log.closing is None]
-    newest = {manifest_of(log).name: log for log in sorted(found, key=_age)}
-    return sorted(newest.values(), key=_age)
+    newest = {manifest_of(log).name: log for log in sorted(found, key=age_of)}
+    return sorted(newest.values(), key=age_of)
 
 
-def _age(log: History) -> tuple[int, int, str]:
+def age_of(log: History) -> tuple[int, int, str]:
+    """Orders networks from the oldest to the newest."""
     return manifest_of(log).generation, manifest_of(log).created_at_ms, log.network_id
 
 
@@ -95,7 +91,7 @@ def _rank(community: Community, log: History) -> int:
     assert log.manifest is not None
     if community.release is not None and is_release(community.release, log.manifest):
         return 0
-    is_origin = community.release is not None and community.release.of in lineage_of(log)
+    is_origin = community.release is not None and community.release.of in log.lineage
     if is_origin or (log.job is not None and log.job.end is None):
         return 1
     return 3 if is_superseded(community, log.manifest) else 2
@@ -106,9 +102,7 @@ def needs_dataset(community: Community, networks: Sequence[History], dataset: Op
 
     A former governor's datasets count only as far as the networks use them.
     """
-    assert community.charter is not None
-    assert community.charter.charter is not None
-    owner, used = dataset.about.owner, [*community.charter.charter.datasets]
+    owner, used = dataset.about.owner, list[str]()
     for log in networks:
         used.append(str(peek(log.genesis.graph if log.genesis else b"", "tokenizer")))
         if log.job is not None:
@@ -116,7 +110,7 @@ def needs_dataset(community: Community, networks: Sequence[History], dataset: Op
     is_adapter = dataset.about.name.startswith("adapter-") and any(  # of a release
         manifest_of(log).owner == owner and pin_of(manifest_of(log)) for log in networks
     )
-    return owner in community.charter.governors or dataset.dataset_id in used or is_adapter
+    return community.accepts(dataset) or dataset.dataset_id in used or is_adapter
 
 
 def starting_points(ended: History) -> list[tuple[int, States]]:
@@ -140,7 +134,7 @@ def terms_of_successor(ended: History, hosts: int, now_ms: int) -> Terms:
         claims_max=limits.claims_max,
         expires_in_s=max(1, limits.expires_at_ms - now_ms) / 1000 if limits.expires_at_ms else 0,
         pin=b"" if pin is None else pin.nonce,
-        predecessors=(ended.network_id, *manifest.predecessors)[:PREDECESSORS_MAX],
+        predecessors=ended.lineage[:PREDECESSORS_MAX],
     )
 
 
