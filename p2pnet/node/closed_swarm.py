@@ -20,7 +20,7 @@ from p2pnet.errors import RemoteError, UsageError
 from p2pnet.net.allowlist import Allowlist, Refuses
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.policy_source import refresh_list
-from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential, revocations_id
+from p2pnet.records.credentials import expiries_of, open_credential, revocations_id
 
 logger = logging.getLogger(__name__)
 
@@ -111,15 +111,8 @@ class ClosedSwarm:
 
     def remember(self, peer_id: str, credentials: Sequence[bytes]) -> None:
         """Stores a peer's valid credentials, from a handshake or from its member record."""
-        found: dict[str, int] = {}
-        for data in credentials[:CREDENTIALS_MAX] if self.authorities else ():
-            try:
-                authority, until_ms = open_credential(data, peer_id)
-            except RemoteError:
-                continue
-            if authority in self.authorities:
-                found[authority] = max(until_ms, found.get(authority, 0))
-        if found:
+        shown = expiries_of(credentials, peer_id) if self.authorities else {}
+        if found := {key: shown[key] for key in shown if key in self.authorities}:
             keep_latest(self._expiries, peer_id, found, EXPIRIES_MAX)
 
     def _why_not(self, peer_id: str, *, has_other: bool = False) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -59,17 +60,20 @@ def open_credential(data: bytes, peer_id: str) -> tuple[str, int]:
     return authority, credential.expires_at_ms
 
 
-def authorities_of(credentials: Sequence[bytes], peer_id: str, now_ms: int) -> tuple[str, ...]:
-    """The authorities that currently vouch for a host. Invalid credentials are ignored."""
-    found: dict[str, None] = {}
+def expiries_of(credentials: Sequence[bytes], peer_id: str) -> dict[str, int]:
+    """Until when each authority vouches for a host. Invalid credentials are ignored."""
+    found: dict[str, int] = {}
     for data in credentials[:CREDENTIALS_MAX]:
-        try:
-            authority, expires_at_ms = open_credential(data, peer_id)
-        except RemoteError:
-            continue
-        if now_ms < expires_at_ms:
-            found[authority] = None
-    return tuple(found)
+        with suppress(RemoteError):
+            authority, until_ms = open_credential(data, peer_id)
+            found[authority] = max(until_ms, found.get(authority, 0))
+    return found
+
+
+def authorities_of(credentials: Sequence[bytes], peer_id: str, now_ms: int) -> tuple[str, ...]:
+    """The authorities that currently vouch for a host."""
+    expiries = expiries_of(credentials, peer_id)
+    return tuple(authority for authority in expiries if now_ms < expiries[authority])
 
 
 def read_credential(path: Path) -> bytes:

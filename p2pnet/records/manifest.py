@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from p2pnet.base import keys
 from p2pnet.base.keys import parse_canonical
 from p2pnet.errors import ForgedError, MalformedError, UsageError
-from p2pnet.records.keyspace import name_key, peer_position, position
+from p2pnet.records.keyspace import by_distance, name_key
 from p2pnet.v1 import common_pb2, records_pb2
 
 MANIFEST_BYTES_MAX = 8 << 10
@@ -180,5 +180,4 @@ class Terms:
                 "none of the peers that may orchestrate the network is online: "
                 f"{', '.join(self.allow)}"
             )
-        target = position(name_key(name))
-        return sorted(allowed, key=lambda peer: (peer != first, peer_position(peer) ^ target))
+        return sorted(by_distance(name_key(name), allowed), key=lambda peer: peer != first)

@@ -126,7 +126,8 @@ def slot_of(signed: common_pb2.Signed) -> int:
 def dump(core: replica.LogReplica) -> dict[tuple[str, int], bytes]:
     """What a replica's effects so far should have left on disk, by (network id, slot)."""
     records = {
-        (network_id, replica._TOMBSTONE): gone.record() for network_id, gone in core._gone.items()
+        (network_id, replica._TOMBSTONE): gone.SerializeToString()
+        for network_id, gone in core._gone.items()
     }
     if core._floor is not None:
         records[replica._FLOOR] = replica._floor_record(core._floor)

@@ -26,7 +26,8 @@ from p2pnet.log.replication.quorum import (
     prove,
     with_handovers,
 )
-from p2pnet.log.replication.replica import BATCH_ENTRIES, ROUND_MAX, to_ballot, to_key
+from p2pnet.log.replication.replica import BATCH_ENTRIES, ROUND_MAX
+from p2pnet.log.replication.replica_store import to_ballot, to_key
 from p2pnet.log.restrictions import check_new_entry, why_refused
 from p2pnet.log.timings import ROUND_TIMEOUT_S
 from p2pnet.v1 import common_pb2, log_pb2

@@ -10,7 +10,7 @@ from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.log.compaction import handovers
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, check_entry, log_replicas_of_next
-from p2pnet.records.keyspace import name_key, network_key, peer_position, position
+from p2pnet.records.keyspace import by_distance, name_key, network_key
 from p2pnet.v1 import common_pb2, log_pb2
 
 LOG_REPLICAS = 9
@@ -60,16 +60,10 @@ def _choose(
     With up to LOG_REPLICAS machines, any majority of them can continue after a shutdown overnight.
     A node may know too few members, so a set of three never shrinks; dead replicas fill it up.
     """
-    target, may, stay = position(key), dict.fromkeys(granted), dict.fromkeys(present)
-
-    def distance(peer: str) -> int:
-        return peer_position(peer) ^ target
-
-    def preference(peer: str) -> tuple[bool, bool, bool, int]:
-        return peer not in may, peer not in stay, peer in relayed, distance(peer)
-
-    closest = sorted(dict.fromkeys(alive), key=preference)
-    away = sorted((peer for peer in stay if peer not in closest), key=distance)
+    may, stay = dict.fromkeys(granted), dict.fromkeys(present)
+    closest = by_distance(key, dict.fromkeys(alive))
+    closest.sort(key=lambda peer: (peer not in may, peer not in stay, peer in relayed))
+    away = by_distance(key, (peer for peer in stay if peer not in closest))
     least = min(LOG_REPLICAS_MIN, _odd(len(stay)))
     wanted = max(least, _odd(min(LOG_REPLICAS, len(closest))))
     return tuple(sorted((closest + away)[:wanted]))

@@ -45,9 +45,10 @@ from p2pnet.log.replication.replica_store import (
     Tombstone,
     decided_record,
     evicted_error,
+    to_ballot,
+    to_key,
+    tombstone_of,
 )
-from p2pnet.log.replication.replica_store import to_ballot as to_ballot
-from p2pnet.log.replication.replica_store import to_key as to_key
 from p2pnet.log.restrictions import check_new_entry
 from p2pnet.records.manifest import check_network_id
 from p2pnet.v1 import common_pb2, log_pb2
@@ -188,7 +189,7 @@ class LogReplica:
                     replica._floor = to_key(log_pb2.PrepareReply.FromString(data).ballot)
                     continue
                 if slot == _TOMBSTONE:
-                    replica._gone[network_id] = Tombstone.parse(data)
+                    replica._gone[network_id] = Tombstone.FromString(data)
                     continue
                 record = log_pb2.PrepareReply.FromString(data)
                 log = replica._logs.get(network_id)
@@ -323,9 +324,9 @@ class LogReplica:
         gone = self._gone.get(request.network_id)
         if gone is not None and next_slot < gone.next_slot and not reply.entries:
             # An empty reply means "no more entries"; from a quorum it would mean an empty log.
-            if not gone.log_replicas or gone.closed:
+            if not gone.keepers or gone.closed:
                 raise evicted_error(gone)
-            reply.keepers.extend(gone.log_replicas)
+            reply.keepers.extend(gone.keepers)
         return reply
 
     def _list(self, name: str) -> log_pb2.ListLogsReply:
@@ -399,9 +400,8 @@ class LogReplica:
                 self._floor = max(self._floor or log.promised, log.promised)
                 effects.append(Persist(*_FLOOR, _floor_record(self._floor)))
             else:
-                gone = Tombstone.of(log, self._gone.get(network_id))
-                self._gone[network_id] = gone
-                effects.append(Persist(network_id, _TOMBSTONE, gone.record()))
+                gone = self._gone[network_id] = tombstone_of(log, self._gone.get(network_id))
+                effects.append(Persist(network_id, _TOMBSTONE, gone.SerializeToString()))
             effects.append(Forget(network_id))
         self._logs[wanted.history.network_id], wanted.used_at = wanted, now
         return effects

@@ -70,42 +70,18 @@ class AcceptorLog:
         return 2
 
 
-@dataclass(frozen=True, slots=True)
-class Tombstone:
-    """What a replica remembers of an evicted log.
+Tombstone = kept_pb2.KeptGone  # what a replica remembers of an evicted log
 
-    Attributes:
-        next_slot: this replica never again votes in a slot before this one.
-        log_replicas: the log's replicas at the time of eviction.
-    """
 
-    next_slot: int
-    log_replicas: tuple[str, ...] = ()
-    closed: bool = False
-
-    @classmethod
-    def of(cls, log: AcceptorLog, before: Tombstone | None) -> Tombstone:
-        """The tombstone for `log`; `before` is the one from an earlier eviction, if any."""
-        history = log.history
-        # For a log without entries this includes the open slot, which may have been decided with
-        # this replica's vote.
-        next_slot = max(2, history.next_slot)
-        if before is not None and before.next_slot > next_slot:
-            return before
-        return cls(next_slot, history.log_replicas, history.closing is not None)
-
-    @classmethod
-    def parse(cls, data: bytes) -> Tombstone:
-        """Parses what `record` has serialized; raises DecodeError."""
-        kept = kept_pb2.KeptGone.FromString(data)
-        return cls(kept.next_slot, tuple(kept.keepers), kept.closed)
-
-    def record(self) -> bytes:
-        """Serializes the tombstone for the disk."""
-        kept = kept_pb2.KeptGone(
-            next_slot=self.next_slot, keepers=self.log_replicas, closed=self.closed
-        )
-        return kept.SerializeToString(deterministic=True)
+def tombstone_of(log: AcceptorLog, before: Tombstone | None) -> Tombstone:
+    """The tombstone for `log`; `before` is the one from an earlier eviction, if any."""
+    history = log.history
+    # For a log without entries this includes the open slot, which may have been decided with this
+    # replica's vote.
+    next_slot, is_closed = max(2, history.next_slot), history.closing is not None
+    if before is not None and before.next_slot > next_slot:
+        return before
+    return Tombstone(next_slot=next_slot, keepers=history.log_replicas, closed=is_closed)
 
 
 def decided_record(signed: common_pb2.Signed, proof: log_pb2.Proof) -> bytes:

@@ -27,7 +27,8 @@ from p2pnet.log.replication.proposer import (
     learn_requests,
 )
 from p2pnet.log.replication.quorum import check_proof
-from p2pnet.log.replication.replica import Event, LogReplica, Persist, Reply, Requested, to_key
+from p2pnet.log.replication.replica import Event, LogReplica, Persist, Reply, Requested
+from p2pnet.log.replication.replica_store import to_key
 from p2pnet.v1 import common_pb2, log_pb2
 
 A, B = given.key(1), given.key(2)

@@ -36,8 +36,8 @@ from p2pnet.log.replication.replica import (
     Persist,
     Reply,
     Requested,
-    to_key,
 )
+from p2pnet.log.replication.replica_store import to_key
 from p2pnet.v1 import common_pb2, log_pb2
 
 POOL = [given.key(number) for number in range(11, 18)]  # candidate replicas
