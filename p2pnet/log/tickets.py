@@ -83,7 +83,7 @@ def open_ticket(signed: common_pb2.Signed) -> Ticket:
 def _opened(signed: bytes) -> Ticket | None:
     """Opens a ticket, cached because callers present it with every request; None if invalid."""
     try:
-        return open_ticket(common_pb2.Signed.FromString(signed))
+        return open_ticket(keys.parse_message(common_pb2.Signed, signed))
     except RemoteError:
         return None
 

@@ -57,6 +57,13 @@ def test_invalid_or_foreign_tickets_are_refused(tmp_path: Path) -> None:
         tickets.keep(tmp_path, ticket(tmp_path, 2 * NOW_MS), NOW_MS)
 
 
+def test_a_presented_ticket_that_does_not_parse_is_ignored() -> None:
+    peer = KeyPair.from_seed(b"p" * 32).peer_id
+    valid = new_ticket(OWNER, NETWORK, peer, ["infer"], 10**14).SerializeToString()
+    uses = ticket_grants([b"\xff", valid], NETWORK, OWNER.public_key, [peer], NOW_MS)
+    assert uses == {"infer": peer}
+
+
 def test_revoked_tickets_are_invalid() -> None:
     peer = KeyPair.from_seed(b"p" * 32).peer_id
 
