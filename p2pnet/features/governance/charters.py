@@ -85,15 +85,24 @@ async def find_charter(session: Session, charter_id: str) -> Governed:
         NotFoundError: no online peer knows the charter.
         UsageError: the id is a service's.
     """
+    state = await _find_list(session, charter_id)
+    if _is_service(state):
+        raise UsageError(f"{charter_id} is a service, not a charter: see `p2pnet service show`")
+    return state
+
+
+async def _find_list(session: Session, charter_id: str) -> Governed:
     state = Governed(await find(session, charter_id), charter_id)
     if not state.in_force and not state.proposals:
         raise NotFoundError(
             f"no online peer knows the charter {charter_id}: check the id, or try again when "
             "others are online"
         )
-    if any(each.charter is None for each in state.in_force):
-        raise UsageError(f"{charter_id} is a service, not a charter: see `p2pnet service show`")
     return state
+
+
+def _is_service(state: Governed) -> bool:
+    return any(each.charter is None for each in state.in_force)
 
 
 async def versions_of(session: Session, state: Governed) -> list[Service]:
@@ -233,9 +242,8 @@ async def dashboard_json(session: Session, data_dir: Path) -> dict[str, Any] | N
         if served is None:
             return None
         charter_id = served["id"]
-    state = await find_charter(session, charter_id)
-    if state.in_force and state.in_force[0].charter is None:
-        return None  # a plain service, whose governors never change
+    if _is_service(state := await _find_list(session, charter_id)):
+        return None
     holds = charter_json(state) if state.in_force else None
     return {"holds": holds, "proposals": proposals_json(state), "words": WORDS}
 

@@ -147,6 +147,17 @@ async def test_the_id_of_a_service_is_not_a_charter(tmp_path: Path) -> None:
             await User(swarm, "eve", lists).charter(service.open_service(signed).service_id)
 
 
+async def test_the_dashboard_shows_no_charter_for_a_plain_service(tmp_path: Path) -> None:
+    key, lists = keypair_of("ann"), ListStore()
+    payload = service.make_payload("plain", 1, [key.public_key], version=1)
+    lists.add(signed := SignedService(payload=payload, signatures=[service.sign(payload, key)]))
+    charters.choose(tmp_path, service.open_service(signed).service_id)
+    async with FedSwarm(tmp_path, "a") as swarm:
+        assert (
+            await charters.dashboard_json(SessionWithLists(swarm, "eve", lists), tmp_path) is None
+        )
+
+
 async def test_export_signs_with_the_release_key(tmp_path: Path) -> None:
     key, file = ec.derive_private_key(7, ec.SECP256R1()), tmp_path / "model.safetensors"
     private, public = tmp_path / "private.pem", tmp_path / "public.pem"
