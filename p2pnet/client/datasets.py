@@ -313,19 +313,9 @@ async def all_named(session: Session, name: str) -> Held:
     policy = await session.policy()
     if held := (await held_by_trusted(session, policy, name))[0]:
         return held
-    records = await _records(session, name)
-    if not records and policy.serves_strangers:  # the DHT may have lost them, or not have them yet
-        records = [
-            (dataset, holder)
-            for dataset, holders in (await kept(session)).values()
-            for holder in holders
-            if dataset.is_named(name)
-        ]
-    found: Held = {}
-    for dataset, holder in records:
-        holders = found.setdefault(dataset.dataset_id, (dataset, []))[1]
-        if holder not in holders:
-            holders.append(holder)
+    found = _by_id(await _records(session, name))
+    if not found and policy.serves_strangers:  # the DHT may have lost them, or not have them yet
+        return {key: row for key, row in (await kept(session)).items() if row[0].is_named(name)}
     return found
 
 
@@ -439,14 +429,20 @@ async def _list(
 
 
 def _held_in(replies: Mapping[str, data_pb2.ListDatasetsReply]) -> Held:
-    found: Held = {}
+    copies = []
     for peer_id, reply in replies.items():
         for signed in reply.datasets:
-            try:
-                dataset = open_dataset(signed)
-            except RemoteError:
-                continue
-            found.setdefault(dataset.dataset_id, (dataset, []))[1].append(peer_id)
+            with suppress(RemoteError):
+                copies.append((open_dataset(signed), peer_id))
+    return _by_id(copies)
+
+
+def _by_id(copies: Sequence[tuple[OpenDataset, str]]) -> Held:
+    found: Held = {}
+    for dataset, holder in copies:
+        holders = found.setdefault(dataset.dataset_id, (dataset, []))[1]
+        if holder not in holders:
+            holders.append(holder)
     return found
 
 
