@@ -127,7 +127,9 @@ class AsyncClient(Governance, ModelImporter):
         socket = control_socket(self._data_dir, self._sources, self._kad_protocol)
         path = await asyncio.to_thread(self._stack.enter_context, socket)
         shown = tickets.kept(self._data_dir, wall_ms())
-        self._session = Session(path, self._keys(), tuple(shown))
+        with suppress(LocalError, OSError):
+            self.owner()  # creates that key
+        self._session = Session(path, tickets.own_keys(self._data_dir), tuple(shown))
         self._session.token_cache = self._data_dir / "tokens"
         self._session.downloads = self._data_dir / "downloads"
         self._ticket_task = asyncio.create_task(self._reload_tickets(self._session, tuple(shown)))
@@ -376,15 +378,6 @@ class AsyncClient(Governance, ModelImporter):
             NotFoundError: there is no such network.
         """
         return AsyncNetwork(self, await with_timeout(self.session.find(name)))
-
-    def _keys(self) -> list[KeyPair]:
-        """Returns the keys of the user and of the local node, omitting any that cannot be read."""
-        keys = []
-        with suppress(LocalError, OSError):
-            keys.append(self.owner())
-        with suppress(LocalError, OSError):
-            keys.append(identity.load(self._data_dir / "identity"))
-        return keys
 
     def owner(self) -> KeyPair:
         """Returns your key, which signs submissions and cancellations. Created on first use."""

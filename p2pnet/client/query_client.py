@@ -6,7 +6,7 @@ Unlike `p2pnet.Client` it needs no numpy, so these commands also work in a light
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -16,8 +16,6 @@ from p2pnet.client import tickets
 from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.session import Session
-from p2pnet.errors import LocalError
-from p2pnet.net import identity
 from p2pnet.net.bridge import AsyncioThread
 
 T = TypeVar("T")
@@ -40,10 +38,7 @@ def open_query_client(
     data_dir: Path, bootstrap: tuple[str, ...], kad_protocol: str | None
 ) -> Iterator[QueryClient]:
     """Connects to the local node, or through `bootstrap`. Raises as `control_socket`."""
-    keys = []  # a closed swarm answers only its members
-    for name in ("owner", "identity"):
-        with suppress(LocalError, OSError):
-            keys.append(identity.load(data_dir.expanduser() / name))
+    keys = tickets.own_keys(data_dir)  # a closed swarm answers only its members
 
     async def open_session(socket: Path) -> Session:
         return Session(socket, keys, tuple(tickets.kept(data_dir, wall_ms())))

@@ -12,7 +12,7 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from p2pnet.base.datadir import write_private
-from p2pnet.base.keys import sha256
+from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import LocalError, NewerError, RemoteError, UsageError
 from p2pnet.log.tickets import Ticket, open_ticket
 from p2pnet.net import identity
@@ -55,19 +55,19 @@ def kept(data_dir: Path, wall_ms: int) -> dict[bytes, Ticket]:
     return found
 
 
-def _peer_ids(data_dir: Path) -> list[str]:
-    """Returns the peer ids that clients with this data directory authenticate as."""
+def own_keys(data_dir: Path) -> list[KeyPair]:
+    """The keys that clients authenticate with: the user's and the node's, if they can be read."""
     found = []
-    for name in ("identity", "owner"):
+    for name in ("owner", "identity"):
         with suppress(LocalError, OSError):
-            found.append(identity.load(data_dir / name).peer_id)
+            found.append(identity.load(data_dir / name))
     return found
 
 
 def keep(data_dir: Path, text: str, wall_ms: int) -> Ticket:
     """Installs a ticket. Raises UsageError if it is expired or another peer's, or one too many."""
     data, ticket = read(text)
-    if ticket.peer_id not in _peer_ids(data_dir):
+    if ticket.peer_id not in (key.peer_id for key in own_keys(data_dir)):
         raise UsageError(
             f"this ticket is for {ticket.peer_id}, which is not the node of {data_dir}: choose its "
             "--data-dir"
