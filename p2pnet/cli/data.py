@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -17,7 +16,9 @@ from p2pnet.base.keys import short
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
-from p2pnet.cli.output import Styled
+from p2pnet.cli.output import Styled, date_text
+
+_DAY = "%Y-%m-%d"
 
 
 @click.group(cls=CommandGroup)
@@ -102,7 +103,7 @@ def _contribution_lines(row: dict[str, Any]) -> Iterator[str]:
     else:
         yield (
             f"To train the model on them, a governor must run {command}. Otherwise they are "
-            f"deleted on {_day(row['expires_at_ms'])}."
+            f"deleted on {date_text(row['expires_at_ms'], _DAY)}."
         )
 
 
@@ -294,10 +295,6 @@ def _line(row: dict[str, Any]) -> str:
     if "community" not in row:
         return line
     use = f"in the mix with weight {row['weight']:g}" if row["in_mix"] else "not in the mix"
-    until = f", expires {_day(row['expires_at_ms'])}" if row["expires_at_ms"] else ""
+    until = f", expires {date_text(row['expires_at_ms'], _DAY)}" if row["expires_at_ms"] else ""
     who = f"{'governor' if row['by_governor'] else 'member'} {short(row['owner'])}"
     return f"{line}, from {who}, {use}{until}"
-
-
-def _day(at_ms: int) -> str:
-    return time.strftime("%Y-%m-%d", time.localtime(at_ms / 1000))

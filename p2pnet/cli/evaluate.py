@@ -71,10 +71,7 @@ def evaluate(
     data = TrainingData(refs, max_length=max_length, held_out=True)
     with common.connect() as client, ProgressBar(not common.as_json, "evaluating") as bar:
         found = client.network(name).evaluate(
-            data,
-            reward=reward,
-            reply_length=reply_length,
-            progress=lambda done, total: bar.update(completed=done, total=total),
+            data, reward=reward, reply_length=reply_length, progress=bar.show
         )
     if confusion and not found["confusion"]:
         raise UsageError(

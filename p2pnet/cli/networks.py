@@ -10,7 +10,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.options import AnyPath, CommonOptions, Integer, Parsed, client_options, option
+from p2pnet.cli.options import (
+    WEIGHTS,
+    AnyPath,
+    CommonOptions,
+    Integer,
+    Parsed,
+    client_options,
+    option,
+)
 from p2pnet.cli.output import ProgressBar
 from p2pnet.errors import UsageError
 
@@ -201,7 +209,7 @@ def _commit_line(row: dict[str, Any]) -> str:
 )  # fmt: skip
 @click.option("--merge", is_flag=True, help="Merge an adapter into the model; .gguf implies it.")
 @click.option(
-    "--weights", type=click.Choice(["float32", "bfloat16", "int8", "int4"]), metavar="FORMAT",
+    "--weights", type=WEIGHTS, metavar="FORMAT",
     help="float32 (a directory's default) or bfloat16; for .gguf also int8 or int4.",
 )  # fmt: skip
 @click.option(
@@ -244,15 +252,11 @@ def export(
 
         check_onnx()
     with common.connect() as client, ProgressBar(not common.as_json, "Writing tensors") as bar:
-
-        def show(done: int, total: int) -> None:
-            bar.update(completed=done, total=total)
-
         network = client.network(name)
         if step and network.info.charter:
             network, step = client.network(f"{name}@{step}"), None
         written = network.export(
-            output, step, sign=key_file or "", merge=merge, weights=weights or "", progress=show
+            output, step, sign=key_file or "", merge=merge, weights=weights or "", progress=bar.show
         )
     digest, signed = written.model_digest, signed_digest(network.info)
     signature = "" if key_file is None else f" Signed: {signature_path(output)}."

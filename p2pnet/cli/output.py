@@ -7,6 +7,7 @@ import logging
 import math
 import re
 import sys
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
@@ -61,6 +62,11 @@ def finite(value: Any) -> Any:
     if isinstance(value, list):
         return [finite(inner) for inner in value]
     return value
+
+
+def date_text(at_ms: int, pattern: str = "%Y-%m-%d %H:%M") -> str:
+    """Formats a time in this machine's time zone."""
+    return time.strftime(pattern, time.localtime(at_ms / 1000))
 
 
 def show_key(path: Path, whose: str, as_json: bool) -> None:
@@ -157,6 +163,10 @@ class ProgressBar:
             self._start()
             self._bar.update(self._task, visible=True, **changes)
 
+    def show(self, done: int, total: int) -> None:
+        """Shows how much is done; a `progress` callback for the client's methods."""
+        self.update(completed=done, total=total)
+
     def show_mib(self, done_bytes: int, total_bytes: int) -> None:
         """Shows a transfer's progress, in MiB."""
-        self.update(completed=done_bytes >> 20, total=max(1, total_bytes >> 20))
+        self.show(done_bytes >> 20, max(1, total_bytes >> 20))

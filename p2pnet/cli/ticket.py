@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +21,7 @@ from p2pnet.cli.options import (
     data_dir_option,
     json_option,
 )
-from p2pnet.cli.output import print_result
+from p2pnet.cli.output import date_text, print_result
 from p2pnet.errors import MalformedError, UsageError
 
 if TYPE_CHECKING:
@@ -119,5 +118,5 @@ def _row(found: Ticket) -> dict[str, Any]:
 
 
 def _line(row: dict[str, Any]) -> str:
-    until = time.strftime("%Y-%m-%d %H:%M", time.localtime(row["until_ms"] / 1000))
+    until = date_text(row["until_ms"])
     return f"{row['peer_id']} may {' and '.join(row['uses'])} {row['network_id']} until {until}."

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from p2pnet.base.text import counted
 from p2pnet.base.units import format_size
+from p2pnet.cli.output import date_text
 
 _ROLES = {"trusted": "trusted node", "governors": "governor"}
 
@@ -123,7 +123,3 @@ def score_text(score: Mapping[str, Any], digits: int = 4) -> str:
 def decision_text(row: dict[str, Any]) -> str:
     why = f": {row['why']}" if row["why"] else ""
     return f"{row['decision'][:8]} of {date_text(row['proposed_at_ms'])}{why}"
-
-
-def date_text(at_ms: int) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(at_ms / 1000))

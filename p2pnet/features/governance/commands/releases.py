@@ -12,8 +12,9 @@ from p2pnet.base.keys import short
 from p2pnet.base.text import listed, printable
 from p2pnet.cli.fingerprints import is_interactive
 from p2pnet.cli.options import CommonOptions, client_options
+from p2pnet.cli.output import date_text
 from p2pnet.features.governance.commands.charter import charter_option
-from p2pnet.features.governance.commands.charter_text import date_text, score_text
+from p2pnet.features.governance.commands.charter_text import score_text
 
 T = TypeVar("T")
 

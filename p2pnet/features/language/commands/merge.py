@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from p2pnet.cli.options import CommonOptions, Integer, client_options
+from p2pnet.cli.options import WEIGHTS, CommonOptions, Integer, client_options
 from p2pnet.cli.output import ProgressBar
 
 
@@ -16,7 +16,7 @@ from p2pnet.cli.output import ProgressBar
     help="Use an earlier commit that was kept (`train --keep`), or a charter's earlier release.",
 )  # fmt: skip
 @click.option(
-    "--weights", type=click.Choice(["float32", "bfloat16", "int8", "int4"]),
+    "--weights", type=WEIGHTS,
     show_default="as in NETWORK, but int8 for an adapter of int4",
     help="The format of the new weights.",
 )  # fmt: skip
@@ -32,14 +32,10 @@ def merge(
     JSON: {"network_id", "name", "weights"}.
     """
     with common.connect() as client, ProgressBar(not common.as_json, "Merging layers") as bar:
-
-        def show(done: int, total: int) -> None:
-            bar.update(completed=done, total=total)
-
         trained = client.network(network)
         if step and trained.info.charter:
             trained, step = client.network(f"{network}@{step}"), None
-        merged = trained.merge(name, step, weights=weights or "", progress=show)
+        merged = trained.merge(name, step, weights=weights or "", progress=bar.show)
         weights = merged.graph.weights
     id = merged.info.network_id
     common.print(

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Any
 
 import click
 
 from p2pnet.cli.options import PEER, CommandGroup, CommonOptions, client_options
+from p2pnet.cli.output import date_text
 
 
 @click.group(cls=CommandGroup)
@@ -37,8 +37,7 @@ def list_(name: str | None, common: CommonOptions) -> None:
 def _penalty(row: dict[str, Any]) -> str:
     if "until_ms" not in row:
         return f"wrong result at step {row['step']}, quarantined until step {row['until_step']}"
-    until = datetime.fromtimestamp(row["until_ms"] / 1000).astimezone()
-    return f"false update, quarantined with its subnet until {until:%Y-%m-%d %H:%M}"
+    return f"false update, quarantined with its subnet until {date_text(row['until_ms'])}"
 
 
 @quarantine.command()
