@@ -8,7 +8,7 @@ import click
 
 from p2pnet.base import source_code
 from p2pnet.cli.options import data_dir_option, json_option
-from p2pnet.cli.output import print_json
+from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import stop_event
 
 
@@ -38,11 +38,8 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
 
     def show(url: str) -> None:
         controls = with_token(url, data_dir)
-        if as_json:
-            urls = {"dashboard": url, "metrics": f"{url}/metrics", "controls": controls}
-            print_json({"event": "ready", **urls})
-        else:
-            click.echo(f"Watch the swarm at {controls}")
+        urls = {"dashboard": url, "metrics": f"{url}/metrics", "controls": controls}
+        print_result({"event": "ready", **urls}, as_json, f"Watch the swarm at {controls}")
         if not no_browser:
             click.launch(controls)
 

@@ -6,7 +6,6 @@ import click
 
 from p2pnet.base import source_code
 from p2pnet.cli.options import CommonOptions, allow_origin_option, client_options
-from p2pnet.cli.output import print_json
 from p2pnet.cli.terminal import stop_event
 
 
@@ -45,11 +44,8 @@ def api(address: str, token: str, origins: tuple[str, ...], common: CommonOption
         async with client:
             with listen(address, token) as listener:
                 url = url_of(listener)
-                if common.as_json:
-                    print_json({"event": "ready", "url": url, "base_url": f"{url}/v1"})
-                else:
-                    click.echo(f"Chat at {url}, or give programs the base URL {url}/v1")
-                    click.echo("Ctrl-C ends it.")
+                text = f"Chat at {url}, or give programs the base URL {url}/v1\nCtrl-C ends it."
+                common.print({"event": "ready", "url": url, "base_url": f"{url}/v1"}, text)
                 await serve(client, listener, access, stop)
 
     asyncio.run(run())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from typing import Any
 
 import click
 
@@ -39,15 +40,7 @@ from p2pnet.cli.output import print_generated, print_json
 @traced
 @release_option
 @client_options
-def generate(
-    name: str,
-    prompt: str,
-    tokens: int,
-    temperature: float,
-    top_k: int,
-    seed: int,
-    common: CommonOptions,
-) -> None:
+def generate(name: str, prompt: str, tokens: int, common: CommonOptions, **sampling: Any) -> None:
     """Continue a text with a language model.
 
     The model is either imported, or a byte-level model whose tokens are UTF-8 bytes, with an input
@@ -60,9 +53,7 @@ def generate(
         started = time.monotonic()
         pieces: list[str] = []
         try:
-            for piece in network.generate(
-                prompt, tokens=tokens, temperature=temperature, top_k=top_k, seed=seed
-            ):
+            for piece in network.generate(prompt, tokens=tokens, **sampling):
                 if not common.as_json:
                     print_generated(piece if pieces else prompt + piece)
                 pieces.append(piece)

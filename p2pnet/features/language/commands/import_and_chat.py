@@ -134,9 +134,6 @@ def import_model(
     train: tuple[str, ...],
     from_scratch: bool,
     tokenizer: str,
-    max_length: int | None,
-    rounds: int | str | None,
-    training_version: int | None,
     check: str | None,
     optimizer: str | None,
     lr: float | None,
@@ -147,6 +144,7 @@ def import_model(
     progress: bool,
     orchestrator: str,
     common: CommonOptions,
+    **training: Any,  # for a model and an adapter alike
 ) -> None:
     """Import a language model as a network, for `chat` and `api`.
 
@@ -193,12 +191,10 @@ def import_model(
                 path=path,
                 name=name,
                 lr=FINE_TUNING_LR if lr is None else lr,
-                rounds=rounds,
-                max_length=max_length,
                 check=check or "",
                 chat_template=template,
                 optimizer=optimizer or "",
-                training_version=training_version,
+                **training,
             )
         else:
             network = client.import_model(
@@ -214,35 +210,30 @@ def import_model(
                 stored=_progress_events("stored") if events else bar.show_mib,
                 from_scratch=from_scratch,
                 tokenizer=tokenizer,
-                max_length=max_length,
-                rounds=rounds,
                 seed=seed,
                 check=check or "",
-                training_version=training_version,
+                **training,
             )
         graph = network.graph
         text = network.tokenizer()
     info = network.info
     size = sum(math.prod(shape) for node in graph.nodes for shape in node.param_shapes.values())
-    if common.as_json:
-        print_json(
-            {
-                "network_id": info.network_id,
-                "name": info.name,
-                "vnodes": list(info.vnodes),
-                "parameters": size,
-                "context": graph.context_tokens,
-                "orchestrator": info.orchestrator,
-            }
-        )
-    else:
-        use = f"chat {name}" if text.converses else f"generate {name} --prompt TEXT"
-        use = use if text.writes else "api"
-        use = f"train {name} --data text:FILE" if train or from_scratch else use
-        click.echo(
-            f"{name} ({info.network_id}) is placed: {size / 1e6:,.0f} million parameters in "
-            f"{len(info.vnodes)} VNodes. Try `p2pnet {use}`."
-        )
+    row = {
+        "network_id": info.network_id,
+        "name": info.name,
+        "vnodes": list(info.vnodes),
+        "parameters": size,
+        "context": graph.context_tokens,
+        "orchestrator": info.orchestrator,
+    }
+    use = f"chat {name}" if text.converses else f"generate {name} --prompt TEXT"
+    use = use if text.writes else "api"
+    use = f"train {name} --data text:FILE" if train or from_scratch else use
+    common.print(
+        row,
+        f"{name} ({info.network_id}) is placed: {size / 1e6:,.0f} million parameters in "
+        f"{len(info.vnodes)} VNodes. Try `p2pnet {use}`.",
+    )
 
 
 def _progress_events(event: str) -> Callable[[int, int], None]:
