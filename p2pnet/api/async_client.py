@@ -104,7 +104,7 @@ class AsyncClient(Governance, ModelImporter):
         self._sources = (
             (str(bootstrap),) if isinstance(bootstrap, (str, Path)) else tuple(bootstrap)
         )
-        self._data_dir = Path(data_dir) if data_dir is not None else default_data_dir()
+        self._data_dir = Path(default_data_dir() if data_dir is None else data_dir).expanduser()
         self._kad_protocol = kad_protocol
         self._stack = ExitStack()
         self._session: Session | None = None

@@ -235,6 +235,7 @@ def data_dir_option(command: F) -> F:
         # An unreadable directory gets a better error later, which names its owner.
         type=AnyPath(file_okay=False, readable=False, path_type=Path),
         default=default_data_dir,
+        callback=lambda _, __, path: path and path.expanduser(),
         show_default="$P2PNET_DATA_DIR or ~/.p2pnet",
         help="The node's directory.",
     )(command)

@@ -9,8 +9,15 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from p2pnet import AsyncClient
 from p2pnet.cli import cli
-from p2pnet.cli.options import FiniteFloat, Integer, apply_table_options, table_options
+from p2pnet.cli.options import (
+    FiniteFloat,
+    Integer,
+    apply_table_options,
+    data_dir_option,
+    table_options,
+)
 from p2pnet.errors import UsageError
 
 
@@ -36,6 +43,20 @@ def refusal(*arguments: str) -> str:
     result = CliRunner().invoke(cli, arguments)
     assert result.exit_code == 2, result.output
     return result.output.splitlines()[-1]
+
+
+def test_data_dir_may_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(variable, str(tmp_path))
+
+    @click.command()
+    @data_dir_option
+    def show(data_dir: Path) -> None:
+        click.echo(data_dir)
+
+    shown = CliRunner().invoke(show, ["--data-dir=~/node"])
+    assert shown.stdout.strip() == str(tmp_path / "node")
+    assert AsyncClient(data_dir="~/node").runs == tmp_path / "node" / "runs"
 
 
 def test_all_numeric_options_use_our_types() -> None:

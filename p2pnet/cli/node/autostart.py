@@ -74,7 +74,7 @@ def service_file(kind: str, data_dir: Path, config: Path | None) -> None:
     It is for systemd, launchd, or Windows's Task Scheduler. Instructions for installing it go to
     standard error. Put the node's flags in its configuration file; see `p2pnet config show`.
     """
-    flags = ["--data-dir", str(data_dir.expanduser().absolute())]
+    flags = ["--data-dir", str(data_dir.absolute())]
     if config is not None:
         flags += ["--config", str(config.expanduser().absolute())]
     join.make_context("p2pnet join", list(flags))  # reports an invalid configuration now

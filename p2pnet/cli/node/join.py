@@ -270,10 +270,10 @@ def join(
     With a community's LINK, it works only for that. Without it or bootstrap peers, it joins a swarm
     on the local network or starts one. A later plain `p2pnet join` runs it as before.
     """
-    if saved_flags.has_left(data_dir.expanduser()):
+    if saved_flags.has_left(data_dir):
         from p2pnet.cli.node.membership import finish_leaving
 
-        how_to_return = finish_leaving(data_dir.expanduser().absolute())
+        how_to_return = finish_leaving(data_dir.absolute())
         if not chooses_community(click.get_current_context()):
             # Not a failure, which systemd and launchd would answer with endless restarts.
             print_result({"event": "left"}, as_json, how_to_return)

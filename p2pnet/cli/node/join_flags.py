@@ -49,7 +49,7 @@ class JoinFlags:
         data_dir: Path,
     ) -> None:
         self._settings = {setting.key: setting for setting in settings}
-        self._data_dir = data_dir.expanduser()
+        self._data_dir = data_dir
         self._last_run = last_run
         self.link = link
         self._has_left = saved_flags.has_left(self._data_dir)
