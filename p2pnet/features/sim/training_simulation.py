@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pnet.base import keys
+from p2pnet.features.sim.job import Job
 from p2pnet.features.sim.scenario import Report, Simulation
 from p2pnet.features.sim.swarm_builder import Peer
+from p2pnet.features.sim.training_swarm import TrainingSwarm
+from p2pnet.orchestrator.controller_events import EmitEvent
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.testing.environment.world import Machine, World
 from p2pnet.v1 import common_pb2
-
-if TYPE_CHECKING:
-    from p2pnet.features.sim.job import Job
-    from p2pnet.orchestrator.controller_events import EmitEvent
-    from p2pnet.orchestrator.controller_state import ControllerState
 
 _JOB_POLL_S = 0.2
 _LOGGED_FIELDS = ("epoch", "slot", "step", "reason", "vnode", "host")
@@ -42,9 +41,6 @@ class TrainingSimulation(Simulation):
         options: Mapping[str, float],
         **settings: Any,
     ) -> None:
-        # Imported here because the shells load gRPC, which other scenarios do not need.
-        from p2pnet.features.sim.training_swarm import TrainingSwarm
-
         shared = {key: options[key] for key in ("gossip", "compute_s", "homes") if key in options}
         self.swarm = TrainingSwarm(world, nodes, **(shared | settings))
         self.options = options

@@ -8,15 +8,12 @@ baseline duration.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
+from p2pnet.features.sim.job import Job
 from p2pnet.features.sim.scenario import Report, Scenario, share
 from p2pnet.features.sim.training_simulation import TrainingSimulation
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import Machine, World
-
-if TYPE_CHECKING:
-    from p2pnet.features.sim.job import Job
 
 _BASELINE_LIMIT_S = 600.0
 _LATER = 3.0  # wait this many baseline durations for the last jobs

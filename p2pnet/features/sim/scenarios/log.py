@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import P2PNetError, RemoteError
@@ -20,10 +19,9 @@ from p2pnet.log.new_entries import new_claim, new_commit
 from p2pnet.records.manifest import network_id_of
 from p2pnet.testing.checker import Acknowledged, Decided, Recording, check
 from p2pnet.testing.environment.world import Machine
+from p2pnet.testing.nodes.pnode import LogNode
+from p2pnet.testing.nodes.rpc import clocks_of
 from p2pnet.v1 import common_pb2, log_pb2
-
-if TYPE_CHECKING:
-    from p2pnet.testing.nodes.pnode import LogNode
 
 _LOG_REPLICAS = 3
 _WRITE_EVERY_S = 0.3  # mean time between a writer's attempts
@@ -110,8 +108,6 @@ class _Storm:
 
     def _begin(self) -> None:
         """Starts the log replicas, and a writer on some of them."""
-        from p2pnet.testing.nodes.pnode import LogNode
-
         for machine in self.machines:
             node = LogNode(machine, self.learned)
             self.nodes.append(node)
@@ -164,9 +160,6 @@ class _Storm:
 
 
 def _run(report: Report, options: Mapping[str, float]) -> None:
-    # Imported here because the shells load gRPC, which other scenarios do not need.
-    from p2pnet.testing.nodes.rpc import clocks_of
-
     storm = _Storm(report.nodes, report.seed, options)
     with report.catching(storm.world), clocks_of(storm.world):
         storm.play()

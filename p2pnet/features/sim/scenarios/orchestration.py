@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from operator import itemgetter
 
+from p2pnet.features.sim.byzantine_orchestrator import ByzantineOrchestrator
 from p2pnet.features.sim.faults import Faults, random_clock, random_world
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.training_simulation import TrainingSimulation
@@ -51,8 +52,6 @@ class _Storm(TrainingSimulation):
 
     def play(self, report: Report) -> None:
         """Injects faults, then stops them and waits for the job to finish."""
-        from p2pnet.features.sim.byzantine_orchestrator import ByzantineOrchestrator
-
         self._submit()
         byzantine = None
         if self.rng.random() < self.options["villains"]:

@@ -7,16 +7,13 @@ unreliable delivery.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.training_simulation import TrainingSimulation
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.machine import Clock
 from p2pnet.testing.environment.world import World
-
-if TYPE_CHECKING:
-    from p2pnet.testing.nodes.pnode import SimulatedPNode
+from p2pnet.testing.nodes.pnode import SimulatedPNode
 
 _BEGIN_S = 3.0
 _STALLS_LIMIT_S = 400.0

@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 
 from p2pnet.errors import UsageError
+from p2pnet.features.sim.community.odds import Rounds
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.graph.draft import ALL, SOME
 from p2pnet.testing.environment.world import World
@@ -15,9 +16,6 @@ _VERIFIERS = (1, 3)
 
 
 def _run(report: Report, options: Mapping[str, float]) -> None:
-    # Imported here because it loads gRPC, which other scenarios do not need.
-    from p2pnet.features.sim.community.odds import Rounds
-
     if min(options.values()) < 10:
         raise UsageError("false and rounds are counts, from 10 on")
     world = World(report.seed)
