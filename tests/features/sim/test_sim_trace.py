@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pnet.features.sim import scenarios
 from p2pnet.features.sim.scenarios import SCENARIOS
 
 # The R26 tests do the same for the scenarios swarm and orchestration.
@@ -41,7 +42,7 @@ def test_the_trace_depends_on_the_seed_and_not_on_what_ran_before() -> None:
 
 
 def test_every_scenario_is_listed_under_its_own_name() -> None:
-    here = Path(sys.modules[SCENARIOS["swarm"].run.__module__].__file__ or "").parent
+    here = Path(scenarios.__file__).parent
     names = {path.stem.replace("_", "-") for path in here.glob("[a-z]*.py")}
     assert {name: scenario.name for name, scenario in SCENARIOS.items()} == {
         name: name for name in names

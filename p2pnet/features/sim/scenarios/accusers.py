@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.features.sim.byzantine_nodes import FalseAccuser
-from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.scenario import Report, Scenario, Simulation
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm, share_roster
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import position
@@ -30,7 +30,7 @@ _AHEAD = 1000  # added to the incarnation in forged member records
 _KEYS_TRIED_MAX = 1_000_000
 
 
-class _Collusion:
+class _Collusion(Simulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
         self.world = World(seed, Links(loss=options["loss"]))
@@ -133,32 +133,29 @@ class _Collusion:
             if member is not None
         )
 
-
-def run(report: Report, options: Mapping[str, float]) -> None:
-    collusion = _Collusion(report.nodes, report.seed, options)
-    world = collusion.world
-    world.run_for(_BEFORE_ATTACK_S)
-    before = sum(peer.machine.sent_bytes for peer in collusion.honest)
-    collusion.begin()
-    world.run_for(options["lasts_s"])
-    spent = sum(peer.machine.sent_bytes for peer in collusion.honest) - before
-    subjects = {subject: None for subject, _ in collusion.evicted}
-    report.trace = world.trace
-    report.figures = {
-        "colluders": len(collusion.colluders),
-        "groups": int(options["groups"]),
-        "accusations made": collusion.accusations,
-        "live members evicted": len(subjects),
-        "by how many": len(collusion.evicted),
-        "unsigned incarnations held": collusion.unsigned(),
-        "dead held alive": collusion.resurrected(),
-        "refutations": sum(_refuted(peer) for peer in collusion.victims),
-        "bytes/s a node": spent / options["lasts_s"] / report.nodes,
-        "events": world.events,
-    }
-    report.expect(not subjects, f"{len(subjects)} live members were evicted")
-    report.expect(collusion.unsigned() == 0, "a member accepted an incarnation that nobody signed")
-    report.expect(collusion.resurrected() == 0, "a dead member is considered alive")
+    def play(self, report: Report) -> None:
+        world, options = self.world, self.options
+        world.run_for(_BEFORE_ATTACK_S)
+        before = sum(peer.machine.sent_bytes for peer in self.honest)
+        self.begin()
+        world.run_for(options["lasts_s"])
+        spent = sum(peer.machine.sent_bytes for peer in self.honest) - before
+        subjects = {subject: None for subject, _ in self.evicted}
+        report.figures = {
+            "colluders": len(self.colluders),
+            "groups": int(options["groups"]),
+            "accusations made": self.accusations,
+            "live members evicted": len(subjects),
+            "by how many": len(self.evicted),
+            "unsigned incarnations held": self.unsigned(),
+            "dead held alive": self.resurrected(),
+            "refutations": sum(_refuted(peer) for peer in self.victims),
+            "bytes/s a node": spent / options["lasts_s"] / report.nodes,
+            "events": world.events,
+        }
+        report.expect(not subjects, f"{len(subjects)} live members were evicted")
+        report.expect(self.unsigned() == 0, "a member accepted an incarnation that nobody signed")
+        report.expect(self.resurrected() == 0, "a dead member is considered alive")
 
 
 def _refuted(peer: Peer) -> int:
@@ -168,7 +165,7 @@ def _refuted(peer: Peer) -> int:
 SCENARIO = Scenario(
     name="accusers",
     summary="membership: false accusations and forged records must not evict live members",
-    run=run,
+    run=_Collusion.run,
     nodes=100,
     nodes_min=20,
     options={

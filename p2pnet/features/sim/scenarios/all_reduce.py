@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
-from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.scenario import Report, Scenario, Simulation
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
@@ -77,11 +77,11 @@ class _Link:
         return self._busy_until
 
 
-class _Step:
+class _Step(Simulation):
     """One training step of a network with a replica on each machine."""
 
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        self.world = World(seed)
+        self.world, self.options = World(seed), options
         machines = [self.world.machine() for _ in range(nodes)]
         hosts = tuple(machine.peer_id for machine in machines)
         config = {"in_features": _WIDTH, "out_features": _WIDTH}
@@ -123,32 +123,30 @@ class _Step:
         if self.cores[host].gathered():
             self.done_s[host] = self.world.now
 
-
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    nodes = report.nodes
-    step = _Step(nodes, report.seed, options)
-    step.world.run(lambda: len(step.done_s) == nodes, _STEP_LIMIT_S)
-    took_s = max(step.done_s.values(), default=0.0)
-    transfer_s = 2 * options["mbytes"] * 8 / options["mbit_s"] * (nodes - 1) / nodes
-    calculated_s = options["compute_s"] / nodes + transfer_s
-    report.trace = step.world.trace
-    report.figures = {
-        "step s": took_s,
-        "calculated s": calculated_s,
-        "times as fast as one machine": options["compute_s"] / took_s if took_s else 0.0,
-    }
-    total = np.float32(nodes * (nodes + 1) // 2)
-    right = [host for host in step.done_s if (step.cores[host].totals(1)[_VNODE] == total).all()]
-    report.expect(len(right) == nodes, f"{len(right)} of {nodes} replicas have the right gradients")
-    report.expect(
-        took_s <= _OVERHEAD * calculated_s, f"a step takes {took_s:.3g} s, not {calculated_s:.3g}"
-    )
+    def play(self, report: Report) -> None:
+        nodes, options = report.nodes, self.options
+        self.world.run(lambda: len(self.done_s) == nodes, _STEP_LIMIT_S)
+        took_s = max(self.done_s.values(), default=0.0)
+        transfer_s = 2 * options["mbytes"] * 8 / options["mbit_s"] * (nodes - 1) / nodes
+        calculated_s = options["compute_s"] / nodes + transfer_s
+        report.figures = {
+            "step s": took_s,
+            "calculated s": calculated_s,
+            "times as fast as one machine": options["compute_s"] / took_s if took_s else 0.0,
+        }
+        total = np.float32(nodes * (nodes + 1) // 2)
+        right = sum((self.cores[host].totals(1)[_VNODE] == total).all() for host in self.done_s)
+        report.expect(right == nodes, f"{right} of {nodes} replicas have the right gradients")
+        report.expect(
+            took_s <= _OVERHEAD * calculated_s,
+            f"a step takes {took_s:.3g} s, not {calculated_s:.3g}",
+        )
 
 
 SCENARIO = Scenario(
     "all-reduce",
     "all-reduce over slow links: how long does a step take?",
-    _run,
+    _Step.run,
     alias="exchange",
     nodes=100,
     nodes_max=200,

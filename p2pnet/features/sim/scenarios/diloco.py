@@ -28,7 +28,7 @@ from p2pnet.features.diloco.rounds import (
     Verified,
 )
 from p2pnet.features.diloco.verified_rounds import Finding, RoundVerification, SignedUpdate, Task
-from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
+from p2pnet.features.sim.scenario import Report, Scenario, Simulation, quantile, share
 from p2pnet.features.verification.arbiter import Arbiter
 from p2pnet.features.verification.reputation import Reputation
 from p2pnet.graph.draft import SOME
@@ -59,7 +59,7 @@ class _Worker:
     repeats: Task | None = None  # the update that it is recomputing
 
 
-class _Swarm:
+class _Swarm(Simulation):
     """The workers and their current round."""
 
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
@@ -263,38 +263,35 @@ class _Swarm:
             self._handle(number, Tick())
             self._wake()
 
-
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    swarm = _Swarm(report.nodes, report.seed, options)
-    swarm.world.run_for(options["lasts_s"])
-    report.trace = swarm.world.trace
-    counted = share(int(swarm.counted), int(swarm.computed))
-    median_s = quantile(swarm.lasted_s, 0.5)
-    report.figures = {
-        "rounds": len(swarm.lasted_s),
-        "computed that counts": counted,
-        "a round s": median_s,
-        "of equal homes s": swarm.usual_s,
-    }
-    least = _LEAST * (1 - options["liars"])
-    report.expect(counted >= least, f"only {counted:.0%} of the computed samples count")
-    longest_s = _LONGEST * swarm.usual_s
-    if swarm.checks is not None:
-        false = share(sum(swarm.false.values()), int(swarm.updates))
-        again = share(int(swarm.repeated), int(swarm.computed))
-        report.figures |= {"false updates that count": false, "repeated": again}
-        honest = [name for name in swarm.quarantined if not swarm.workers[name].lies]
-        report.expect(not honest, f"{len(honest)} honest workers are quarantined")
-        report.expect(false <= _FALSE_MAX, f"{false:.1%} of the committed updates are wrong")
-        report.expect(again <= _REPEATED_MAX, f"{again:.0%} of the work is repeated")
-    is_short = not math.isnan(median_s) and median_s <= longest_s
-    report.expect(is_short, f"a round takes {median_s:.0f} s, over {longest_s:.0f} s")
+    def play(self, report: Report) -> None:
+        self.world.run_for(self.options["lasts_s"])
+        counted = share(int(self.counted), int(self.computed))
+        median_s = quantile(self.lasted_s, 0.5)
+        report.figures = {
+            "rounds": len(self.lasted_s),
+            "computed that counts": counted,
+            "a round s": median_s,
+            "of equal homes s": self.usual_s,
+        }
+        least = _LEAST * (1 - self.options["liars"])
+        report.expect(counted >= least, f"only {counted:.0%} of the computed samples count")
+        longest_s = _LONGEST * self.usual_s
+        if self.checks is not None:
+            false = share(sum(self.false.values()), int(self.updates))
+            again = share(int(self.repeated), int(self.computed))
+            report.figures |= {"false updates that count": false, "repeated": again}
+            honest = [name for name in self.quarantined if not self.workers[name].lies]
+            report.expect(not honest, f"{len(honest)} honest workers are quarantined")
+            report.expect(false <= _FALSE_MAX, f"{false:.1%} of the committed updates are wrong")
+            report.expect(again <= _REPEATED_MAX, f"{again:.0%} of the work is repeated")
+        is_short = not math.isnan(median_s) and median_s <= longest_s
+        report.expect(is_short, f"a round takes {median_s:.0f} s, over {longest_s:.0f} s")
 
 
 SCENARIO = Scenario(
     "diloco",
     "DiLoCo rounds under churn: how much of the work is committed?",
-    _run,
+    _Swarm.run,
     alias="apart",
     nodes=100,
     nodes_max=1000,

@@ -13,7 +13,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.features.sim.faults import Faults, random_clock, random_world
 from p2pnet.features.sim.sample_networks import manifest_of
-from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.scenario import Report, Scenario, Simulation
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim, new_commit
 from p2pnet.records.manifest import network_id_of
@@ -85,7 +85,7 @@ class _Writer:
         return new_commit(history, key, step, {"only": ref}, log_replicas=replicas)
 
 
-class _Storm:
+class _Storm(Simulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
         self.world, self.rng = world, _ = random_world(seed, "storm")
@@ -141,7 +141,7 @@ class _Storm:
         newest = max((w.history for w in self.writers), key=lambda h: h.next_slot)
         return [self.world.by_id[replica] for replica in newest.log_replicas or self.log_replicas]
 
-    def play(self) -> None:
+    def _storm(self) -> None:
         """Injects faults, then stops them and checks that the log makes progress again."""
         self._begin()
         end = self.world.now + self.options["storm_s"]
@@ -158,31 +158,28 @@ class _Storm:
         if self.acknowledged < before + 2:
             raise RemoteError(f"the log makes no progress {_CALM_S:g} s after the last fault")
 
-
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    storm = _Storm(report.nodes, report.seed, options)
-    with report.catching(storm.world), clocks_of(storm.world):
-        storm.play()
-        storm.world.power_off()
-    report.failures += [error for node in storm.nodes for error in node.errors]
-    report.failures += [str(violation) for violation in check(storm.recording)]
-    report.trace = storm.world.trace
-    report.figures = {
-        "virtual seconds": storm.world.now,
-        "events": storm.world.events,
-        "faults": len(storm.faults.log),
-        "entries tried": storm.tried,
-        "entries acknowledged": storm.acknowledged,
-        "slots": max(writer.history.next_slot - 1 for writer in storm.writers),
-    }
-    if options["log"]:
-        report.figures |= {f"{at:9.3f} s": what for at, what in storm.faults.log}
+    def play(self, report: Report) -> None:
+        with report.catching(self.world), clocks_of(self.world):
+            self._storm()
+            self.world.power_off()
+        report.failures += [error for node in self.nodes for error in node.errors]
+        report.failures += [str(violation) for violation in check(self.recording)]
+        report.figures = {
+            "virtual seconds": self.world.now,
+            "events": self.world.events,
+            "faults": len(self.faults.log),
+            "entries tried": self.tried,
+            "entries acknowledged": self.acknowledged,
+            "slots": max(writer.history.next_slot - 1 for writer in self.writers),
+        }
+        if self.options["log"]:
+            report.figures |= {f"{at:9.3f} s": what for at, what in self.faults.log}
 
 
 SCENARIO = Scenario(
     "log",
     "Paxos log: competing writers and failing replicas must yield one history",
-    _run,
+    _Storm.run,
     nodes=6,
     nodes_min=4,
     nodes_max=64,

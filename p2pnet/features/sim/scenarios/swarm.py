@@ -23,7 +23,7 @@ from p2pnet.features.sim.safety import (
     nearest,
     network_record,
 )
-from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.scenario import Report, Scenario, Simulation
 from p2pnet.features.sim.swarm_builder import Peer, add_peer
 from p2pnet.gossip.gossip_events import State
 from p2pnet.records.keyspace import name_key
@@ -44,7 +44,7 @@ _ROUND_S = 0.5  # interval between recovery checks
 _SPREADING_S = 3.0  # a record this recent may still be propagating
 
 
-class _Swarm:
+class _Swarm(Simulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
         self.world, self.rng = world, rng = random_world(seed, "swarm")
@@ -240,33 +240,30 @@ class _Swarm:
                     return f"{requester.machine} does not find the newest record of {peer.machine}"
         return ""
 
-
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    swarm = _Swarm(report.nodes, report.seed, options)
-    took_s: dict[str, float] = {}
-    with report.catching(swarm.world):
-        swarm.storm()
-        swarm.calm()
-        took_s = swarm.recovery()
-    report.trace = swarm.world.trace
-    report.figures = {
-        "machines": len(swarm.peers),
-        "virtual seconds": swarm.world.now,
-        "events": swarm.world.events,
-        "faults": len(swarm.faults.log),
-        "operations": swarm.operations,
-        "reads judged": swarm.records.reads,
-        "reads bound by a quorum": swarm.records.binding,
-        **{f"{name} well after s": seconds for name, seconds in took_s.items()},
-    }
-    if options["log"]:
-        report.figures |= {f"{at:9.3f} s": what for at, what in swarm.faults.log}
+    def play(self, report: Report) -> None:
+        took_s: dict[str, float] = {}
+        with report.catching(self.world):
+            self.storm()
+            self.calm()
+            took_s = self.recovery()
+        report.figures = {
+            "machines": len(self.peers),
+            "virtual seconds": self.world.now,
+            "events": self.world.events,
+            "faults": len(self.faults.log),
+            "operations": self.operations,
+            "reads judged": self.records.reads,
+            "reads bound by a quorum": self.records.binding,
+            **{f"{name} well after s": seconds for name, seconds in took_s.items()},
+        }
+        if self.options["log"]:
+            report.figures |= {f"{at:9.3f} s": what for at, what in self.faults.log}
 
 
 SCENARIO = Scenario(
     "swarm",
     "membership and DHT under all kinds of random faults: safety and recovery",
-    _run,
+    _Swarm.run,
     nodes=12,
     nodes_min=_NODES_MIN,
     nodes_max=64,
