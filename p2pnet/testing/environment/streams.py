@@ -28,6 +28,7 @@ class End:
     """One end of a stream. Its callbacks run in the process that owns it.
 
     Attributes:
+        on_message: handles incoming messages. It is set before the other end may send.
         size_of: the bytes that a message from this end takes on a limited link.
         drained: called when `is_congested` may have ended.
     """
@@ -36,8 +37,7 @@ class End:
         self.machine = machine
         self.boots = machine.boots
         self.open = True
-        self._on_message: OnMessage | None = None
-        self._early: list[Any] = []  # arrived before a handler was set
+        self.on_message: OnMessage | None = None
         self.ended: OnEnd = lambda reason: None
         self.other_end: End = self
         self._waiting: deque[Any] = deque()  # the first is in flight
@@ -55,18 +55,6 @@ class End:
     def is_congested(self) -> bool:
         """Whether a writer must wait. One message fits into the socket's buffer."""
         return self.open and self._is_crossing and len(self._waiting) > 1
-
-    @property
-    def on_message(self) -> OnMessage | None:
-        """The handler of incoming messages, which are buffered until it is set."""
-        return self._on_message
-
-    @on_message.setter
-    def on_message(self, on_message: OnMessage) -> None:
-        self._on_message = on_message
-        early, self._early = self._early, []
-        for message in early:
-            on_message(message)
 
     def send(self, message: Any) -> None:
         """Sends a message, in order."""
@@ -166,12 +154,8 @@ class End:
             self._relay = self.other_end._relay = (connection.relay, connection.relay_boots)
 
     def _arrive(self, message: Any) -> None:
-        if not self.open or message is _PING:
-            return
-        if self._on_message is None:
-            self._early.append(message)
-        else:
-            self._on_message(message)
+        if self.open and message is not _PING and self.on_message is not None:
+            self.on_message(message)
 
     def _ping(self) -> None:
         if self.open:
