@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from p2pnet.base.keys import peer_id_from_bytes, sha256
 from p2pnet.dht.wire import RECORD_PROTOCOL, SENT_PEERS_MAX, Kind, Message
 from p2pnet.dht.wire import serialise as serialise_kad
 from p2pnet.gossip.messages import Kinds, write_message
@@ -25,6 +26,8 @@ from p2pnet.testing.nodes.dht_node import DhtNode
 from p2pnet.testing.nodes.gossip_node import GOSSIP_PROTOCOL as GOSSIP_PROTOCOL
 from p2pnet.testing.nodes.gossip_node import GossipNode
 from p2pnet.v1 import gossip_pb2, records_pb2
+
+_GRIND_MAX = 4_000_000
 
 
 class ByzantineProgram(Program):
@@ -109,6 +112,15 @@ class FalseAccuser(ByzantineProgram):
 def random_raw_id(rng: random.Random) -> bytes:
     """The bytes of a peer id without a private key: an Ed25519 multihash (libp2p's spec)."""
     return bytes.fromhex("002408011220") + rng.randbytes(32)
+
+
+def id_near(rng: random.Random, target: int, limit: int) -> str:
+    """Grinds a peer id whose distance to the position `target` is below `limit`."""
+    for _ in range(_GRIND_MAX):
+        raw = random_raw_id(rng)
+        if int.from_bytes(sha256(raw), "big") ^ target < limit:
+            break
+    return peer_id_from_bytes(raw)
 
 
 def nearest_of(peers: Sequence[PeerInfo]) -> Callable[[bytes], Sequence[PeerInfo]]:

@@ -213,9 +213,8 @@ class TrainingSwarm:
 
     def newest(self, job: Job) -> History | None:
         """The longest copy of the job's log on any log replica."""
-        kept = [log for node in self.nodes for log in node.log_replica.histories()]
-        logs = [log for log in kept if log.network_id == job.network_id]
-        return max(logs, key=lambda log: log.next_slot, default=None)
+        logs = (node.log_replica.history(job.network_id) for node in self.nodes)
+        return max(filter(None, logs), key=lambda log: log.next_slot, default=None)
 
     def cancel(self, job: Job) -> None:
         """Ends a network on behalf of its owner, through its orchestrator."""

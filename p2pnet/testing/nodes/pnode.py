@@ -201,8 +201,8 @@ class LogNode(Process):
         self._serve(self.log_replica)
 
     def _emit(self, event: str, network_id: str, slot: int) -> None:
-        (log,) = [log for log in self.log_replica.histories() if log.network_id == network_id]
-        if (entry := log.entry(slot)) is not None:
+        log = self.log_replica.history(network_id)
+        if log is not None and (entry := log.entry(slot)) is not None:
             self._learned(self.machine.peer_id, entry)
 
 

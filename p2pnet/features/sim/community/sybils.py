@@ -5,9 +5,8 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable
 
-from p2pnet.base.keys import peer_id_from_bytes, sha256
 from p2pnet.dht.routing_table import K
-from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, nearest_of, random_raw_id
+from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, id_near, nearest_of
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, position
 from p2pnet.testing.environment.world import World
@@ -32,17 +31,13 @@ class Sybils:
         self.keys[key] = None
         target = position(key)
         near = heapq.nsmallest(K, self._nodes(), lambda node: peer_position(node.peer_id) ^ target)
-        limit = peer_position(near[0].peer_id) ^ target
-        crowd = [self._world.machine(peer_id=self._id(target, limit)) for _ in range(self._per_key)]
+        # A member may be very near by chance.
+        limit = max(peer_position(near[0].peer_id) ^ target, 1 << 244)
+        ids = (id_near(self._rng, target, limit) for _ in range(self._per_key))
+        crowd = [self._world.machine(peer_id=peer_id) for peer_id in ids]
         names = nearest_of([PeerInfo(machine.peer_id, machine.addrs) for machine in crowd])
         for machine in crowd:
             MisroutingPeer(machine, names)
             for node in near:
                 node.machine.after(0.0, node.meet, machine)
         return True
-
-    def _id(self, target: int, limit: int) -> str:
-        limit = max(limit, 1 << 244)  # a member may be very near by chance
-        while int.from_bytes(sha256(raw := random_raw_id(self._rng)), "big") ^ target >= limit:
-            pass
-        return peer_id_from_bytes(raw)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from p2pnet.features.sim.scenario import Report, Scenario, quantile
+from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.swarm_builder import converged_swarm
 from p2pnet.gossip.gossip_events import MemberChanged, State
 from p2pnet.testing.environment.links import Links
@@ -66,9 +66,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
         lacking = survivors * len(dead) - len(found)
         missed += lacking
         report.series[f"{name}: seconds to detection"] = found
-        all_of_them = found + [math.inf] * lacking
-        report.figures[f"{name} p50_s"] = quantile(all_of_them, 0.5)
-        report.figures[f"{name} p99_s"] = quantile(all_of_them, 0.99)
+        report.add_quantiles(name + " {}_s", found + [math.inf] * lacking)
     report.figures |= {
         "dead": len(dead_since),
         "missed": missed,

@@ -12,10 +12,9 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import lru_cache
 
-from p2pnet.base.keys import peer_id_from_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.routing_table import GROUP_TABLE_MAX, K
-from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, nearest_of, random_raw_id
+from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, id_near, nearest_of
 from p2pnet.features.sim.safety import nearest, network_record
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, share
 from p2pnet.features.sim.swarm_builder import Peer, add_peer, converged_swarm
@@ -30,7 +29,6 @@ _TIMEOUT_S = 20.0
 _FILL_TABLES_S = 30.0
 _LIFE_S = 3600
 _VISITS = 40  # honest peers near the key that each Sybil contacts
-_GRIND_MAX = 4_000_000
 
 
 class _Eclipse(Simulation):
@@ -60,12 +58,7 @@ class _Eclipse(Simulation):
     def _sybil(self, number: int) -> Machine:
         """A machine whose id is nearer to the key than any honest peer's."""
         target = position(self.key)
-        limit = peer_position(self.near[0]) ^ target
-        for _ in range(_GRIND_MAX):
-            raw = random_raw_id(self.rng)
-            if int.from_bytes(sha256(raw), "big") ^ target < limit:
-                break
-        peer_id = peer_id_from_bytes(raw)
+        peer_id = id_near(self.rng, target, peer_position(self.near[0]) ^ target)
         group = number % int(self.options["groups"])
         place = 1 + number // int(self.options["groups"])
         return self.world.machine(addr=f"/ip4/9.9.{group}.{place}/tcp/4001", peer_id=peer_id)
