@@ -15,8 +15,10 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import DataDir
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError, root_of
+from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS
 from p2pnet.features.hivemind.experts.offering_shell import Offering
 from p2pnet.features.hivemind.experts.outbound_shell import run_outbound
+from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler
 from p2pnet.features.hivemind.supervision import NodeMonitor, supervise
 from p2pnet.features.hivemind.swarm.daemon_shell import Daemon, DaemonSettings
 from p2pnet.features.hivemind.swarm.introduction_shell import run_introducing
@@ -81,10 +83,11 @@ async def run_gateway(
         async with AsyncClient(data_dir=data_dir) as client:
             node = NodeMonitor(client.session, data_dir, options.patience_s)
             await node.check()
-            async with Daemon(options.swarm) as daemon, asyncio.TaskGroup() as group:
+            handler = ConnectionHandler(COMPRESSIONS[options.compression])
+            async with Daemon(options.swarm, handler) as daemon, asyncio.TaskGroup() as group:
                 monitors = [group.create_task(daemon.run()), group.create_task(node.watch())]
                 parts = [group.create_task(_report_ready(node, daemon, on_ready))]
-                for name, begin in _parts(options, client.session, daemon):
+                for name, begin in _parts(options, client.session, daemon, handler):
                     parts.append(group.create_task(supervise(name, begin, node, daemon)))
                 await stop.wait()
                 for task in parts:
@@ -98,12 +101,11 @@ async def run_gateway(
 
 
 def _parts(
-    options: GatewayOptions, session: Session, daemon: Daemon
+    options: GatewayOptions, session: Session, daemon: Daemon, handler: ConnectionHandler
 ) -> list[tuple[str, Callable[[], Coroutine[Any, Any, None]]]]:
     """The gateway's tasks, each with its name for log messages."""
-    networks, compression = options.networks, options.compression
     return [
-        ("offering networks", lambda: Offering(session, daemon, networks, compression).run()),
+        ("offering networks", lambda: Offering(session, daemon, options.networks, handler).run()),
         ("calling experts", lambda: run_outbound(session, daemon)),
         ("announcing the node", lambda: run_introducing(session, daemon, options.name)),
     ]

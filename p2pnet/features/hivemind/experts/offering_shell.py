@@ -15,7 +15,6 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.hivemind.experts.batching_shell import Batcher
 from p2pnet.features.hivemind.experts.discovery_shell import NetworkFinder
-from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS
 from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
 from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler
 from p2pnet.features.hivemind.experts.uids import Expert, external_uids
@@ -42,17 +41,17 @@ class Offering:
 
     Args:
         networks: names or ids; empty: all that members of the swarm host.
-        compression: the tensor compression that clients are asked to use, from `COMPRESSIONS`.
+        handler: the daemon's, which answers the calls.
     """
 
     def __init__(
-        self, session: Session, daemon: Daemon, networks: Sequence[str], compression: str = "NONE"
+        self, session: Session, daemon: Daemon, networks: Sequence[str], handler: ConnectionHandler
     ) -> None:
         self._session = session
         self._daemon = daemon
         self._finder = NetworkFinder(session, networks)
         self._batcher = Batcher()
-        self._handler = ConnectionHandler(COMPRESSIONS[compression])
+        self._handler = handler
         self._offered: dict[str, OfferedNetwork] = {}  # by id
         self._seen: dict[str, float] = {}  # when a network was last found, by id
         self._directory = Directory()
@@ -63,7 +62,7 @@ class Offering:
 
     async def run(self) -> None:
         """Offers the networks until cancelled; then commits what was trained."""
-        await self._daemon.serve(self._handler)
+        self._handler.experts = {}  # those of an earlier run are closed
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._find())

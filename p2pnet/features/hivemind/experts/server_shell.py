@@ -115,7 +115,6 @@ async def _discard(reader: asyncio.StreamReader) -> None:
 
 UIDS_LISTED = 5
 OVERHEAD_BYTES_MAX = 64 << 10  # allowed per message on top of a tensor's bytes
-_KINDS = (("forward", False), ("backward", True))
 # hivemind silently drops larger answers.
 ANSWER_BYTES_MAX = DEFAULT_MAX_MSG_SIZE - (64 << 10)
 
@@ -131,18 +130,11 @@ class ConnectionHandler:
     async def add_p2p_handlers(self, p2p: P2P) -> None:
         """Starts answering calls through this daemon. As in hivemind's `ServicerBase`."""
         await p2p.add_protobuf_handler(_name("info"), self._info, runtime_pb2.ExpertUID)
-        for kind, backward in _KINDS:
+        for kind, backward in (("forward", False), ("backward", True)):
             unary = partial(self._unary, backward=backward)
             stream = partial(self._stream, backward=backward)
             await p2p.add_protobuf_handler(_name(kind), unary, runtime_pb2.ExpertRequest)
             await p2p.add_binary_stream_handler(_name(f"{kind}_stream"), stream)
-
-    async def remove_p2p_handlers(self, p2p: P2P) -> None:
-        """Stops answering. As in hivemind's `ServicerBase`."""
-        await p2p.remove_protobuf_handler(_name("info"))
-        for kind, _ in _KINDS:
-            await p2p.remove_protobuf_handler(_name(kind))
-            await p2p.remove_binary_stream_handler(_name(f"{kind}_stream"))
 
     async def _info(
         self, request: runtime_pb2.ExpertUID, context: P2PContext

@@ -7,7 +7,6 @@ hivemind's DHT through it. A restarted daemon has the same peer id and port.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import os
@@ -68,16 +67,17 @@ class Daemon:
     """A peer of a hivemind swarm, for `async with`. `run` keeps it up, `up` waits for it.
 
     Not thread-safe: use it only on its event loop. While the daemon is down, every call fails
-    immediately with UnreachableError; so do calls in progress when it dies.
+    immediately with UnreachableError; so do calls in progress when it dies. `handler`
+    answers peers' calls, like a hivemind `ServicerBase`.
     """
 
-    def __init__(self, settings: DaemonSettings) -> None:
+    def __init__(self, settings: DaemonSettings, handler: Any) -> None:
         self._settings = settings
         self._dir = GatewayDir(settings.data_dir)
         self._rng = random.Random(os.urandom(8))
         self._backoff = Backoff(rng=self._rng)
         self._listen: tuple[str, ...] = ()
-        self._handler: Any = None
+        self._handler = handler
         self._link: DaemonLink | None = None
         # our part of the DHT, kept while the daemon is down
         self._held: BoundedStorage | None = None
@@ -189,16 +189,6 @@ class Daemon:
         records = await self.through(lambda _: node.get_many(list(keys), good_until), GET_TIMEOUT_S)
         return {key: _found(records[key]) for key in keys if records[key] is not None}
 
-    async def serve(self, handler: Any) -> None:
-        """Answers peers' calls with a hivemind `ServicerBase`, also after restarts.
-
-        If the daemon is down, this begins when it is up. Replaces an earlier handler.
-        """
-        old, self._handler = self._handler, handler
-        if (link := self._link) is not None:
-            with contextlib.suppress(DaemonError):  # it died; the restart adds the handler
-                await link.serve(handler, instead_of=old)
-
     async def _run_once(self) -> None:
         """Runs the daemon from start to death; raises DaemonError."""
         if self._backoff.failures:
@@ -209,10 +199,7 @@ class Daemon:
         try:
             node = await swarm_shell.join(daemon, self._settings.initial_peers, self._held)
             link = DaemonLink(daemon, node)
-            served = None
-            while served is not self._handler:  # it may be replaced meanwhile
-                served = self._handler
-                await link.serve(served)
+            await link.serve(self._handler)
             await self._run_while_up(link)
         finally:
             await daemon.stop()

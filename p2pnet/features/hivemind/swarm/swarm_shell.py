@@ -36,10 +36,8 @@ class DaemonLink:
     daemon: GoDaemon
     node: Any
 
-    async def serve(self, handler: Any, instead_of: Any = None) -> None:
+    async def serve(self, handler: Any) -> None:
         """Answers peers' calls with a hivemind `ServicerBase`; raises DaemonError."""
-        if instead_of is not None:
-            await self._bounded(instead_of.remove_p2p_handlers(self.daemon.p2p))
         await self._bounded(handler.add_p2p_handlers(self.daemon.p2p))
 
     async def addrs(self) -> tuple[str, ...]:

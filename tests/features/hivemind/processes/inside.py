@@ -21,6 +21,7 @@ from hivemind.dht.validation import DHTRecord
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
 from p2pnet.features.hivemind.experts.offering_shell import Offering
+from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler
 from p2pnet.features.hivemind.experts.uids import experts_of
 from p2pnet.features.hivemind.swarm.dht_storage import (
     COUNT_S,
@@ -190,8 +191,6 @@ class Node:
     def __init__(self) -> None:
         self.asked = asyncio.Event()
 
-    async def serve(self, _: object) -> None: ...
-
     async def up(self) -> None: ...
 
     async def where_is(self, _: object) -> list[Any]:
@@ -232,7 +231,7 @@ class Network:
 
 
 def offering(node: Any, *networks: Any) -> Any:
-    offers: Any = Offering(node, node, ())
+    offers: Any = Offering(node, node, (), ConnectionHandler())
     offers._offered = {network.info.network_id: network for network in networks}
     offers._seen = dict.fromkeys(offers._offered, time.monotonic())
     return offers
