@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pnet.bootstrap.introduction import key_of
 
@@ -74,7 +74,6 @@ class Place:
 class _Item:
     """A value under a key and sub-key."""
 
-    vnode: str
     term: int
     due: float
     value: Any = None
@@ -84,70 +83,66 @@ class _Item:
     stored_until: float = 0.0
 
 
-_Name = tuple[str, str]  # key, sub-key
+class _Name(NamedTuple):
+    network: str
+    vnode: str
+    host: str  # the sub-key
+
+    @property
+    def key(self) -> str:
+        return f"p2pnet.{self.network}.{self.vnode}"
 
 
 class Directory:
     """Keeps the VNodes' records up to date. Uses the wall clock, like hivemind."""
 
     def __init__(self) -> None:
-        self._items: dict[str, dict[_Name, _Item]] = {}  # by network
+        self._items: dict[_Name, _Item] = {}
 
     def withdraw(self, network: str) -> None:
         """Stops renewing a network's records, so that they expire."""
-        self._items.pop(network, None)
+        self._items = {name: item for name, item in self._items.items() if name.network != network}
 
     def renew_all(self, now: float) -> None:
         """Makes all records due, since a restart of the daemon may have lost them."""
-        for item in self._all():
+        for item in self._items.values():
             item.due = now
 
     def deadline(self) -> float | None:
         """When the next record must be stored."""
-        return min((item.due for item in self._all()), default=None)
+        return min((item.due for item in self._items.values()), default=None)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert self._count() <= ITEMS_MAX
-        assert all(items for items in self._items.values())
-
-    def _all(self) -> Iterable[_Item]:
-        return (item for items in self._items.values() for item in items.values())
-
-    def _count(self) -> int:
-        return sum(len(items) for items in self._items.values())
+        assert len(self._items) <= ITEMS_MAX
 
     def update(self, network: str, found: Sequence[Place], now: float) -> None:
         """Sets the hosts of a network's VNodes. Those that were not found keep their records."""
-        items = self._items.setdefault(network, {})
+        items = {name: item for name, item in self._items.items() if name.network == network}
         newest: dict[str, int] = {}
-        for item in items.values():
-            newest[item.vnode] = max(newest.get(item.vnode, 0), item.term)
+        for name, item in items.items():
+            newest[name.vnode] = max(newest.get(name.vnode, 0), item.term)
         # Older terms come from peers with stale records.
         places = [place for place in found if place.term >= newest.get(place.vnode, 0)]
         primaries = {place.vnode: place for place in places if place.role != STANDBY}
-        current: dict[_Name, None] = {}
         for place in places:
-            name = (f"p2pnet.{network}.{place.vnode}", place.host)
-            if name[0] == key_of(network):  # reserved for introductions of nodes
-                continue
-            current[name] = None
-            self._put(items, name, place, now)
-        for name, item in items.items():
-            primary = primaries.get(item.vnode)
-            if name in current or primary is None or item.last or primary.term < item.term:
+            name = _Name(network, place.vnode, place.host)
+            if name.key != key_of(network):  # reserved for introductions of nodes
+                self._put(name, place, now)
+                items.pop(name, None)
+        for name, item in items.items():  # those that were not found
+            primary = primaries.get(name.vnode)
+            if primary is None or item.last or primary.term < item.term:
                 continue
             item.value = {"moved_to": primary.host, "epoch": primary.term}
             item.due, item.until, item.last, item.changed = now, math.inf, True, True
-        if not items:
-            del self._items[network]
 
-    def _put(self, items: dict[_Name, _Item], name: _Name, place: Place, now: float) -> None:
-        item = items.get(name)
+    def _put(self, name: _Name, place: Place, now: float) -> None:
+        item = self._items.get(name)
         if item is None:
-            if self._count() >= ITEMS_MAX:
+            if len(self._items) >= ITEMS_MAX:
                 return
-            item = items[name] = _Item(place.vnode, place.term, now)
+            item = self._items[name] = _Item(place.term, now)
         value = place.value()
         if item.value != value:
             item.value, item.due, item.changed = value, now, item.value is not None
@@ -155,30 +150,20 @@ class Directory:
 
     def due(self, now: float) -> list[Stored]:
         """Returns the records to store now, at most STORES_AT_ONCE, and schedules their renewal."""
-        slower = max(1.0, self._count() / (STORES_A_SECOND * ENTRY_REFRESH_S))
-        due: list[tuple[float, str, _Name]] = []
-        for network, items in list(self._items.items()):
-            for name, item in list(items.items()):
-                if item.until <= now:
-                    del items[name]
-                elif item.due <= now:
-                    due.append((item.due, network, name))
-            if not items:
-                del self._items[network]
-        due.sort(key=lambda one: one[0])  # stable
+        slower = max(1.0, len(self._items) / (STORES_A_SECOND * ENTRY_REFRESH_S))
+        self._items = {name: item for name, item in self._items.items() if item.until > now}
+        due = [(name, item) for name, item in self._items.items() if item.due <= now]
+        due.sort(key=lambda one: one[1].due)  # stable
         stored = []
-        for _, network, name in due[:STORES_AT_ONCE]:
-            item = self._items[network][name]
+        for name, item in due[:STORES_AT_ONCE]:
             expires = min(item.until, now + slower * ENTRY_VALID_S)
             if item.changed:  # otherwise hivemind would keep the old value
                 expires = max(expires, item.stored_until + 1)
-            stored.append(Stored(*name, item.value, expires))
+            stored.append(Stored(name.key, name.host, item.value, expires))
             item.stored_until, item.changed = expires, False
             item.due = now + slower * ENTRY_REFRESH_S
             if item.last:
-                del self._items[network][name]
-                if not self._items[network]:
-                    del self._items[network]
+                del self._items[name]
         return stored
 
 
