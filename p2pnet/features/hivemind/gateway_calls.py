@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import TYPE_CHECKING
 
+from p2pnet.base.tasks import fail
 from p2pnet.base.units import format_size
 from p2pnet.errors import MalformedError, RefusedError, ResourceError, UnreachableError, UsageError
 from p2pnet.graph.catalogue.components import HIVEMIND
@@ -90,9 +91,7 @@ class AttachedGateways(Gateways):
         finally:
             del self._gateways[token]
             for _, answer in gateway.pending.values():
-                if not answer.done():
-                    gone = UnreachableError(f"the gateway to {kind} was disconnected")
-                    answer.set_exception(gone)
+                fail(answer, UnreachableError(f"the gateway to {kind} was disconnected"))
             self._gateways_changed()
             logger.info("the gateway to %s was disconnected", kind)
 

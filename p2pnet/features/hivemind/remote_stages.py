@@ -17,7 +17,7 @@ import numpy as np
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.errors import MalformedError, RefusedError, ResourceError, UnreachableError, UsageError
-from p2pnet.graph.compiled import CompiledGraph, Node
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import LOSSY, Array, through
 from p2pnet.vnode.executor import ComputePool
@@ -81,7 +81,7 @@ class RemoteStages(RemoteLayers):
         order = sorted(range(len(edges)), key=lambda place: keys[place])
         in_order = [grad for place in order if (grad := gradients[place]) is not None]
         total = await self._compute.run(do_sum, in_order, f"the gradient of {node.id}")
-        found = await self._ask(node, (given, total), given.shape, backward=True)
+        found = await self._ask(shape, (given, total), given.shape, backward=True)
         what = f"the gradient of {node.id} in step {step}"
         seen = await self._compute.run(do_round_trip, found, self._graph.codec_of(source), what)
         return (seen,) * len(shape.gradients_out)
@@ -106,18 +106,18 @@ class RemoteStages(RemoteLayers):
         node = self._graph.node(stage.nodes[0])
         await self._compute.run(do_check, given, f"the input of {node.id}{where}")
         shape = (len(given), *node.output.shape)
-        found = await self._ask(node, (given,), shape, backward=False)
+        found = await self._ask(stage, (given,), shape, backward=False)
         codec = self._graph.codec_of(node.id)
         return await self._compute.run(do_round_trip, found, codec, f"{node.id}{where}")
 
     async def _ask(
-        self, node: Node, tensors: Sequence[Array], shape: tuple[int, ...], *, backward: bool
+        self, stage: Stage, tensors: Sequence[Array], shape: tuple[int, ...], *, backward: bool
     ) -> Array:
         """Calls an expert, with retries for EXPERT_PATIENCE_S; returns one tensor of that shape."""
         loop = asyncio.get_running_loop()
         until = loop.time() + EXPERT_PATIENCE_S
         backoff = Backoff(EXPERT_RETRY_S, EXPERT_RETRY_MAX_S)
-        kind, expert = self._kind(node), str(node.config["uid"])
+        kind, expert = stage.elsewhere, str(self._graph.node(stage.nodes[0]).config["uid"])
         while True:
             try:
                 found = await self._neighbours.call(
@@ -130,9 +130,6 @@ class RemoteStages(RemoteLayers):
                     text = f"the {kind} expert {expert} cannot be used: {error}"
                     raise type(error)(text) from error
             await asyncio.sleep(wait_s)
-
-    def _kind(self, node: Node) -> str:
-        return next(stage.elsewhere for stage in self._stages if node.id in stage.nodes)
 
 
 def _one(found: Sequence[Array], shape: tuple[int, ...]) -> Array:

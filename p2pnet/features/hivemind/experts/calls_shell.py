@@ -26,11 +26,12 @@ from hivemind.proto.p2pd_pb2 import RPCError
 from hivemind.utils import MSGPackSerializer
 from hivemind.utils.streaming import split_for_streaming
 
+from p2pnet.base.tasks import cancel_all
 from p2pnet.features.hivemind.experts.incoming_calls import NONE, Packed
 from p2pnet.features.hivemind.experts.uids import CallError
 from p2pnet.hops.tensors import Array
 
-FRAME_BYTES_MAX = 2 * DEFAULT_MAX_MSG_SIZE  # servers send half of it
+FRAME_BYTES_MAX = 2 * DEFAULT_MAX_MSG_SIZE  # hivemind sends half of it
 INFO_BYTES_MAX = 1 << 20
 SLACK_BYTES = 1 << 20  # allowed on top of a response's tensors, for headers and codebooks
 _HANDLER = "ConnectionHandler"  # the name of hivemind's class is part of the protocol
@@ -77,8 +78,7 @@ async def call_expert(
             found = await deserialize_tensor_stream(parts)
             await sending
         finally:
-            sending.cancel()
-            await asyncio.gather(sending, return_exceptions=True)
+            await cancel_all([sending])
     return [tensor.numpy() for tensor in found]
 
 

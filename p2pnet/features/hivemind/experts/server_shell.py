@@ -25,7 +25,7 @@ from hivemind.utils.tensor_descr import BatchTensorDescriptor
 
 from p2pnet.base.redaction import redacted
 from p2pnet.base.units import format_size
-from p2pnet.features.hivemind.experts.calls_shell import pack, unpack
+from p2pnet.features.hivemind.experts.calls_shell import FRAME_BYTES_MAX, pack, unpack
 from p2pnet.features.hivemind.experts.incoming_calls import (
     NONE,
     AdmissionControl,
@@ -44,7 +44,6 @@ READ_CALL_S = 60.0  # to receive a whole call
 WRITE_S = 60.0
 REFUSAL_S = 5.0  # for a refused caller to read the refusal and stop sending
 DRAIN_BYTES_MAX = 64 << 20
-FRAME_BYTES_MAX = 2 * DEFAULT_MAX_MSG_SIZE  # callers send half of it
 
 
 async def answer_stream(

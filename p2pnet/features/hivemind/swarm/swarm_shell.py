@@ -105,8 +105,6 @@ async def join(daemon: GoDaemon, peers: Sequence[str], held: BoundedStorage | No
             ),
             JOIN_TIMEOUT_S,
         )
-    except DaemonError:
-        raise
     except TimeoutError:
         raise DaemonError(daemon_errors.not_joined("it did not answer in time", ())) from None
     except (RuntimeError, ValidationError) as error:
