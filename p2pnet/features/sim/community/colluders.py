@@ -14,18 +14,15 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any
 
-import numpy as np
-
 from p2pnet.base import keys
+from p2pnet.features.demo.faulty_hosts import reversed_update
 from p2pnet.features.sim.community.members import MemberNode
 from p2pnet.features.sim.community.observer import Observer
 from p2pnet.gossip.statements import SERVING_MAX, Capabilities
 from p2pnet.hops.refusals import DRAINING
-from p2pnet.hops.tensors import INT8_CODEC, pack, packed_bytes, unpack
 from p2pnet.net.rpc.methods import Caller, Method, Write
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
-from p2pnet.vnode.state import decode_state, encode_state
 
 INVENTED = "f" * 16  # a fingerprint that no machine has, or a version
 ROUND = "PNode/Round"
@@ -215,25 +212,12 @@ class Colluder(MemberNode):
         return self._signed(unit)
 
     async def _falsified(self, unit: Unit) -> Unit:
-        false = _negated(self.store.get(unit.update.digest.hex()))
+        false = reversed_update(self.store.get(unit.update.digest.hex()))
         unit.update.CopyFrom(await self.blobs.store(false, unit.network_id, (), ""))
         return unit
 
     def _signed(self, unit: Unit) -> common_pb2.Signed:
         return self.keypair.sign(keys.ROUND_UPDATE, unit.SerializeToString(deterministic=True))
-
-
-def _negated(update: bytes) -> bytes:
-    """A well-formed update of the same norm, in the opposite direction."""
-    tensors, step = decode_state(update)
-    return encode_state({name: _negated_codes(codes) for name, codes in tensors.items()}, step)
-
-
-def _negated_codes(packed: Any) -> Any:
-    # The simulated network's tensors are one block.
-    count = len(packed) - packed_bytes(4, INT8_CODEC) + 1
-    values = unpack(packed.data, INT8_CODEC, np.dtype("<f4"), 4 * count)
-    return np.frombuffer(pack(-values, INT8_CODEC), np.uint8)
 
 
 async def _only(request: bytes) -> AsyncIterator[bytes]:
