@@ -28,7 +28,7 @@ from pathlib import Path
 import numpy as np
 
 import p2pnet
-from p2pnet.features.demo.machine_benchmark import change
+from p2pnet.features.benchmark.machine_benchmark import change
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
 from p2pnet.vnode.executor import ComputePool

@@ -25,7 +25,7 @@ HOOKS: Mapping[str, str] = {
     "community report": "p2pnet.features.dashboard.terminal.community_report:report",
     "community status": "p2pnet.features.dashboard.community_state:show",
     "live view": "p2pnet.features.dashboard.terminal.live:live_view",
-    "machine benchmark": "p2pnet.features.demo.machine_benchmark:benchmark",
+    "machine benchmark": "p2pnet.features.benchmark.machine_benchmark:benchmark",
     # Hosts and orchestrators.
     "layer types": "p2pnet.features.language.layers.layer_types:LAYER_TYPES",
     "quantized layers": "p2pnet.features.language.layers.layer_types:load_quantized",

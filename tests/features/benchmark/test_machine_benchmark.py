@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2pnet.cli.node.doctor import doctor
-from p2pnet.features.demo import machine_benchmark
+from p2pnet.features.benchmark import machine_benchmark
 from p2pnet.node import hardware
 
 

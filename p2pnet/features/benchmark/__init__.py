@@ -1,0 +1,1 @@
+"""`p2pnet doctor --benchmark`, which trains a language model as a volunteer would."""
