@@ -68,7 +68,7 @@ class CommunityDatasets(DatasetService):
     before the node joined, and are left alone.
 
     Args:
-        file: where the statuses are saved.
+        file: where the statuses are saved; None in the simulator, which has no real files.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class CommunityDatasets(DatasetService):
         swarm: Peers,
         blobs: BlobService,
         directory: Path,
-        file: Path,
+        file: Path | None = None,
         *,
         enabled: bool = True,
         state_url: str = "",
@@ -84,7 +84,7 @@ class CommunityDatasets(DatasetService):
         """Raises LocalError if a file is damaged."""
         super().__init__(swarm, blobs, directory, enabled=enabled, state_url=state_url)
         self._file, self._saving = file, asyncio.Lock()
-        self._statuses = _load(file)
+        self._statuses = {} if file is None else _load(file)
         self._saved = self._serialized()
         self._uploads: dict[str, _Upload] = {}
         self._copying: dict[str, asyncio.Task[None]] = {}
@@ -374,7 +374,7 @@ class CommunityDatasets(DatasetService):
 
     async def _save(self) -> None:
         async with self._saving:
-            if (data := self._serialized()) != self._saved:
+            if self._file is not None and (data := self._serialized()) != self._saved:
                 await asyncio.to_thread(write_whole, self._file, seal(_KIND, _VERSION, data))
                 self._saved = data
 

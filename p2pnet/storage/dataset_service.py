@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -89,18 +89,20 @@ class DatasetService:
             swarm, blobs, directory.with_name(STATES_DIRECTORY), enabled=enabled
         )
         for file in finished_files(directory):
-            self._recall(file)
+            self._recall(file.name, file.read_bytes)
 
-    def _recall(self, file: Path) -> None:
+    def _recall(self, name: str, read: Callable[[], bytes]) -> None:
+        """Loads one file, which the simulator reads from memory."""
         try:
-            signed = common_pb2.Signed.FromString(file.read_bytes())
-            if file.name.endswith(_DROPPED):
+            signed = common_pb2.Signed.FromString(read())
+            if name.endswith(_DROPPED):
                 self._dropped[open_drop(signed)[0]] = signed
             else:
                 found = open_dataset(signed)
                 self._kept[found.dataset_id] = found
                 self._suspect[found.dataset_id] = False
         except (DecodeError, RemoteError, OSError) as error:
+            file = self._directory / name
             otherwise = f"cannot use {file}: {error}; delete the file to drop the dataset"
             raise unusable(file, error, otherwise) from None
 
