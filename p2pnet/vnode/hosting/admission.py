@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from p2pnet.base import keys
 from p2pnet.base.keys import sha256, short
@@ -16,12 +17,7 @@ from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas, replicas_of
-from p2pnet.graph.memory import (
-    lendable_bytes,
-    sharing_key,
-    vnode_bytes,
-)
-from p2pnet.graph.training_mode import mode_of
+from p2pnet.graph.memory import host_bytes, lendable_bytes, sharing_key
 from p2pnet.hops.refusals import NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE, bad_request
 from p2pnet.log.entries import parse_entry, placement_of, standbys_of
 from p2pnet.log.history import History, manifest_grants
@@ -54,7 +50,7 @@ class Limits:
     why_untrusted: Callable[[common_pb2.Signed, Sequence[str]], str] = lambda manifest, hosts: ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # no slots: the cached property lives in __dict__
 class Offer:
     """A validated allocation: what this host would run for it."""
 
@@ -62,8 +58,7 @@ class Offer:
     manifest: common_pb2.Signed
     parsed_manifest: records_pb2.Manifest
     graph: CompiledGraph
-    sizes: Mapping[str, int]  # primary VNode -> bytes of memory for the largest batch
-    following: Mapping[str, int]  # the same for further replicas
+    vnodes: Mapping[str, bool]  # whether this host is the primary of each; those come first
     claimant: str  # peer id
     slot: int = 0  # the claim's slot in the log; 0 if there is no claim yet
     term: int = 0
@@ -72,17 +67,15 @@ class Offer:
     terms: TrainingTerms = NO_TERMS
     states: Mapping[str, bytes] = field(default_factory=dict)  # digests, by VNode
 
-    @property
+    @cached_property
     def size_bytes(self) -> int:
         """The memory for all of these VNodes."""
-        alone = len(self.sizes) + len(self.following) == len(self.graph.vnodes())
-        own = sum(self.sizes.values()) + sum(self.following.values())
-        return own + mode_of(self.graph).working_bytes(alone=alone)
+        return host_bytes(self.graph, self.vnodes)
 
     @property
     def weights(self) -> Weights:
         """The part of `size_bytes` that other networks here may share."""
-        graph, here = self.graph, (*self.sizes, *self.following)
+        graph, here = self.graph, self.vnodes
         keys = {vnode: sharing_key(graph, vnode, self.states.get(vnode, b"")) for vnode in here}
         sizes = {key: graph.weight_bytes(vnode) for vnode, key in keys.items() if key}
         return Weights(sizes, None if graph.trainable else lendable_bytes(graph, here))
@@ -159,7 +152,7 @@ def validate_manifest(
         raise _not_granted("this peer hosts no VNodes")
     manifest = open_manifest(request.manifest)
     following = request.standbys if isinstance(request, pnode_pb2.AllocateRequest) else ()
-    wanted = dict.fromkeys((*request.vnodes, *following))
+    wanted = dict.fromkeys(request.vnodes, True) | dict.fromkeys(following, False)
     if (
         network_id_of(request.manifest) != request.network_id
         or sha256(request.graph) != manifest.spec_digest
@@ -192,8 +185,7 @@ def validate_manifest(
         manifest=request.manifest,
         parsed_manifest=manifest,
         graph=graph,
-        sizes={vnode: vnode_bytes(graph, vnode) for vnode in request.vnodes},
-        following={vnode: vnode_bytes(graph, vnode) for vnode in following},
+        vnodes=wanted,
         claimant=caller,
         states={vnode: request.states[vnode].digest for vnode in wanted if vnode in request.states},
     )

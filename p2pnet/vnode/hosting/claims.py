@@ -303,7 +303,7 @@ def check_call(net: NetworkRecord | None, term: int, vnode: str, now: float, *, 
     if term < net.position.term:
         raise net.log.stale(host)
     tenant = net.tenant
-    if tenant is None or not (vnode in tenant.sizes or vnode in tenant.following):
+    if tenant is None or vnode not in tenant.vnodes:
         raise RefusedError(
             f"this peer does not host {vnode[:80]}",
             code=refusals.NOT_HOSTED,
@@ -346,8 +346,7 @@ def check_newest(net: NetworkRecord, offer: Offer) -> None:
         offer.term == position.term and offer.claim != position.claim
     ):
         raise net.log.stale()
-    tenant = net.tenant or offer
-    has_dropped = (tenant.sizes, tenant.following) != (offer.sizes, offer.following)
+    has_dropped = (net.tenant or offer).vnodes != offer.vnodes
     if offer.term == position.term and (offer.term == net.spent or has_dropped):
         raise RefusedError(
             f"this peer has dropped its VNodes of term {offer.term}: claim the network again",
@@ -361,10 +360,10 @@ def check_newest(net: NetworkRecord, offer: Offer) -> None:
 def check_capacity(free_bytes: int, others: Iterable[NetworkRecord], offer: Offer) -> None:
     """Refuses an offer that does not fit in addition to the other networks."""
     tenants = [net.tenant for net in others if net.tenant is not None]
-    hosted = sum(len(other.sizes) + len(other.following) for other in tenants)
+    hosted = sum(len(other.vnodes) for other in tenants)
     if (
         offer.size_bytes > free_bytes
-        or hosted + len(offer.sizes) + len(offer.following) > VNODES_MAX
+        or hosted + len(offer.vnodes) > VNODES_MAX
         or len(tenants) >= NETWORKS_MAX
     ):
         raise RefusedError(

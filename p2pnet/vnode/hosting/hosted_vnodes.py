@@ -210,12 +210,11 @@ class Hosting:
     def _begin(self, effect: m.Begin) -> None:
         offer, request = effect.offer, effect.request
         net = offer.network(request.step)
-        here = (*offer.sizes, *offer.following)
-        for vnode in here:
+        for vnode in offer.vnodes:
             if vnode in request.states:
                 self._states[offer.network_id, vnode] = request.states[vnode]
-        self._present[offer.network_id] = self._begin_with(net, here)
-        self._emit("allocated", net, offer.sizes)
+        self._present[offer.network_id] = self._begin_with(net, tuple(offer.vnodes))
+        self._emit("allocated", net, request.vnodes)
 
     def _end(self, effect: m.End) -> None:
         hosted = self._present.pop(effect.network_id, None)
@@ -235,7 +234,7 @@ class Hosting:
 
     def _update_usage(self) -> None:
         tenants = self._tenancy.core.tenants()
-        self._vnodes = sum(len(tenant.sizes) for tenant in tenants)
+        self._vnodes = sum(sum(tenant.vnodes.values()) for tenant in tenants)
         self.claimants = tuple(sorted(dict.fromkeys(tenant.claimant for tenant in tenants)))
 
 

@@ -128,8 +128,7 @@ class Tenancy:
             if net.tenant is not None:
                 assert net.kept is not None
                 assert net.kept.term >= net.tenant.term
-                assert net.tenant.sizes or net.tenant.following
-                assert not any(vnode in net.tenant.sizes for vnode in net.tenant.following)
+                assert net.tenant.vnodes
                 assert not net.position.closed
                 assert net.tenant.term == net.position.term > net.spent
                 assert net.tenant.claimant == net.position.claimant
@@ -416,15 +415,10 @@ class Tenancy:
         tenant = net.tenant
         if tenant is None:
             return []
-        here = (*tenant.sizes, *tenant.following)
-        gone = dict.fromkeys(vnode for vnode in here if not vnodes or vnode in vnodes)
-        left, followed = (
-            {vnode: size for vnode, size in sizes.items() if vnode not in gone}
-            for sizes in (tenant.sizes, tenant.following)
-        )
-        some = left or followed
-        self._set_tenant(net, replace(tenant, sizes=left, following=followed) if some else None)
-        if not some:
+        gone = dict.fromkeys(vnode for vnode in tenant.vnodes if not vnodes or vnode in vnodes)
+        left = {vnode: first for vnode, first in tenant.vnodes.items() if vnode not in gone}
+        self._set_tenant(net, replace(tenant, vnodes=left) if left else None)
+        if not left:
             net.spent = tenant.term
         return [m.End(tenant.network_id, tuple(gone))] if gone else []
 

@@ -63,8 +63,7 @@ def ends(rig: Rig) -> list[End]:
 def test_secondary_replica_takes_memory_and_calls_like_the_first() -> None:
     rig, log = started(memory_bytes=sum(SIZES.values()))
     [tenant] = rig.core.tenants()
-    assert tenant.sizes == {vnode: SIZES[vnode] for vnode in VNODES[:3]}
-    assert tenant.following == {vnode: SIZES[vnode] for vnode in VNODES[3:]}
+    assert tenant.vnodes == {vnode: vnode in VNODES[:3] for vnode in VNODES}
     assert tenant.size_bytes == sum(SIZES.values())
     assert {vnode: hosts[1:] for vnode, hosts in begins(rig)[0].offer.replicas.items()} == {
         vnode: (keypair_of(name).peer_id,) for vnode, name in sorted(FOLLOWED.items())
@@ -93,7 +92,7 @@ def test_host_may_have_only_secondary_replicas() -> None:
     rig = Rig(log)
     signed = claim(log, dict.fromkeys(VNODES, "other"), dict.fromkeys(VNODES, ME))
     assert ask(rig, log, signed, VNODES) == ""
-    assert not rig.core.tenants()[0].sizes
+    assert not any(rig.core.tenants()[0].vnodes.values())
 
 
 def test_resuming_from_a_step_in_memory_is_refused() -> None:
