@@ -11,7 +11,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from p2pnet.base.backoff import Backoff
@@ -23,15 +22,12 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.peers import Peers, find_allocations, may_compute
 from p2pnet.hops.refusals import LEASE_EXPIRED, NOT_HOSTED, Meaning, meaning
-from p2pnet.hops.tensors import CodecChooser
+from p2pnet.hops.tensors import AUTO_CODEC, RAW, Array, CodecChooser, encode, probe
 from p2pnet.hops.timings import HOP_TIMEOUT_S, SLOWEST_BYTES_PER_S
 from p2pnet.hops.traffic import Traffic
 from p2pnet.net.rpc.methods import refusal_for
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import QUICK_LOOKUP_S, HostedNetwork
-
-if TYPE_CHECKING:
-    from p2pnet.hops.tensors import Array
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +44,7 @@ BACKWARD = vnode_pb2.DIRECTION_BACKWARD
 _NEGATIVE_ZERO = b"\0\0\0\x80"
 
 Hop = vnode_pb2.TrainRequest | vnode_pb2.ForwardRequest
-Here = Callable[[], Awaitable[common_pb2.Refusal | None]]  # or raises RefusedError
+Here = Callable[[], Awaitable[None]]  # may raise RefusedError
 Edge = tuple[str, str, str]  # network id, sender, receiver
 
 
@@ -85,8 +81,6 @@ class HopRouter:
 
         With AUTO_CODEC it chooses the codec that was measured to be faster for that host.
         """
-        from p2pnet.hops.tensors import AUTO_CODEC, RAW, encode, probe
-
         if codec == AUTO_CODEC:
             destination = host or net.locations.get(net.graph.home(node), "")
             edge = f"{net.network_id} {node}"
@@ -239,9 +233,10 @@ class HopRouter:
         try:
             if here is not None and host == self._swarm.keypair.peer_id:
                 try:
-                    return await here()
+                    await here()
                 except RefusedError as refused:
                     return refusal_for(refused)
+                return None
             began = self._swarm.now()
             timeout_s = HOP_TIMEOUT_S + size_bytes / SLOWEST_BYTES_PER_S
             if (

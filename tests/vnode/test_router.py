@@ -55,7 +55,7 @@ def message(vnode: str = "out", term: int = 1) -> vnode_pb2.TrainRequest:
     return training_input(GRAPH, vnode, source, batch(1)[0], term=term)[0]
 
 
-async def never_local() -> common_pb2.Refusal | None:
+async def never_local() -> None:
     raise AssertionError("it does not live here")
 
 
@@ -89,9 +89,8 @@ async def test_traffic_is_counted_by_edge(tmp_path: Path) -> None:
 async def test_local_vnode_needs_no_hop(tmp_path: Path) -> None:
     taken: list[str] = []
 
-    async def here() -> common_pb2.Refusal | None:
+    async def here() -> None:
         taken.append("here")
-        return None
 
     async with MemorySwarm(tmp_path, "a") as swarm:
         net = net_at(1, swarm, out="a")
@@ -300,7 +299,7 @@ async def test_every_error_becomes_a_failed_hop(
         def fail(call: PendingCall) -> None:
             raise error
 
-        async def here() -> common_pb2.Refusal | None:
+        async def here() -> None:
             raise error
 
         swarm.before.append(fail)

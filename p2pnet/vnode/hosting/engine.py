@@ -5,7 +5,7 @@ This module needs numpy, so a host imports it only with its first VNode.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -14,14 +14,14 @@ from p2pnet.graph.compiled import CompiledGraph, GraphPart, allows
 from p2pnet.graph.draft import FORWARD_ONLY, GRADIENTS, TRAIN
 from p2pnet.graph.packed import training_graph
 from p2pnet.hops.frames import Request
-from p2pnet.hops.refusals import NOT_GRANTED, bad_request, raise_refusal
+from p2pnet.hops.refusals import NOT_GRANTED, bad_request
 from p2pnet.hops.tensors import RAW, Buffer, decode_all, encode, encode_all, packed_bytes
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, StateOf
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes
-from p2pnet.vnode.inference.inference_shell import Inference
-from p2pnet.vnode.training.step_events import PartsArrived, bytes_max, misfit, tensor_ref
+from p2pnet.vnode.inference.inference_shell import Deliver, Inference
+from p2pnet.vnode.training.step_events import PartsArrived, bytes_max, check_tensor_fits, tensor_ref
 from p2pnet.vnode.training.step_shell import TrainingVNodes
 
 # Calls to parts, from outside the network
@@ -114,14 +114,13 @@ def _check_part(
         wanted = f"{len(refs)} tensors ({', '.join(refs[:16])})"
         raise bad_request(f"{part.name} takes {wanted}, not {len(tensors)}")
     for ref, tensor in zip(refs, tensors, strict=True):
-        raise_refusal(misfit(graph, ref, part.name, tensor))
+        check_tensor_fits(graph, ref, part.name, tensor)
         if tensor.codec != RAW:
             raise bad_request("the tensors of a part must be sent raw")
         if tensor.shape[0] != tensors[0].shape[0]:
             raise bad_request(f"{part.name} needs as many samples of {ref} as of {refs[0]}")
 
 
-Forward = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]]
 HEADER_BYTES = 64 << 10  # allowance for a safetensors header
 
 
@@ -131,7 +130,7 @@ class Engine:
     `forward` passes an inference request to another VNode on this host.
     """
 
-    def __init__(self, context: HostContext, forward: Forward) -> None:
+    def __init__(self, context: HostContext, forward: Deliver) -> None:
         me, self._context = context.swarm.keypair.peer_id, context
         self.inference = Inference(me, context.compute, context.router, context.memory, forward)
 

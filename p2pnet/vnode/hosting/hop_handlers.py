@@ -19,7 +19,7 @@ from p2pnet.hops.refusals import BUSY, bad_request
 from p2pnet.log.permissions import FEED
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.records import access
-from p2pnet.v1 import common_pb2, vnode_pb2
+from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, answer
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting
@@ -202,10 +202,10 @@ class HopHandlers:
 
     async def deliver_forward(
         self, request: vnode_pb2.ForwardRequest, payload: Buffer | None
-    ) -> common_pb2.Refusal | None:
+    ) -> None:
         """Passes an inference request from one VNode on this host to another."""
         hosted = self._find_for_inference(request)
-        return self.engine().inference.take(hosted.net, hosted, request, payload)
+        self.engine().inference.take(hosted.net, hosted, request, payload)
 
 
 def client_group(net: HostedNetwork, request: vnode_pb2.ForwardRequest, caller: Caller) -> str:

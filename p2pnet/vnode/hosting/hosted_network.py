@@ -102,6 +102,6 @@ class HostedNetwork:
 StateOf = Callable[[str, str], common_pb2.BlobRef | None]
 
 
-def answer(no: common_pb2.Refusal | None = None) -> vnode_pb2.HopReply:
+def answer() -> vnode_pb2.HopReply:
     """The reply to a hop that has no tensor to return."""
-    return vnode_pb2.HopReply(refusal=no, reads_also=True)
+    return vnode_pb2.HopReply(reads_also=True)

@@ -20,7 +20,7 @@ from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops import tensors
-from p2pnet.hops.refusals import BAD_REQUEST, clip, refusal
+from p2pnet.hops.refusals import BAD_REQUEST, clip, refusal, refused_as
 from p2pnet.hops.spans import Fields, SpanContext, Tracing, named
 from p2pnet.hops.tensors import Array, Buffer, codec_of
 from p2pnet.hops.timings import REPLY_S
@@ -63,7 +63,7 @@ LOADING_MAX = 16  # batches that wait for VNodes to load
 REMOTE_CALLS_MAX = 16  # batches that wait for a remote expert without blocking others
 GENERATION_S = 1.0  # the longest that this host generates before it replies
 
-Deliver = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]]
+Deliver = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,10 +126,10 @@ class Inference:
         """Takes one input of a request; replies with the output if `collect` is set.
 
         Raises:
+            RefusedError: invalid request.
             MalformedError: invalid tensor.
         """
-        if failure := self.take(net, loaded, request, payload):
-            return answer(failure), None
+        self.take(net, loaded, request, payload)
         if request.collect and computes_output(net.graph, loaded.inference_stages):
             return await self.collect(net, request.request_id, timeout_s, request.ip_group)
         return answer(), None
@@ -168,21 +168,15 @@ class Inference:
         loaded: LoadedVNodes,
         request: vnode_pb2.ForwardRequest,
         payload: Buffer | None,
-    ) -> common_pb2.Refusal | None:
-        """Takes one input of a request, or a failure notice; returns a refusal or None.
-
-        Raises:
-            MalformedError: invalid tensor.
-        """
+    ) -> None:
+        """Takes one input of a request, or a failure notice. Raises as `forward`."""
         if request.failed:
             if request.vnode == net.graph.output:
                 key = (net.network_id, request.request_id)
                 kind = MalformedError if request.bad_input else ResourceError
                 self._outputs.fail(key, kind(clip(request.failed)), request.ip_group)
-            return None
+            return
         head = validate_request(net.graph, self._stages(net, loaded, request.replica), request)
-        if isinstance(head, common_pb2.Refusal):
-            return head
         tensor = tensors.decode(request.tensor, payload, bytes_max=head.bytes_max)
         common = vnode_pb2.ForwardRequest()
         common.CopyFrom(request)
@@ -193,12 +187,10 @@ class Inference:
         whole = len(tensor) == 1 and is_whole_network(net.graph, head.places[0][0])
         generates = whole and request.HasField("writing")
         generated = None
-        try:
-            if request.session or generates:
+        if request.session or generates:
+            with refused_as(BAD_REQUEST, UsageError):
                 decoder = loaded.decoder  # refuses the session if the feature is missing
                 generated = decoder.parse_generation(request, head.tokens) if generates else None
-        except UsageError as error:
-            return refusal(BAD_REQUEST, str(error))
         for stage, place in head.places:
             self._driver.feed(
                 InputArrived(
@@ -217,7 +209,6 @@ class Inference:
                     group=request.ip_group,
                 )
             )
-        return None
 
     def _stages(self, net: HostedNetwork, loaded: LoadedVNodes, replica: int) -> Sequence[Stage]:
         """The stages of the VNodes for which this host is replica number `replica`."""

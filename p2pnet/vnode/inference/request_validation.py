@@ -10,9 +10,9 @@ from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
 from p2pnet.graph.stages import Stage
-from p2pnet.hops.refusals import BAD_REQUEST, refusal
-from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.training.step_events import misfit
+from p2pnet.hops.refusals import BAD_REQUEST, bad_request, refused_as
+from p2pnet.v1 import vnode_pb2
+from p2pnet.vnode.training.step_events import check_tensor_fits
 
 ID_BYTES_MAX = 64
 
@@ -28,10 +28,10 @@ class ValidRequest:
 
 def validate_request(
     graph: CompiledGraph, stages: Sequence[Stage], request: vnode_pb2.ForwardRequest
-) -> ValidRequest | common_pb2.Refusal:
-    """Finds the stage inputs that a request is for; returns a refusal if it is invalid."""
+) -> ValidRequest:
+    """Finds the stage inputs that a request is for; raises RefusedError if it is invalid."""
     if max(len(request.request_id), len(request.session)) > ID_BYTES_MAX:
-        return refusal(BAD_REQUEST, f"a request or session id is longer than {ID_BYTES_MAX} bytes")
+        raise bad_request(f"a request or session id is longer than {ID_BYTES_MAX} bytes")
     found = []
     for vnode, slot in (
         (request.vnode, request.slot),
@@ -39,20 +39,16 @@ def validate_request(
     ):
         if (place := _place_of(stages, vnode, slot, request.source)) is None:
             detail = f"{request.source} is not input {slot} of {vnode}, or both live on this host"
-            return refusal(BAD_REQUEST, detail)
+            raise bad_request(detail)
         found.append(place)
     tokens = 0
     if request.session:
         shape = request.tensor.shape  # samples first, then tokens
         tokens = int(shape[1]) if len(shape) > 1 else 0
-        try:
-            graph = _at_length(graph, request.position, tokens)
-        except SpecError as error:
-            return refusal(BAD_REQUEST, str(error))
+        graph = _at_length(graph, request.position, tokens)
     if request.targets and not _can_score(graph, request, tokens):
-        return refusal(BAD_REQUEST, f"the targets do not fit this chunk, or {graph.name}'s tokens")
-    if no := misfit(graph, request.source, request.vnode, request.tensor):
-        return no
+        raise bad_request(f"the targets do not fit this chunk, or {graph.name}'s tokens")
+    check_tensor_fits(graph, request.source, request.vnode, request.tensor)
     bytes_max = graph.batch_max * graph.tensor(request.source).size_bytes
     return ValidRequest(tuple(found), tokens, bytes_max)
 
@@ -101,11 +97,12 @@ def _place_of(
 
 
 def _at_length(graph: CompiledGraph, position: int, tokens: int) -> CompiledGraph:
-    """The graph for `tokens` tokens; raises SpecError if the sequence becomes too long."""
+    """The graph for `tokens` tokens; raises RefusedError if the sequence becomes too long."""
     longest = graph.context_tokens
     if not 0 < tokens <= longest - position:
-        raise SpecError(
+        raise bad_request(
             f"network {graph.name} takes sequences of up to {longest} tokens, but this part has "
             f"{tokens} after the first {position}"
         )
-    return at_length(graph, tokens)
+    with refused_as(BAD_REQUEST, SpecError):
+        return at_length(graph, tokens)

@@ -11,13 +11,13 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from p2pnet.errors import MalformedError
+from p2pnet.errors import MalformedError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph, GraphPart
 from p2pnet.graph.draft import LOCAL, OFF
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
 from p2pnet.graph.training_mode import mode_of
-from p2pnet.hops.refusals import BAD_REQUEST, TOO_LARGE, raise_refusal, refusal
+from p2pnet.hops.refusals import TOO_LARGE, bad_request
 from p2pnet.hops.tensors import Array, Buffer, decode, digest_of, dtype_name
 from p2pnet.v1 import common_pb2, vnode_pb2
 
@@ -364,7 +364,7 @@ def arrivals_of(
         MalformedError: invalid tensor, or one that does not match its digest.
     """
     ref = tensor_ref(request)
-    raise_refusal(misfit(graph, ref, request.vnode, request.tensor))
+    check_tensor_fits(graph, ref, request.vnode, request.tensor)
     tensor = decode(request.tensor, payload, bytes_max=bytes_max(graph, ref))
     if request.tensor_digest and request.tensor_digest != digest_of(tensor):
         raise MalformedError("the tensor does not match its digest")
@@ -428,50 +428,40 @@ def request_of(network_id: str, events: Sequence[Arrival]) -> vnode_pb2.TrainReq
     )
 
 
-def misfit(
+def check_tensor_fits(
     graph: CompiledGraph, ref: str, vnode: str, tensor: common_pb2.Tensor
-) -> common_pb2.Refusal | None:
-    """Refuses a tensor whose stated dtype and shape do not match the graph.
+) -> None:
+    """Raises RefusedError if a tensor's stated dtype and shape do not match the graph.
 
     `ref` is the node or network input whose output, or output's gradient, it is.
     """
-    expected = graph.tensor(ref)
-    if POSITIONS in graph.inputs:
-        return _pack_misfit(graph, ref, vnode, tensor)
-    samples, sample = sum(tensor.shape[:1]), list(tensor.shape[1:])
-    dtype = dtype_name(tensor)
-    if not tensor.shape or sample != list(expected.shape) or dtype != expected.dtype:
-        detail = (
+    expected, shape, dtype = graph.tensor(ref), list(tensor.shape), dtype_name(tensor)
+    if POSITIONS in graph.inputs:  # the training graph of a packed network
+        longest = [1, *expected.shape]
+        fits = shape == longest
+        if ref != graph.output and len(shape) == len(longest) and 1 <= shape[1] <= graph.max_length:
+            fits = shape == [1, shape[1], *longest[2:]]
+        if not fits or dtype != expected.dtype:
+            raise bad_request(
+                f"{vnode} takes a pack of {ref} of up to {expected.dtype}{longest}, "
+                f"not {dtype}{shape[:16]}"
+            )
+    elif not shape or shape[1:] != list(expected.shape) or dtype != expected.dtype:
+        raise bad_request(
             f"{vnode} takes {expected.dtype}{list(expected.shape)} per sample of {ref}, "
-            f"not {dtype}{sample[:16]}"
+            f"not {dtype}{shape[1:17]}"
         )
-    elif samples < 1:
-        detail = f"a batch of {ref} must have 1 to {graph.batch_max} samples, not {samples}"
+    elif (samples := shape[0]) < 1:
+        raise bad_request(
+            f"a batch of {ref} must have 1 to {graph.batch_max} samples, not {samples}"
+        )
     elif samples > graph.batch_max:
         size = samples * expected.size_bytes
-        detail = (
+        raise RefusedError(
             f"{vnode} takes batches of at most {graph.batch_max} samples "
-            f"({bytes_max(graph, ref)} bytes of {ref}), but this one has {samples} ({size} bytes)"
+            f"({bytes_max(graph, ref)} bytes of {ref}), but this one has {samples} ({size} bytes)",
+            code=TOO_LARGE,
         )
-        return refusal(TOO_LARGE, detail)
-    else:
-        return None
-    return refusal(BAD_REQUEST, detail)
-
-
-def _pack_misfit(
-    graph: CompiledGraph, ref: str, vnode: str, tensor: common_pb2.Tensor
-) -> common_pb2.Refusal | None:
-    """Like `misfit`, for the training graph of a packed network."""
-    expected, shape, dtype = graph.tensor(ref), list(tensor.shape), dtype_name(tensor)
-    longest = [1, *expected.shape]
-    fits = shape == longest
-    if ref != graph.output and len(shape) == len(longest) and 1 <= shape[1] <= graph.max_length:
-        fits = shape == [1, shape[1], *longest[2:]]
-    if fits and dtype == expected.dtype:
-        return None
-    detail = f"{vnode} takes a pack of {ref} of up to {expected.dtype}{longest}"
-    return refusal(BAD_REQUEST, f"{detail}, not {dtype}{shape[:16]}")
 
 
 def array_of(payload: object) -> Array:

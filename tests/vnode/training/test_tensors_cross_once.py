@@ -22,7 +22,6 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting import hop_handlers
-from p2pnet.vnode.hosting.hosted_network import answer
 from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -87,11 +86,8 @@ async def test_a_tensor_for_several_nodes_crosses_once(tmp_path_factory: Directo
 async def test_older_host_gets_one_hop_per_node(
     tmp_path_factory: Directories, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def answer_before(no: Any = None) -> vnode_pb2.HopReply:
-        return vnode_pb2.HopReply(refusal=answer(no).refusal if no else None)
-
     alone, _ = await trained(tmp_path_factory.mktemp("one"), "a")
-    monkeypatch.setattr(hop_handlers, "answer", answer_before)
+    monkeypatch.setattr(hop_handlers, "answer", vnode_pb2.HopReply)
     both, crossed = await trained(tmp_path_factory.mktemp("two"), "ab")
     assert both == alone
     assert crossed == {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 from dataclasses import replace
 
 import numpy as np
@@ -11,6 +12,7 @@ from packed_network import packed_graph
 from shuffled import TERM, Run, Shuffled
 from tiny_language import CONTEXT, WIDTH
 
+from p2pnet.errors import RefusedError
 from p2pnet.graph.packed import POSITIONS, training_graph
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import encode
@@ -91,4 +93,5 @@ def test_wrong_number_is_refused(
 def test_shapes_of_packs(ref: str, shape: tuple[int, ...], fits: bool) -> None:
     graph = training_graph(packed_graph())
     head, _ = encode(np.zeros(shape, graph.tensor(ref).dtype))
-    assert (m.misfit(graph, ref, "vnode", head) is None) == fits
+    with nullcontext() if fits else pytest.raises(RefusedError, match="takes a pack of"):
+        m.check_tensor_fits(graph, ref, "vnode", head)
