@@ -216,8 +216,7 @@ class ShardSum:
     """Gradient accumulation for one data-parallel shard: sums micro-batches in a fixed order.
 
     With several entries (tied weights), the gradients of one micro-batch are summed first, from the
-    last entry in the graph to the first, as in torch's autograd. If `entries` is 0, gradients are
-    summed as they arrive.
+    last entry in the graph to the first, as in torch's autograd.
     """
 
     entries: int
@@ -230,11 +229,8 @@ class ShardSum:
     def add(
         self, micro_batch: int, entry: int, gradients: list[Tensor], others: Sequence[Tensor]
     ) -> None:
-        if not self.own and (micro_batch == self.next or not self.entries):
+        if not self.own and micro_batch == self.next:
             self.own = _unshared(gradients, others)
-        if not self.entries:
-            self._accumulate(gradients)
-            return
         self.waiting.setdefault(micro_batch, {})[entry] = gradients
         if self.entries > 1 and all(_unshared(gradients, others)):
             self.spare.add((micro_batch, entry))
@@ -248,21 +244,18 @@ class ShardSum:
                     whole = [other.add_(one) for one, other in zip(whole, part, strict=True)]
                 else:
                     whole = [one + other for one, other in zip(whole, part, strict=True)]
-            self._accumulate(whole)
+            self.next += 1
+            self._add(whole)
 
     def plus(self, other: ShardSum) -> ShardSum:
         """Adds the sum of later shards to this one."""
         self._add(other.total)
         return self
 
-    def _accumulate(self, gradients: list[Tensor]) -> None:
-        self.next += 1
-        if self.total:
-            self._add(gradients)
-        else:
-            self.total = gradients
-
     def _add(self, gradients: list[Tensor]) -> None:
+        if not self.total:
+            self.total = gradients
+            return
         # In place if allowed: allocating memory takes longer than the sum.
         for place, (one, other) in enumerate(zip(self.total, gradients, strict=True)):
             self.total[place] = one.add_(other) if self.own[place] else one + other
@@ -310,7 +303,8 @@ class HeldGradients:
         A gradient may share memory with one of `others`; then it is not overwritten.
         """
         if not self.micro_batches:
-            self.sums.setdefault((0, 1), ShardSum(0, 0)).add(0, entry, gradients, others)
+            part = self.sums.setdefault((0, 1), ShardSum(1, 0))
+            part.add(part.next, entry, gradients, others)
             return
         in_shard = self.micro_batches // self.shards
         shard = micro_batch // in_shard
@@ -346,7 +340,7 @@ class HeldGradients:
             total.append(whole[at : at + tensor.numel()].view(tensor.shape))
             at += tensor.numel()
         self.squares = []
-        self.sums, self.taken = {(0, self.shards): ShardSum(self.entries, 0, total)}, True
+        self.sums, self.taken = {(0, self.shards): ShardSum(1, 0, total)}, True
 
 
 def flat(tensors: Sequence[Tensor]) -> Array:
@@ -409,20 +403,17 @@ Place = tuple[str, int]  # the node that takes an input, and the slot
 class InputGradients:
     """The input gradients of the last steps, from the stages of this host."""
 
-    def __init__(self, inputs: Sequence[str]) -> None:
-        """`inputs` are the network's inputs."""
-        self._inputs = tuple(inputs)
-        self._wanted: dict[str, list[Place]] = {}
+    def __init__(self) -> None:
+        self._wanted: dict[str, list[Place]] = {}  # by source
         self._kept: dict[int, dict[Place, Array]] = {}  # by step
         self._of_parts: dict[int, Mapping[str, Sequence[Array]]] = {}  # by step and subgraph
 
     def set_stages(self, stages: Sequence[Stage]) -> None:
         """Sets the stages that this host computes."""
-        self._wanted = {name: [] for name in self._inputs}
+        self._wanted = {}
         for stage in stages:
-            for edge in stage.inputs:
-                if edge.source in self._wanted and edge.wants_gradient:
-                    self._wanted[edge.source].append((edge.node, edge.slot))
+            for edge in stage.gradients_out:
+                self._wanted.setdefault(edge.source, []).append((edge.node, edge.slot))
 
     def put(self, step: int, place: Place, gradient: Array) -> None:
         """Stores the gradient of one consumer's input. Only the newest steps are kept."""

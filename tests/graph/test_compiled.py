@@ -166,7 +166,7 @@ def test_hosts_reserve_memory_for_input_gradients() -> None:
 
 
 def test_parts_keep_only_the_newest_steps() -> None:
-    kept = InputGradients(())
+    kept = InputGradients()
     for step in range(1, PART_GRADIENTS_KEPT + 2):
         kept.put_parts(step, {"a": [np.float32([[step]])]})
     assert kept.of(1, "", "a") is None
@@ -176,7 +176,7 @@ def test_parts_keep_only_the_newest_steps() -> None:
 
 def test_gradients_are_summed_from_the_last_consumer_to_the_first() -> None:
     graph = network(experts="train")
-    kept = InputGradients(["x"])
+    kept = InputGradients()
     kept.set_stages(stages_of(graph, ["a", "sum"]))
     one, other = np.float32([[1e8, 1.0]]), np.float32([[-1e8, 2.0]])
     kept.put(1, ("sum", 1), other)
@@ -188,7 +188,7 @@ def test_gradients_are_summed_from_the_last_consumer_to_the_first() -> None:
 
 
 def test_old_steps_are_released() -> None:
-    kept = InputGradients(["x"])
+    kept = InputGradients()
     kept.set_stages(stages_of(network(experts="train"), ["a"]))
     for step in range(1, 100):
         kept.put(step, ("a", 0), np.full((1, 4), step, np.float32))

@@ -30,7 +30,11 @@ _HERE = "here"
 
 
 class LocalTrainer:
-    """All VNodes of a network in one process, starting from the states after some step."""
+    """All VNodes of a network in one process, starting from the states after some step.
+
+    Attributes:
+        runner: computes the VNodes.
+    """
 
     def __init__(
         self,
@@ -52,44 +56,39 @@ class LocalTrainer:
             UsageError: this network's steps do not depend on states and batches alone.
             MalformedError: a state is invalid.
         """
-        self._runner = (make_runner or StageRunner)(graph, graph.vnodes(), device)
+        self.runner = (make_runner or StageRunner)(graph, graph.vnodes(), device)
         why = ""
         if graph.staleness:
             why = "the weights that a step uses depend on when training last began (staleness)"
         elif graph.experts == TRAIN:
             why = "callers train it (experts: train)"
-        elif len(self._runner.stages) > 1:
+        elif len(self.runner.stages) > 1:
             why = "other systems compute parts of it"
         if why:
             raise UsageError(f"{graph.name} cannot be replayed: {why}")
         self._graph = graph
         for vnode in graph.vnodes():
             if frozen is not None and graph.is_frozen(vnode):
-                self._runner.share(vnode, frozen)
+                self.runner.share(vnode, frozen)
             else:
-                self._runner.do_make(vnode, states.get(vnode))
+                self.runner.do_make(vnode, states.get(vnode))
         self._summing = threading.Lock()  # guards the all-reduce
         self._numbers: dict[str, bytes] = {}
         self.metrics = Metrics(math.nan, 0, 0)  # of the last step
         self._unchanged = {
             vnode: state for vnode, state in states.items() if graph.is_frozen(vnode)
         }
-        self._runner.step = after_step
+        self.runner.step = after_step
         self._all_reduce: AllReduce | None = None
         self._recorder: DigestRecorder | None = None
         if graph.checked != OFF:
-            self._recorder = self._runner.statements = DigestRecorder()
-            self._runner.shards_separately = True
+            self._recorder = self.runner.statements = DigestRecorder()
+            self.runner.shards_separately = True
         if graph.is_rounded or graph.checked != OFF:  # like a host without other replicas
             assignment = ReplicaAssignment(graph.lanes, dict.fromkeys(graph.vnodes(), (_HERE,)))
             self._all_reduce = exchange = AllReduce(graph, _HERE, assignment)
-            self._runner.shared = dict.fromkeys(exchange.vnodes, range(graph.lanes))
-            self._runner.on_sums = self._summed
-
-    @property
-    def runner(self) -> StageRunner:
-        """Computes the VNodes."""
-        return self._runner
+            self.runner.shared = dict.fromkeys(exchange.vnodes, range(graph.lanes))
+            self.runner.on_sums = self._summed
 
     def step(
         self, micro_batches: Sequence[Mapping[str, Array]], terms: TrainingTerms = NO_TERMS
@@ -115,7 +114,7 @@ class LocalTrainer:
 
         Weights change only after the last micro-batch, which yields nothing.
         """
-        runner, number = self._runner, self._runner.step + 1
+        runner, number = self.runner, self.runner.step + 1
         runner.terms, runner.token_weights = terms, token_weights
         runner.do_attest_all(number)
         sources = [edge.source for edge in runner.stages[0].inputs]
@@ -147,7 +146,7 @@ class LocalTrainer:
 
         A trainer that does this cannot train.
         """
-        runner, recorders = self._runner, [LogprobRecorder() for _ in packs]
+        runner, recorders = self.runner, [LogprobRecorder() for _ in packs]
         runner.token_weights, done = recorders, 0
 
         def score(index: int) -> None:
@@ -160,7 +159,7 @@ class LocalTrainer:
 
     def stop(self) -> None:
         """Makes a step in progress raise CancelledByUs soon. May be called from any thread."""
-        self._runner.stopped = True
+        self.runner.stopped = True
 
     def noted(self, step: int) -> dict[str, bytes]:
         """Returns, by name, what correct hosts attest for a step of a verified network."""
@@ -181,7 +180,7 @@ class LocalTrainer:
             for shard, metrics in enumerate(shards)
         }
         for vnode in self._graph.vnodes() if self._graph.clip_norm else ():
-            squares = self._runner.do_squared_norms(step, (vnode,))
+            squares = self.runner.do_squared_norms(step, (vnode,))
             self._numbers[norms_name(vnode)] = pack_norms(squares)
 
     def _summed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:
@@ -204,7 +203,7 @@ class LocalTrainer:
         """Returns the states after the last step as safetensors, for `vnodes` or all VNodes."""
         wanted = vnodes or self._graph.vnodes()
         changed = [vnode for vnode in wanted if vnode not in self._unchanged]
-        return self._unchanged | self._runner.do_save(self._runner.step, changed)
+        return self._unchanged | self.runner.do_save(self.runner.step, changed)
 
 
 def _add_up(sums: dict[Span, Array], span: Span) -> Array:

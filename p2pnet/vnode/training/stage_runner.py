@@ -81,7 +81,6 @@ class StageRunner(InferenceRunner):
         if (trained := training_graph(graph)) is not graph:
             self._made, self.stages = StagePlanner(trained), stages_of(trained, self.vnodes)
             self._runs = tuple(map(self._made.of_stage, self.stages))
-        self.step = 0  # the step of the current states
         self._base_step = 0  # the step of the initial states
         # Called with a step, a VNode in `shared` and its shard sums, once all shards that `shared`
         # lists for that VNode are complete.

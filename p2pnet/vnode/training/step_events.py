@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import numpy as np
 
 from p2pnet.errors import MalformedError, RefusedError
-from p2pnet.graph.compiled import CompiledGraph, GraphPart
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import LOCAL, OFF
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
@@ -81,7 +82,7 @@ class Arrival:
     node: str  # the receiver
     sender: str
     slot: int  # of whichever of the two is the consumer
-    payload: object
+    payload: Any
     digest: bytes
     decided_step: int
     batch_samples: int = 1  # in all micro-batches together
@@ -109,7 +110,7 @@ class PartsArrived:
 
     term: int
     step: int
-    payload: object
+    payload: Any
     decided_step: int
     norms: tuple[float, ...] = ()
 
@@ -158,7 +159,7 @@ class OfStage:
 
 @dataclass(frozen=True, slots=True)
 class ForwardDone(OfStage):
-    outputs: tuple[object, ...]  # one per output edge
+    outputs: tuple[Any, ...]  # one per output edge
     metrics: Metrics | None = None  # of the loss
     attempt: int = 0
 
@@ -172,7 +173,7 @@ class Sent(OfStage):
 
 @dataclass(frozen=True, slots=True)
 class BackwardDone(OfStage):
-    gradients: tuple[object, ...]  # one per input edge that wants one
+    gradients: tuple[Any, ...]  # one per input edge that wants one
     attempt: int = 0
 
 
@@ -217,14 +218,14 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class RunForward(OfStage):
-    inputs: tuple[object, ...]  # one per input edge
+    inputs: tuple[Any, ...]  # one per input edge
     batch_samples: int
     attempt: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class RunBackward(OfStage):
-    gradients: tuple[object, ...]  # one per output edge that returns one
+    gradients: tuple[Any, ...]  # one per output edge that returns one
     attempt: int = 0
 
 
@@ -240,7 +241,7 @@ class RunRestart:
 class Send(OfStage):
     """Send a stage's tensors, one per edge."""
 
-    tensors: tuple[object, ...]
+    tensors: tuple[Any, ...]
     batch_samples: int
     decided_step: int
     norms: tuple[float, ...]
@@ -260,7 +261,7 @@ class SendGradients(Send):
 @dataclass(frozen=True, slots=True)
 class RunParts:
     step: int
-    payload: object
+    payload: Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,19 +465,8 @@ def check_tensor_fits(
         )
 
 
-def array_of(payload: object) -> Array:
-    """Casts a payload of the step core to a tensor."""
-    return payload  # type: ignore[return-value]
-
-
-def batches_of(payload: object) -> Sequence[tuple[GraphPart, Sequence[Array]]]:
-    """Casts the payload of a subgraph step to its batches."""
-    return payload  # type: ignore[return-value]
-
-
-def is_finite(payload: object) -> bool:
+def is_finite(array: Array) -> bool:
     """Whether a tensor has neither NaN nor infinity."""
-    array = array_of(payload)
     return array.dtype.kind != "f" or bool(np.isfinite(array).all())
 
 

@@ -98,7 +98,7 @@ class StepSender:
         began_ns, request = time.time_ns(), m.request_of(net.network_id, events)
         codec = codec_of(training_graph(net.graph).codec_of(ref))
         try:
-            head, payload = await router.encode(net, to, m.array_of(event.payload), codec, host)
+            head, payload = await router.encode(net, to, event.payload, codec, host)
             request.tensor.CopyFrom(head)
             if self.in_shards and host:
                 await router.send_to(host, net, request, payload)

@@ -109,7 +109,7 @@ class TrainingVNodes(LoadedVNodes):
         self._progress = asyncio.Event()  # set and replaced after each computation
         pace = self._core.pace  # a host that runs ahead may be two snapshots further
         self._saved = StateSnapshots(self.vnodes, kept=bool(pace.snapshot_every) + bool(pace.ahead))
-        self._input_grads = InputGradients(tuple(net.graph.inputs))
+        self._input_grads = InputGradients()
         self._input_grads.set_stages([self._hosted.stages[index] for index in shards[0]])
         self._closed = False
         self._batch_samples = 0  # of the last forward pass
@@ -415,7 +415,7 @@ class TrainingVNodes(LoadedVNodes):
             case m.RunForward(stage, step, micro_batch, inputs, batch_samples, attempt):
                 at, metrics, count = (stage, step, micro_batch), None, effect.micro_batches
                 if stage in self._elsewhere:
-                    outputs = await self.elsewhere.forward(*at, [*map(m.array_of, inputs)])
+                    outputs = await self.elsewhere.forward(*at, inputs)
                 else:
                     self._batch_samples, sizes = batch_samples, (batch_samples, count)
                     outputs, metrics = await self._pass(hosted.do_forward, *at, inputs, *sizes)
@@ -424,7 +424,7 @@ class TrainingVNodes(LoadedVNodes):
                 at = stage, step, micro_batch
                 found: tuple[object, ...]
                 if stage in self._elsewhere:
-                    found = await self.elsewhere.backward(*at, [*map(m.array_of, gradients)])
+                    found = await self.elsewhere.backward(*at, gradients)
                 else:
                     found = await self._pass(hosted.do_backward, *at, gradients)
                 await self._reach_backward(hosted.stages[stage].nodes, step)
@@ -435,8 +435,7 @@ class TrainingVNodes(LoadedVNodes):
             case HoldSums(step, number, totals):
                 await run(hosted.do_hold, step, totals)
                 return m.AllReduceDone(step, number)
-            case m.RunParts(step, payload):
-                parts = m.batches_of(payload)
+            case m.RunParts(step, parts):
                 self._input_grads.put_parts(step, await run(hosted.do_parts, step, parts))
                 nodes = (node for part, _ in parts for node in part.nodes)
                 await self._reach_backward(dict.fromkeys(map(self.net.graph.home, nodes)), step)
@@ -510,7 +509,7 @@ class TrainingVNodes(LoadedVNodes):
         inputs = self.net.graph.inputs
         for edge, gradient in zip(edges, effect.tensors, strict=True):
             if edge.source in inputs:
-                self._input_grads.put(effect.step, (edge.node, edge.slot), m.array_of(gradient))
+                self._input_grads.put(effect.step, (edge.node, edge.slot), gradient)
                 self._progressed()
         others = [place for place, edge in enumerate(edges) if edge.source not in inputs]
         effect = replace(effect, tensors=tuple(effect.tensors[place] for place in others))
