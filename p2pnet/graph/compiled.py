@@ -47,7 +47,6 @@ INPUT_GRADIENTS_KEPT = 4  # steps for which a host keeps the gradients of networ
 PART_GRADIENTS_KEPT = 2  # the same for subgraphs that callers train
 _SLOW_FLOPS, _STEP_S_MAX = 5 * 10**9, 300  # FLOP/s of a busy old core; seconds
 BY_TOKEN = ("Linear", "TiedLinear")  # each token's output depends only on that token
-_DEFAULTS = Settings()
 
 
 @dataclass(frozen=True, slots=True)
@@ -342,9 +341,9 @@ class CompiledGraph(Settings):
         # Keys that were added later are omitted at their defaults, so that the bytes of
         # existing networks do not change.
         top = dataclasses.asdict(self)
-        for key in LATER_SETTINGS:
-            if top[key] == getattr(_DEFAULTS, key):
-                del top[key]
+        for setting in dataclasses.fields(Settings):
+            if setting.name not in FIRST_SETTINGS and top[setting.name] == setting.default:
+                del top[setting.name]
         for node in (*top["nodes"], top["loss"]):
             for key in _LATER_KEYS:
                 if not node[key]:
@@ -355,12 +354,7 @@ class CompiledGraph(Settings):
         return json.dumps(top, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 
-LATER_SETTINGS = (
-    "batch_max", "clip_norm", "staleness", "replicas", "codec", "experts", "lanes", "exchange",
-    "checked", "trusted", "may_train", "may_infer", "trainable", "context", "weights", "tokenizer",
-    "may_export", "keep", "rounds", "round_rate", "round_momentum",
-    "round_warmup", "round_check", "max_length", "decay", "plans_steps", "training_version",
-)  # fmt: skip
+FIRST_SETTINGS = ("learning", "seed", "micro_batches", "cut_every")
 _LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen")
 _LATER_CONFIG = {
     "class_dim": 1, "weight": (), "ignore_index": IGNORED, "scale": 0.0, "mask": "where",

@@ -27,7 +27,7 @@ from p2pnet.graph.catalogue.functions import CONSTANTS_MAX
 from p2pnet.graph.catalogue.kinds import Component
 from p2pnet.graph.catalogue.losses_and_optimizers import find_loss, find_optimizer
 from p2pnet.graph.catalogue.shapes import ShapeError, as_shape, show
-from p2pnet.graph.compiled import FORMAT_VERSION, LATER_SETTINGS, CompiledGraph, Node, Optimizer
+from p2pnet.graph.compiled import FIRST_SETTINGS, FORMAT_VERSION, CompiledGraph, Node, Optimizer
 from p2pnet.graph.draft import (
     DTYPE,
     DTYPE_BYTES,
@@ -139,7 +139,7 @@ def from_json(data: bytes) -> CompiledGraph:
         settings: dict[str, Any] = {
             key.name: _get(top, key.name, type(key.default))
             for key in dataclasses.fields(Settings)
-            if key.name in top or key.name not in LATER_SETTINGS
+            if key.name in top or key.name in FIRST_SETTINGS
         }
         graph = compile_graph(
             name=_get(top, "name", str),

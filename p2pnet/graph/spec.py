@@ -37,7 +37,7 @@ from pydantic import (
 from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, SpecError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
-from p2pnet.graph.catalogue.shapes import HEAD_POOL
+from p2pnet.graph.catalogue.shapes import head_features
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.default_split import default_micro_batches
@@ -144,17 +144,15 @@ def _head(graph: CompiledGraph, node: Node, block: str, head: str) -> Draft:
         raise SpecError(f"{node.id} ends a block, but returns a single number: a head needs more")
     classes_last = loss.type != "CrossEntropyLoss" or config["class_dim"] == -1
     if given[:-1] == prediction[:-1] and (classes_last or len(prediction) == 1):
-        over, features, outputs = "last", given[-1], prediction[-1]
+        over, outputs = "last", prediction[-1]
     elif loss.type == "CrossEntropyLoss" and len(prediction) > 1:
         raise SpecError(
             f"{node.id} ends a block and returns {list(given)}, from which a head cannot predict "
             f"the classes of {list(prediction)}: put it in one group with the next node"
         )
-    elif len(given) == 3:
-        height, width = (min(HEAD_POOL, side) for side in given[1:])
-        over, features, outputs = "picture", given[0] * height * width, math.prod(prediction)
     else:
-        over, features, outputs = "all", math.prod(given), math.prod(prediction)
+        over, outputs = "picture" if len(given) == 3 else "all", math.prod(prediction)
+    features = head_features({"over": over}, given)[-1]
     config |= {"over": over, "in_features": features, "out_features": outputs}
     if head == "mlp":
         config["hidden"] = MLP_HIDDEN
