@@ -26,7 +26,7 @@ async def with_shared_weights(
     network_id: str = "",
     likely: Collection[str] = (),
 ) -> tuple[list[HostView], dict[str, int]]:
-    """The hosts with their `shared` VNodes, if the network is packed.
+    """The hosts with their `shared` VNodes, if the network trains; see `sharing_key`.
 
     Also returns, for those that answered, the memory that the network may use. It is newer than
     their member records.
@@ -35,7 +35,7 @@ async def with_shared_weights(
         states: the digests of the network's states, by VNode.
         likely: hosts to ask first; then come those with the most VNodes.
     """
-    known = filter(states.__contains__, graph.vnodes() if graph.is_packed else ())
+    known = filter(states.__contains__, graph.vnodes() if graph.trainable else ())
     vnodes = {key: vnode for vnode in known if (key := sharing_key(graph, vnode, states[vnode]))}
     if not vnodes:
         return list(hosts), {}
