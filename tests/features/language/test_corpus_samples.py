@@ -53,8 +53,8 @@ def session(tmp_path, monkeypatch):
         stored[dataset.about.name or dataset.dataset_id] = dataset
         shards.update(blobs)
 
-    async def look_up(session, name):
-        return stored.get(name), ["holder"]
+    async def all_named(session, name):
+        return {stored[name].dataset_id: (stored[name], ["holder"])} if name in stored else {}
 
     async def get_blob(holder, digest, timeout_s):
         return shards[digest]
@@ -64,7 +64,7 @@ def session(tmp_path, monkeypatch):
 
     shards = {}
     monkeypatch.setattr(datasets, "upload", upload)
-    monkeypatch.setattr(datasets, "look_up", look_up)
+    monkeypatch.setattr(datasets, "all_named", all_named)
     monkeypatch.setattr(token_shards, "SHARD_BYTES", 100)
     monkeypatch.chdir(tmp_path)
     Path("corpus").mkdir()
