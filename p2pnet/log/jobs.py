@@ -103,8 +103,12 @@ class Job:
         return int(self.begin.after_step + self.begin.steps)
 
 
-def begun(terms: log_pb2.JobTerms) -> log_pb2.JobBegin:
-    """The parameters of the job or run that a statement starts."""
+def begun(signed: common_pb2.Signed) -> log_pb2.JobBegin:
+    """The parameters of the job or run that a statement starts; not validated."""
+    return _begin_in(log_pb2.JobTerms.FromString(signed.payload))
+
+
+def _begin_in(terms: log_pb2.JobTerms) -> log_pb2.JobBegin:
     return terms.begin if terms.HasField("begin") else terms.run
 
 
@@ -134,7 +138,7 @@ def _settings(signed: Sequence[common_pb2.Signed]) -> _Settings:
     for each in signed:
         terms = log_pb2.JobTerms.FromString(each.payload)
         if terms.HasField("begin") or terms.HasField("run"):
-            begin = begun(terms)
+            begin = _begin_in(terms)
             lr = begin.lr if begin.HasField("lr") else found.lr
             found = _Settings(begin if schedule_of(begin).changes else None, lr)
         elif terms.HasField("end") and terms.end.state != DONE:
@@ -227,7 +231,7 @@ def open_job(signed: common_pb2.Signed, network_id: str) -> tuple[str, log_pb2.J
         raise ForgedError(f"a job is for network {terms.network_id[:64]!r}")
     is_score = terms.HasField("score") and terms.score.step <= STEPS_MAX
     if terms.HasField("begin") or terms.HasField("run"):
-        _check_begin(begun(terms), is_run=terms.HasField("run"))
+        _check_begin(_begin_in(terms), is_run=terms.HasField("run"))
     elif not (is_score or terms.end.state in JOB_ENDS):
         raise MalformedError("a job statement is not a start, an end or a score")
     return signer, terms
@@ -319,7 +323,7 @@ def void_job(
     if terms.HasField("begin") or terms.HasField("run"):
         if last is not None and last.end is None:
             return "another job trains the network: wait until it is done, or stop it"
-        begin = begun(terms)
+        begin = _begin_in(terms)
         if begin.steps and (expected := begin.after_step + begin.done) != here:
             return f"the network is at step {here} now, not {expected}: try again"
         return ""

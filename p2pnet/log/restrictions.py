@@ -52,7 +52,7 @@ def _why_unlisted(entry: log_pb2.LogEntry, history: History) -> str:
     access = Access() if history.access is None else access_in(history.access)
     name = "" if history.parsed_manifest is None else history.parsed_manifest.name
     if entry.HasField("job"):
-        begin = begun(log_pb2.JobTerms.FromString(entry.job.terms.payload))
+        begin = begun(entry.job.terms)
         return why_data_denied(access, name, begin) if begin.steps else ""
     job, step = history.job, entry.commit.step
     if step <= (history.genesis.step if history.genesis else 0):  # the initial weights

@@ -12,7 +12,6 @@ from p2pnet.errors import P2PNetError
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.jobs import begun
 from p2pnet.orchestrator.training.job_metrics import seconds_left
-from p2pnet.v1.log_pb2 import JobTerms
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +32,7 @@ async def _estimate(session: Session, network: NetworkInfo) -> float | None:
     graph, known = from_json(status.graph), seconds_left(status)
     if known or not graph.rounds or status.job.HasField("end"):
         return known
-    begin = begun(JobTerms.FromString(status.job.begin.payload))
+    begin = begun(status.job.begin)
     planned = await plan(
         session,
         graph,

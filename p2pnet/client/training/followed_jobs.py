@@ -75,7 +75,7 @@ async def follow(
             before, progress = progress, _progress_of(reply)
             if progress != before:
                 wait.restart()
-            begin = begun(log_pb2.JobTerms.FromString(reply.job.begin.payload))
+            begin = begun(reply.job.begin)
             if done < 0:
                 done = first = job["step"]
                 await run_callbacks(callback.on_begin(job["steps"], done) for callback in callbacks)

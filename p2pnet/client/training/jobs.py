@@ -279,7 +279,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     if not status.HasField("job"):
         return None
     job = status.job
-    begin = begun(log_pb2.JobTerms.FromString(job.begin.payload))
+    begin = begun(job.begin)
     step = min(int(status.step - begin.after_step), int(begin.steps))
     graph = from_json(status.graph)
     is_run = job.end.state == BY_PROGRAM
@@ -327,7 +327,7 @@ def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
 
     Their metrics only cover the steps that the current orchestrator has seen.
     """
-    begin = begun(log_pb2.JobTerms.FromString(status.job.begin.payload))
+    begin = begun(status.job.begin)
     graph = from_json(status.graph)
     in_epoch = begin.steps // max(1, begin.epochs)
     over = (status.step - begin.after_step) // max(1, in_epoch)

@@ -182,7 +182,7 @@ class AttachedRun:
         Other runs stay out of the log, because the earliest releases cannot read run statements.
         """
         terms, job = self._terms, status.job
-        last = begun(log_pb2.JobTerms.FromString(job.begin.payload))
+        last = begun(job.begin)
         has_open_schedule = job.end.state == BY_PROGRAM and schedule_of(last).changes
         sets_rate = terms.HasField("lr") or schedule_of(terms).changes
         return has_open_schedule or sets_rate or bool(self._validation or terms.keep_last)
@@ -226,7 +226,7 @@ async def begin_or_resume_job(
     graph = await network.graph()
     in_epoch = jobs.steps_in_epoch(graph, samples, terms.batch_size)
     epochs = int(terms.epochs)
-    last = begun(log_pb2.JobTerms.FromString(status.job.begin.payload))
+    last = begun(status.job.begin)
     done = status.committed_step - saved.get("after_step", 0)
     is_interrupted = (
         saved.get("what") == digest

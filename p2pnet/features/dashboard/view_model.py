@@ -17,7 +17,7 @@ from p2pnet.features.dashboard.local_view import pick
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.jobs import begun
-from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2
+from p2pnet.v1 import orchestrator_pb2, pnode_pb2
 
 POINTS_MAX = 240  # per curve
 
@@ -84,7 +84,7 @@ def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     job = job_json(reply)
     if job is None:
         return None
-    begin = begun(log_pb2.JobTerms.FromString(reply.job.begin.payload))
+    begin = begun(reply.job.begin)
     return {
         **pick(job, "state epochs steps seconds_left"),
         "after_step": int(begin.after_step),

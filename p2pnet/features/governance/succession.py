@@ -154,8 +154,7 @@ def rest_of_training(ended: History, step: int) -> dict[str, log_pb2.JobBegin]:
 
     It resumes a running job, or else keeps a changed learning rate; {} if there is neither.
     """
-    statements = (log_pb2.JobTerms.FromString(each.payload) for each in ended.terms.signed)
-    rates = [begun(terms).lr for terms in statements if begun(terms).HasField("lr")]
+    rates = [each.lr for each in map(begun, ended.terms.signed) if each.HasField("lr")]
     begin, job = log_pb2.JobBegin(lr=rates[-1] if rates else None), ended.job
     if job is None or job.end is not None or step >= job.last_step:
         return {"run": begin} if rates else {}

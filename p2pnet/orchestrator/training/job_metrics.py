@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 
 from p2pnet.log.jobs import Job, add_rollouts, begun
 from p2pnet.orchestrator.training.step_ledger import Decide
-from p2pnet.v1.log_pb2 import JobTerms
 from p2pnet.v1.orchestrator_pb2 import EpochFigures, StatusReply
 from p2pnet.v1.pnode_pb2 import RolloutTotals
 
@@ -92,7 +91,7 @@ def seconds_left(status: StatusReply) -> float | None:
     """The time until a network's job ends; None if it has none in progress, or that is unknown."""
     if not status.HasField("job") or status.job.HasField("end"):
         return None
-    begin, epochs = begun(JobTerms.FromString(status.job.begin.payload)), status.job.epochs
+    begin, epochs = begun(status.job.begin), status.job.epochs
     left, measured = begin.after_step + begin.steps - status.step, sum(row.steps for row in epochs)
     seconds = sum(row.seconds for row in epochs) * left / measured if measured else 0.0
     forecast = status.round.seconds_left if status.round.after_step >= begin.after_step else 0.0

@@ -61,7 +61,7 @@ async def score_reference(
                 f"{network.name} no longer has the weights from the start of the interrupted run, "
                 "which dpo compares with: start a new run from the current weights with --again"
             )
-        interrupted = begun(log_pb2.JobTerms.FromString(status.job.begin.payload))
+        interrupted = begun(status.job.begin)
         odds.extend(interrupted.objective.reference_log_odds)
     elif job.validation:
         dataset, holders = await datasets.existing(session, job.validation)
