@@ -12,7 +12,6 @@ from collections.abc import Sequence
 
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import P2PNetError
-from p2pnet.features.governance.succession import lineage_of
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.frozen import frozen_states
@@ -85,9 +84,7 @@ class ReleaseDeltaRole(Role):
 
 async def add_deltas(store: DeltaStore, release: Release, logs: Sequence[History]) -> bool:
     """Adds deltas to a release's states; False if a log or a state that it needs is not here."""
-    sources = [
-        log for log in logs if release.of in lineage_of(log) and release.step in log.restorable
-    ]
+    sources = [log for log in logs if release.of in log.lineage and release.step in log.restorable]
     if not sources:
         return False
     made = next((log for log in logs if log.manifest and is_release(release, log.manifest)), None)
