@@ -194,9 +194,9 @@ class DilocoTraining(RoundStrategy):
         idle = [peer for peer in willing if peer not in shares]
         verified, patience = self._verifier is not None, self._planner.patience
         self._began, self._ahead_since = min(now, self._ahead_since), math.inf
-        slow_s = mode_of(network.graph).slow_pass_s()
+        me, slow_s = network.key.peer_id, mode_of(network.graph).slow_pass_s()
         self._round = rounds.Round(
-            shares, now, network.key.peer_id, idle, verified, patience, now - self._began, slow_s
+            shares, now, me, idle, verified, patience, now - self._began, slow_s=slow_s
         )
         for peer in self._round.peers:
             self._workers.by_peer[peer].states, self._workers.by_peer[peer].at = None, now

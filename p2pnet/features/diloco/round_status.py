@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Protocol
 
 from p2pnet.base.keys import short
 from p2pnet.features.diloco.assignments import samples_of
 from p2pnet.features.diloco.planners import Plan, RoundPlanner
-from p2pnet.features.diloco.rounds import Contribution
+from p2pnet.features.diloco.rounds import Contributions
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.step_ledger import Decide
 from p2pnet.v1 import orchestrator_pb2, pnode_pb2
@@ -17,15 +16,8 @@ from p2pnet.v1 import orchestrator_pb2, pnode_pb2
 NAMED_MAX = 3  # excluded peers that the sentence names
 
 
-class RoundView(Protocol):
-    """A round's contributions by peer, and the peers whose updates enter its outer step."""
-
-    parts: dict[str, Contribution]
-    counted: tuple[str, ...]
-
-
 def round_status(
-    current: RoundView, plan: Plan, after: int, planner: RoundPlanner
+    current: Contributions, plan: Plan, after: int, planner: RoundPlanner
 ) -> orchestrator_pb2.RoundStatus:
     """The status of the round after a step."""
     status = orchestrator_pb2.RoundStatus(after_step=after, steps=planner.steps, note=planner.note)
@@ -56,7 +48,7 @@ def mean_steps(units: Sequence[pnode_pb2.Unit], after: int, step: int) -> list[D
     ]
 
 
-def round_detail(current: RoundView, planner: RoundPlanner) -> str:
+def round_detail(current: Contributions, planner: RoundPlanner) -> str:
     """A sentence about an open round's progress."""
     parts = current.parts
     left_out = [f"{short(peer)} {part.why}" for peer, part in parts.items() if part.why]
@@ -72,7 +64,7 @@ def round_detail(current: RoundView, planner: RoundPlanner) -> str:
     return "; ".join(filter(None, (text, planner.note, *named)))
 
 
-def report_end(network: ControllerState, done: RoundView, after: int, why: str) -> None:
+def report_end(network: ControllerState, done: Contributions, after: int, why: str) -> None:
     """Emits the events for the end of the round after a step. `why` is set if it has no result."""
     left_out = {peer: part.why for peer, part in done.parts.items() if part.why}
     for peer, reason in left_out.items():

@@ -16,7 +16,7 @@ from p2pnet.features.diloco.forecast import forecast
 from p2pnet.features.diloco.participants import Participant, Participants
 from p2pnet.features.diloco.planners import RoundPlanner, planner_for
 from p2pnet.features.diloco.round_commits import serve_commit
-from p2pnet.features.diloco.round_status import RoundView, mean_steps, report_end
+from p2pnet.features.diloco.round_status import mean_steps, report_end
 from p2pnet.features.diloco.round_times import RoundTimes
 from p2pnet.features.diloco.timings import BUSY_POLL_S, SILENT_PEER_S
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY
@@ -174,7 +174,7 @@ class RoundStrategy(TrainingStrategy):
         steps = self._planner.steps
         self._network.emit("round_begun", step=after, steps=steps, hosts=sorted(peers))
 
-    def _ended(self, done: RoundView, after: int, why: str = "") -> None:
+    def _ended(self, done: rounds.Contributions, after: int, why: str = "") -> None:
         """Reports a round's end. `why` is set if it has no result; the next one then waits."""
         self._abort_reason = why
         if why:

@@ -254,41 +254,55 @@ class Contribution:
             self.why, self.progress_at = "", now
 
 
-@dataclass(slots=True)
-class Round:
-    """Tracks one round, from the inner loops to the vote on the outer step.
+@dataclass
+class Contributions:
+    """The contributions to one round, whoever decides when it ends.
 
     Args:
         shares: each peer's samples per step; see `divide_batch`.
+        slow_s: what a slow machine needs for a micro-batch, which is added to `ROUND_STALL_S`.
+
+    Attributes:
+        counted: the peers whose updates enter the outer step, once that is decided.
+    """
+
+    shares: Mapping[str, int]
+    began: float
+    slow_s: float = field(default=0.0, kw_only=True)
+
+    def __post_init__(self) -> None:
+        self.counted: tuple[str, ...] = ()
+        self.parts = {
+            peer: Contribution(share, progress_at=self.began)
+            for peer, share in sorted(self.shares.items())
+        }
+
+    def _stalls_at(self, part: Contribution) -> float:
+        return part.progress_at + ROUND_STALL_S + self.slow_s
+
+
+@dataclass
+class Round(Contributions):
+    """Tracks one round, from the inner loops to the vote on the outer step.
+
+    Args:
         me: the orchestrator's node.
         idle: peers that are ready but have no share.
         verified: while `me` is present, wait for its result instead of accepting a majority.
         patience: scales the wait for stragglers before `WrapUp`; None if they cannot end early.
         head_start_s: how long before `began` the peers may have started.
-        slow_s: what a slow machine needs for a micro-batch, which is added to `ROUND_STALL_S`.
     """
 
-    shares: Mapping[str, int]
-    began: float
     me: str = ""
     idle: Collection[str] = ()
     verified: bool = False
     patience: float | None = None
     head_start_s: float = 0.0
-    slow_s: float = 0.0
     phase: Phase = Phase.TRAINING
-    parts: dict[str, Contribution] = field(init=False)
-    counted: tuple[str, ...] = ()  # the peers whose pseudo-gradients enter the outer step
     _until: float = math.inf
     _wrap_up_at: float = math.inf
     _absent: set[str] = field(default_factory=set)
     _votes: dict[str, OuterStepDone] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        self.parts = {
-            peer: Contribution(share, progress_at=self.began)
-            for peer, share in sorted(self.shares.items())
-        }
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -357,9 +371,6 @@ class Round:
             self._wrap_up_at = now + wait_s * self.patience
             wait_s += wait_s * self.patience
         self._until = now + wait_s + ROUND_GRACE_S
-
-    def _stalls_at(self, part: Contribution) -> float:
-        return part.progress_at + ROUND_STALL_S + self.slow_s
 
     def _working(self) -> list[Contribution]:
         if self.phase is not Phase.TRAINING:

@@ -236,8 +236,8 @@ def test_followers_mostly_stay_and_all_get_their_turn() -> None:
 
 
 def test_without_a_trusted_trainer_the_clock_follows_its_known_speed() -> None:
-    assert TimedRound({"a": 1}, "T", 5.0, expected_s=1.0, trusted_s=10.0).usual_s == 10.0
-    assert TimedRound({"a": 1}, "T", 5.0, 1e9, trusted_s=10.0).usual_s == SLOWDOWN_MAX * 10.0
+    assert TimedRound({"a": 1}, 5.0, "T", expected_s=1.0, trusted_s=10.0).usual_s == 10.0
+    assert TimedRound({"a": 1}, 5.0, "T", 1e9, trusted_s=10.0).usual_s == SLOWDOWN_MAX * 10.0
 
 
 def test_without_a_referee_nothing_counts_and_nobody_is_blamed() -> None:
@@ -273,7 +273,7 @@ def test_a_share_is_at_most_twice_the_median() -> None:
 
 
 def test_quick_volunteers_do_not_end_a_round_and_slow_ones_do_not_prolong_it() -> None:
-    core = TimedRound(dict.fromkeys("Tabcd", 1), "T", 0.0)
+    core = TimedRound(dict.fromkeys("Tabcd", 1), 0.0, "T")
     for peer in "abc":
         core.finished(peer, 1, 1, 0.1)
         core.parts[peer].unsure = peer == "c"
@@ -288,6 +288,6 @@ def test_quick_volunteers_do_not_end_a_round_and_slow_ones_do_not_prolong_it() -
     ("expected_s", "usual_s"), [(0.0, 2.0), (9.0, 9.0), (1e9, 2 * SLOWDOWN_MAX)]
 )
 def test_the_clock_allows_for_slower_volunteers(expected_s: float, usual_s: float) -> None:
-    core = TimedRound(dict.fromkeys("Ta", 1), "T", 0.0, expected_s)
+    core = TimedRound(dict.fromkeys("Ta", 1), 0.0, "T", expected_s)
     core.finished("T", 1, 1, 2.0)
     assert core.usual_s == usual_s

@@ -281,13 +281,13 @@ class CommunityTraining(RoundStrategy):
         is_planned = self._chain.is_published and 2 * len(times) > len(plan) > 1
         return TimedRound(
             {peer: each.samples for peer, each in plan.items()},
-            self._roster.trusted,
             self._network.now,
+            self._roster.trusted,
             expected_s,
             self._slack_s,
-            mode_of(graph).slow_pass_s(),
             statistics.median_low(samples.values()) / (self._scheduler.trusted_speed or math.inf),
             expected_s if is_planned else math.inf,
+            slow_s=mode_of(graph).slow_pass_s(),
         )
 
     def _conclude(self, current: OpenRound) -> None:

@@ -7,10 +7,10 @@ and a stalling majority could hold it open. Here it follows from a trusted node'
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Container
+from dataclasses import dataclass
 
-from p2pnet.features.diloco.rounds import ROUND_GRACE_S, ROUND_STALL_S, Contribution
+from p2pnet.features.diloco.rounds import ROUND_GRACE_S, Contributions
 
 SLOWDOWN_MAX = 16.0  # the most by which volunteers' usual time may exceed a trusted node's
 WRAP_UP, CLOSE, REPLAY = 1.25, 2.0, 3.0  # deadlines, as multiples of the usual time
@@ -21,42 +21,31 @@ PLANNED_WRAP_UP, EARLIEST_WRAP_UP = 1.1, 0.8
 WITHHELD = "its update could not be fetched"
 
 
-@dataclass(slots=True)
-class TimedRound:
+@dataclass
+class TimedRound(Contributions):
     """Collects a round's updates, until all are held or its time is up.
 
     A part is `unsure` from its peer's report until its update is held, and while it is verified.
 
     Args:
-        shares: each peer's samples per step.
         expected_s: the median peer's time, according to earlier rounds; 0 if unknown.
         slack_s: the time for one transfer of states or of an update.
-        slow_s: what a slow machine needs for a micro-batch, which is added to `ROUND_STALL_S`.
         trusted_s: what a trusted node would need for the median share, if none trains.
         planned_s: the time that the shares are sized for, if stragglers need not be waited for.
 
     Attributes:
         usual_s: the time for an inner loop; infinite until the clock is set.
-        counted: the peers whose updates enter the outer step, once that is decided.
     """
 
-    shares: Mapping[str, int]
     trusted: Container[str]
-    began: float
     expected_s: float = 0.0
     slack_s: float = 0.0
-    slow_s: float = 0.0
     trusted_s: float = 0.0
     planned_s: float = math.inf
-    parts: dict[str, Contribution] = field(init=False)
     usual_s: float = math.inf
-    counted: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        self.parts = {
-            peer: Contribution(share, progress_at=self.began)
-            for peer, share in sorted(self.shares.items())
-        }
+        super().__post_init__()
         if not self._timekeepers():
             self._set_clock(self.began + self.trusted_s)
 
@@ -107,7 +96,7 @@ class TimedRound:
     def tick(self, now: float) -> list[str]:
         """Leaves out the peers whose time is up while updates are collected, and returns them."""
         for peer in self._timekeepers():
-            if now >= self._stalls_at(peer):
+            if now >= self._stalls_at(self.parts[peer]):
                 self.leave_out(peer, "has stalled")
         if not self._timekeepers():
             self._set_clock(now)
@@ -121,15 +110,12 @@ class TimedRound:
 
     def deadline(self) -> float:
         """When `tick` must be called next."""
-        times = [self._stalls_at(peer) for peer in self._timekeepers()]
+        times = [self._stalls_at(self.parts[peer]) for peer in self._timekeepers()]
         return min((*times, self.close_at if self.working else self.held_by))
 
     def _timekeepers(self) -> list[str]:
         is_set = self.usual_s < math.inf
         return [] if is_set else [peer for peer in self.working if peer in self.trusted]
-
-    def _stalls_at(self, peer: str) -> float:
-        return self.parts[peer].progress_at + ROUND_STALL_S + self.slow_s
 
     def _set_clock(self, now: float) -> None:
         if self.usual_s == math.inf:
