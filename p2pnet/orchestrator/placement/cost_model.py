@@ -343,7 +343,7 @@ class Forecast:
         work: by VNode, in FLOPs.
         sizes: by VNode, its output's bytes for one micro-batch.
         parts: the number of micro-batches.
-        counted: by host, how many of its VNodes belong to this network.
+        others_ns: by a host's index, its work for other networks.
     """
 
     def __init__(
@@ -360,7 +360,8 @@ class Forecast:
         self.vnodes = graph.vnodes()
         self.distances = Distances(hosts)
         self.index = self.distances.index
-        self.counted = Counter((current or {}).values())
+        ours = Counter((current or {}).values())
+        self.others_ns = [max(0, host.vnodes - ours[host.peer_id]) * OTHERS_NS for host in hosts]
         self.parallelism = parallelism_of(graph, batch_size, micro_batches)
         self.parts = self.parallelism.parts
         self.tile_speedups = [self.parallelism.tile_speedup(host.workers) for host in hosts]
@@ -387,7 +388,7 @@ class Forecast:
         slowest = max(sorted(on_path), key=lambda peer_id: on_path[peer_id])
         used = {peer: self.hosts[self.index[peer]] for peer in step.load}
         turns = {peer: self.parallelism.waves(host.workers) for peer, host in used.items()}
-        busy = {p: before + turns[p] * step.load[p] for p, before in step.load_before.items()}
+        busy = {p: self.others_ns[self.index[p]] + turns[p] * ns for p, ns in step.load.items()}
         busiest = max(sorted(busy), key=lambda peer_id: busy[peer_id])
         first_wave = self.parallelism.used(max(host.workers for host in used.values()))
         rest_ns = max(
@@ -416,7 +417,6 @@ class _Step:
         done_at: by VNode.
         took: by VNode, measured from when its host became free.
         load: by host, its busy time per micro-batch.
-        load_before: by host, its work for other networks.
         link_load: by (sender, receiver), the link's busy time per micro-batch.
     """
 
@@ -424,7 +424,6 @@ class _Step:
         self.done_at: dict[str, int] = {}
         self.took: dict[str, int] = {}
         self.load: Counter[str] = Counter()
-        self.load_before: dict[str, int] = {}
         self.link_load: Counter[tuple[int, int]] = Counter()
         self._of = forecast
         self._hosts, self._distances = forecast.hosts, forecast.distances
@@ -442,9 +441,7 @@ class _Step:
         ready, free_at = self._inputs_at(vnode), 0
         begin = ready
         if at not in self._last_on:
-            others = max(0, host.vnodes - self._of.counted[host.peer_id])
-            self.load_before[host.peer_id] = others * OTHERS_NS
-            begin += others * OTHERS_NS
+            begin += self._of.others_ns[at]
         elif (free_at := self.done_at[self._last_on[at]]) > ready:
             begin = ready = free_at
             self._after[vnode] = self._last_on[at]

@@ -20,7 +20,6 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_default_split
 from p2pnet.graph.memory import KERNEL_BYTES, headroom_bytes, host_bytes, uses_kernels
 from p2pnet.orchestrator.placement.cost_model import (
-    OTHERS_NS,
     Forecast,
     HostView,
     reaches,
@@ -159,8 +158,8 @@ class _Search:
             turns = [(turn, at) for at, (turn, _) in enumerate(turns)]
         # Each host's step time if it ran everything, with a tie-breaker for similar hosts.
         self._alone = [
-            ((self._busy_ns(at) + added + int(work / self._speed(at))) // _NEGLIGIBLE_NS, turns[at])
-            for at, added in enumerate(self._adds_ns)
+            ((busy + self._adds_ns[at] + int(work / self._speed(at))) // _NEGLIGIBLE_NS, turns[at])
+            for at, busy in enumerate(self.forecast.others_ns)
         ]
         for unit in self.units:
             homes = [self.forecast.index.get(current.get(vnode, ""), -1) for vnode in unit.vnodes]
@@ -316,17 +315,13 @@ class _Search:
     def _used(self) -> dict[int, None]:
         return {self.forecast.index[peer_id]: None for peer_id in self.assigned.values()}
 
-    def _busy_ns(self, at: int) -> int:
-        host = self._hosts[at]
-        return max(0, host.vnodes - self.forecast.counted[host.peer_id]) * OTHERS_NS
-
     def _speed(self, at: int) -> float:
         """The speed of all of a host's workers that the network can use."""
         host = self._hosts[at]
         return speed_of(host) * self.forecast.parallelism.speedup(host.workers)
 
     def _seat(self, at: int) -> ChainHost:
-        return ChainHost(at, self._busy_ns(at), self._speed(at), self._free[at])
+        return ChainHost(at, self.forecast.others_ns[at], self._speed(at), self._free[at])
 
 
 def _tie_breakers(salt: str, hosts: Sequence[HostView]) -> list[tuple[int, int]]:
