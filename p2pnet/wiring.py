@@ -31,6 +31,7 @@ HOOKS: Mapping[str, str] = {
     "quantized layers": "p2pnet.features.language.layers.layer_types:load_quantized",
     "decoder": "p2pnet.features.language.inference.decoder:LanguageDecoder",
     "remote layers": "p2pnet.features.hivemind.remote_stages:RemoteStages",
+    "round forecast": "p2pnet.features.diloco.forecast:forecast",
     "round worker": "p2pnet.features.diloco.worker:DilocoWorker",
     "objective": "p2pnet.features.language.objectives.loading:load_objective",
     "fault injector": "p2pnet.features.demo.faults:Faults",

@@ -14,12 +14,12 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.cost_model import (
     UNMEASURED_BYTES_PER_S,
     HostView,
+    PlannedJob,
     compute_ns,
     work_of,
 )
 from p2pnet.orchestrator.placement.packed_report import trains_alone
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
-from p2pnet.orchestrator.training.strategy import LONG_JOB, PlannedJob
 
 LONG_STEPS = 10**7  # of a job whose length is not given
 
@@ -31,7 +31,7 @@ def forecast(
     batch_size: int,
     step_s: float,
     me: str,
-    job: PlannedJob = LONG_JOB,
+    job: PlannedJob,
 ) -> dict[str, Any] | None:
     """The value of `rounds` in `p2pnet plan --json`; None if no peer has enough memory.
 

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.forecast import forecast
 from p2pnet.features.diloco.participants import Participant, Participants
 from p2pnet.features.diloco.planners import RoundPlanner, planner_for
 from p2pnet.features.diloco.round_commits import serve_commit
@@ -37,7 +36,6 @@ ROUND_RETRY_S = 5.0
 class RoundStrategy(TrainingStrategy):
     """Trains a network in rounds; every round is committed."""
 
-    forecast = staticmethod(forecast)
     _keeps_work: bool  # see `RoundPlanner`
     _workers: Participants
 

@@ -94,6 +94,26 @@ class Samples:
 USUAL_SAMPLES = Samples()
 
 
+@dataclass(frozen=True, slots=True)
+class PlannedJob:
+    """The job that `p2pnet plan` predicts.
+
+    Attributes:
+        samples: how many it trains; 0: it is long.
+        kind: of a packed network's samples.
+        usual_step_s: the step time of the median host, if it is known.
+        replays: how often each update is replayed to verify it, on average.
+        volunteers: the members of a community that may train, but not host.
+    """
+
+    samples: int = 0
+    kind: Samples = USUAL_SAMPLES
+    usual_step_s: float = 0.0
+    replays: float = 0.0
+    in_community: bool = False
+    volunteers: Sequence[HostView] = ()
+
+
 def speed_of(host: HostView) -> float:
     """One worker's speed in GFLOP/s (FLOPs per nanosecond)."""
     gflops = host.gflops if host.gflops > 0 else GFLOPS_PER_CPU * host.cpus / host.workers

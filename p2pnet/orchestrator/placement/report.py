@@ -12,6 +12,7 @@ from itertools import islice
 from statistics import median_low
 from typing import Any
 
+from p2pnet import wiring
 from p2pnet.base.units import format_size
 from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
@@ -27,6 +28,7 @@ from p2pnet.orchestrator.controller_state import primaries
 from p2pnet.orchestrator.placement.cost_model import (
     USUAL_SAMPLES,
     HostView,
+    PlannedJob,
     Prediction,
     Samples,
     compute_ns,
@@ -47,7 +49,6 @@ from p2pnet.orchestrator.placement.replicas import (
     predict_with_replicas,
     vnodes_per_host,
 )
-from p2pnet.orchestrator.training.strategy import PlannedJob, strategy_for
 from p2pnet.records.policy import OPEN_SWARM, Policy
 
 REJECTED_MAX = 1_000
@@ -145,9 +146,10 @@ def plan_json(
     job = PlannedJob(
         job_samples, samples, training.get("step_s", 0.0), replays, in_community, volunteers
     )
-    rounds = strategy_for(graph).forecast(
-        graph, hosts, batch_size=batch_size, step_s=step_s, me=me, job=job
-    )
+    rounds = None
+    if graph.rounds:
+        forecast = wiring.load("round forecast")
+        rounds = forecast(graph, hosts, batch_size=batch_size, step_s=step_s, me=me, job=job)
     if training and rounds:
         training["tokens_per_s"] = round(rounds["samples_per_s"] * samples.tokens, 2)
     return ({"training": training} if training else {}) | {

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Mapping
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
@@ -19,7 +17,6 @@ from p2pnet.graph.memory import vnode_bytes
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, REASON_CHARS_MAX
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, Phase, locations
-from p2pnet.orchestrator.placement.cost_model import USUAL_SAMPLES, HostView, Samples
 from p2pnet.orchestrator.training.commits import Commits
 from p2pnet.orchestrator.training.feeder_state import decided, refused, why_busy
 from p2pnet.orchestrator.training.job_metrics import JobMetrics
@@ -32,29 +29,6 @@ from p2pnet.v1.orchestrator_pb2 import ReportRequest, TrainEvent
 from p2pnet.wiring import Slot
 
 Event = m.ReportArrived | m.FeederConnected | m.FeederDisconnected | m.FeederCommand | m.JobBlocked
-
-
-@dataclass(frozen=True, slots=True)
-class PlannedJob:
-    """The job that `p2pnet plan` predicts.
-
-    Attributes:
-        samples: how many it trains; 0: it is long.
-        kind: of a packed network's samples.
-        usual_step_s: the step time of the median host, if it is known.
-        replays: how often each update is replayed to verify it, on average.
-        volunteers: the members of a community that may train, but not host.
-    """
-
-    samples: int = 0
-    kind: Samples = USUAL_SAMPLES
-    usual_step_s: float = 0.0
-    replays: float = 0.0
-    in_community: bool = False
-    volunteers: Sequence[HostView] = ()
-
-
-LONG_JOB = PlannedJob()
 
 
 class TrainingStrategy(ABC):
@@ -98,19 +72,6 @@ class TrainingStrategy(ABC):
     @abstractmethod
     def request_snapshot(self, *, last: bool = False) -> None:
         """Stores the decided steps as soon as possible. `last`: decides no further steps."""
-
-    @staticmethod
-    def forecast(
-        graph: CompiledGraph,
-        hosts: Sequence[HostView],
-        *,
-        batch_size: int,
-        step_s: float,
-        me: str,
-        job: PlannedJob = LONG_JOB,
-    ) -> dict[str, Any] | None:
-        """The value of `rounds` in `p2pnet plan --json`."""
-        return None
 
     def round_status(self) -> orchestrator_pb2.RoundStatus | None:
         """The current or last round; None if there was none."""

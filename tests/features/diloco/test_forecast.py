@@ -16,9 +16,8 @@ from p2pnet.features.diloco.forecast import forecast
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView
-from p2pnet.orchestrator.placement.cost_model import HostView, Samples
+from p2pnet.orchestrator.placement.cost_model import HostView, PlannedJob, Samples
 from p2pnet.orchestrator.placement.report import plan_json
-from p2pnet.orchestrator.training.strategy import PlannedJob
 
 DIGITS = load_spec(Path(p2pnet.__file__).parent / "data" / "digits.yaml")
 GRAPH = replace(DIGITS, rounds=30)
@@ -30,7 +29,7 @@ def home(number: int, **what: int) -> HostView:
 
 
 def times(hosts: list[HostView], graph: CompiledGraph = GRAPH) -> float:
-    found = forecast(graph, hosts, batch_size=BATCH, step_s=STEP_S, me="p0")
+    found = forecast(graph, hosts, batch_size=BATCH, step_s=STEP_S, me="p0", job=PlannedJob())
     assert found is not None
     assert found["step_ms"] == STEP_S * 1e3
     return float(found["times"])
@@ -48,7 +47,7 @@ def test_more_peers_are_faster_until_bandwidth_runs_out() -> None:
 def test_peer_without_enough_memory_does_not_count() -> None:
     full = replace(home(1), memory_free_bytes=1 << 20)
     assert times([home(0), full]) == 1.0
-    assert forecast(GRAPH, [full], batch_size=BATCH, step_s=0, me="p0") is None
+    assert forecast(GRAPH, [full], batch_size=BATCH, step_s=0, me="p0", job=PlannedJob()) is None
 
 
 def test_forecast_of_a_community_names_its_limit() -> None:
