@@ -146,7 +146,7 @@ async def submit(
         nonce=os.urandom(16),
     )
     network_id = network_id_of(manifest)
-    if kept and not state_url:
+    if kept and policy.trusted:
         states, kept = _upload_untrusted(session, states, kept, manifest)
     me = await session.info()
     # the local node first
