@@ -659,7 +659,8 @@ async def test_addresses_are_real() -> None:
             assert not addr.endswith("/0")
         async with open_network(B_KEY, listen=[]) as b:
             assert b.addrs() == ()
-            await b.connect(a.peer_id, a.addrs(), timeout_s=5)
+            (port,) = {addr.rpartition("/")[2] for addr in a.addrs()}
+            await b.connect(a.peer_id, [f"/ip4/127.0.0.1/tcp/{port}"], timeout_s=5)
     announced = "/dns4/node.example.org/tcp/4001"
     async with open_network(A_KEY, listen=[LOOPBACK], announce=[announced]) as a:
         assert a.addrs() == (announced,)
