@@ -117,12 +117,17 @@ class UnreachableError(RemoteError):
 
 
 @contextmanager
-def reraised(caught: type[P2PNetError], *, as_: type[P2PNetError]) -> Iterator[None]:
-    """Changes an error's type but not its text: malformed input from a user is a UsageError."""
+def reraised(
+    caught: type[P2PNetError], *, as_: type[P2PNetError], prefix: object = ""
+) -> Iterator[None]:
+    """Changes an error's type: malformed input from a user is a UsageError.
+
+    The text stays, after `prefix` and a colon if there is one.
+    """
     try:
         yield
     except caught as error:
-        raise as_(str(error)) from None
+        raise as_(f"{prefix}: {error}" if prefix else str(error)) from None
 
 
 def root_of(error: BaseException) -> BaseException:

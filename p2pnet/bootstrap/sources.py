@@ -16,7 +16,7 @@ from p2pnet.base.keys import peer_id_bytes
 from p2pnet.base.text import decode_text, unwrapped
 from p2pnet.bootstrap import remote
 from p2pnet.bootstrap.link import DNSADDR, Link, is_link, parse_link
-from p2pnet.errors import MalformedError, UnreachableError, UsageError
+from p2pnet.errors import MalformedError, UnreachableError, UsageError, reraised
 from p2pnet.net.multiaddr import encode, parse
 from p2pnet.platforms import system
 
@@ -254,14 +254,12 @@ def read(source: str) -> Bootstrap:
     Raises:
         UsageError: the source is invalid, or needs hivemind, which is not installed.
     """
-    try:
+    with reraised(MalformedError, as_=UsageError, prefix=f"--bootstrap {' '.join(source.split())}"):
         sources, flags = split_command(source)
         parts = [
             _parse(word) if word.startswith(_NO_FILE) or is_link(word) else _read_file(word)
             for word in sources
         ]
-    except MalformedError as error:
-        raise UsageError(f"--bootstrap {' '.join(source.split())}: {error}") from None
     return replace(merged := _merged(parts), flags=(*flags, *merged.flags))
 
 

@@ -22,7 +22,7 @@ from p2pnet.cli.options import (
     json_option,
 )
 from p2pnet.cli.output import date_text, print_result
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.errors import MalformedError, UsageError, reraised
 
 if TYPE_CHECKING:
     from p2pnet.log.tickets import Ticket
@@ -88,10 +88,8 @@ def use(file: Path, data_dir: Path, as_json: bool) -> None:
     """
     from p2pnet.client import tickets
 
-    try:
+    with reraised(MalformedError, as_=UsageError, prefix=file):
         text = decode_text(read_whole(file, TICKET_FILE_BYTES_MAX) or b"")
-    except MalformedError as error:
-        raise UsageError(f"{file}: {error}") from None
     found = _row(tickets.keep(data_dir, text, wall_ms()))
     print_result(found, as_json, _line(found))
 

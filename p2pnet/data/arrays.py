@@ -17,7 +17,7 @@ from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
 from p2pnet.data.columns import Array as Array
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import Names, read_labels
-from p2pnet.errors import UsageError
+from p2pnet.errors import UsageError, reraised
 
 ARRAY_SUFFIXES = (".npz", ".npy", ".safetensors", *tables.TABLE_SUFFIXES)
 BY_ROWS = (*ROW_SUFFIXES, ".parquet")
@@ -78,10 +78,9 @@ def read_samples(
             return Samples(inputs, np.empty((len(inputs), 0), np.float32), names)
         if columns[y].dtype.kind not in "US":
             return Samples(inputs, as_numbers(path, y, columns[y].read(start, stop)), names)
-        try:  # class numbers depend on all labels, not only on these rows
+        # Class numbers depend on all labels, not only on these rows.
+        with reraised(UsageError, as_=UsageError, prefix=f"{y} in {path}"):
             labels, classes = read_labels(columns[y].read(0, samples))
-        except UsageError as error:
-            raise UsageError(f"{y} in {path}: {error}") from None
         return Samples(
             inputs, as_numbers(path, y, labels[start:stop]), Names(classes, names.columns)
         )

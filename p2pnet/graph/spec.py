@@ -35,7 +35,7 @@ from pydantic import (
 )
 
 from p2pnet.base.text import decode_text
-from p2pnet.errors import MalformedError, SpecError
+from p2pnet.errors import MalformedError, SpecError, reraised
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.catalogue.shapes import head_features
 from p2pnet.graph.compiled import CompiledGraph, Node
@@ -280,10 +280,8 @@ def load_spec(
     if isinstance(source, str) and "\n" in source:
         return _compile({**_parse_yaml(source.encode()), **overrides}, chosen)
     path = Path(source)
-    try:
+    with reraised(SpecError, as_=SpecError, prefix=path):
         return _compile({**_parse_yaml(_read(path)), **overrides}, chosen)
-    except SpecError as error:
-        raise SpecError(f"{path}: {error}") from None
 
 
 def with_access(graph: CompiledGraph, access: Mapping[str, object]) -> CompiledGraph:
@@ -343,12 +341,10 @@ _Loader.add_implicit_resolver(
 def _parse_yaml(data: bytes) -> Mapping[str, Any]:
     if len(data) > SPEC_BYTES_MAX:
         raise SpecError(f"a spec has at most {SPEC_BYTES_MAX >> 20} MiB")
-    try:
+    with reraised(MalformedError, as_=SpecError, prefix="is not YAML"):
         # Text pasted from a web page may have no-break spaces, which YAML treats as letters, or a
         # Markdown code fence.
         text = _FENCE.sub("", decode_text(data).replace("\u00a0", " "))
-    except MalformedError as error:
-        raise SpecError(f"is not YAML: {error}") from None
     try:
         _check_events(text)
         content = yaml.load(text, Loader=_Loader)  # a SafeLoader

@@ -77,12 +77,14 @@ def refused(error: Exception) -> RefusedError:
 
 
 @contextmanager
-def refused_as(code: common_pb2.RefusalCode, caught: type[P2PNetError]) -> Iterator[None]:
-    """Turns an error of that type into a refusal with that code and the same text."""
+def refused_as(
+    code: common_pb2.RefusalCode, caught: type[P2PNetError], prefix: str = ""
+) -> Iterator[None]:
+    """Like `reraised`, but turns the error into a refusal with that code."""
     try:
         yield
     except caught as error:
-        raise RefusedError(str(error), code=code) from None
+        raise RefusedError(f"{prefix}: {error}" if prefix else str(error), code=code) from None
 
 
 def bad_request(detail: str) -> RefusedError:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, parse_canonical
-from p2pnet.errors import ForgedError, MalformedError, NewerError, SpecError
+from p2pnet.errors import ForgedError, MalformedError, NewerError, SpecError, reraised
 from p2pnet.graph.lr_schedule import Schedule
 from p2pnet.records.datasets import open_dataset
 from p2pnet.records.manifest import check_network_id
@@ -252,10 +252,8 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
         for signed in begin.descriptors
     ):
         raise MalformedError("a job has the descriptor of a dataset that it does not use")
-    try:
+    with reraised(SpecError, as_=MalformedError):
         schedule_of(begin).check()
-    except SpecError as error:
-        raise MalformedError(str(error)) from None
     if not (begin.epochs and begin.batch_size and begin.done < begin.steps <= STEPS_MAX):
         raise MalformedError("a job has no epochs, batches or steps")
     is_validated = is_run or bool(begin.validation) == bool(begin.validate_every)

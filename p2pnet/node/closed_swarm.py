@@ -16,7 +16,7 @@ import trio
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
-from p2pnet.errors import RemoteError, UsageError
+from p2pnet.errors import RemoteError, UsageError, reraised
 from p2pnet.net.allowlist import Allowlist, Refuses
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.policy_source import refresh_list
@@ -68,10 +68,8 @@ class ClosedSwarm:
             UsageError: a credential is invalid, or was issued to another peer.
         """
         for credential in credentials:
-            try:
+            with reraised(RemoteError, as_=UsageError, prefix="--credential"):
                 open_credential(credential, self.me)
-            except RemoteError as error:
-                raise UsageError(f"--credential: {error}") from None
         if not self.authorities:
             return
         self.remember(self.me, credentials)

@@ -59,10 +59,8 @@ class NetworkCalls:
         self, network_id: str, keep_s: float = WRITTEN_S, authorize: Authorize | None = None
     ) -> ControllerShell:
         """Like `find`, but takes a stored network over, unless `authorize` refuses."""
-        try:
+        with refused_as(BUSY, UnreachableError, prefix="the network cannot be loaded"):
             await self._stored.use(network_id, keep_s, authorize)
-        except UnreachableError as error:
-            raise RefusedError(f"the network cannot be loaded: {error}", code=BUSY) from None
         return self._find(network_id)
 
     async def _status(self, request: pb.StatusRequest, caller: Caller) -> pb.StatusReply:

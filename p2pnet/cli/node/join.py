@@ -38,7 +38,7 @@ from p2pnet.cli.options import (
 )
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last, stop_requested
-from p2pnet.errors import MalformedError, UsageError, root_of
+from p2pnet.errors import MalformedError, UsageError, reraised, root_of
 from p2pnet.platforms.files import raise_open_files_limit
 from p2pnet.platforms.processes import stop_signals, wait_for_end_of_input
 
@@ -102,10 +102,8 @@ def _parse_name(text: str) -> str:
 def _parse_link(text: str) -> Link:
     from p2pnet.bootstrap.link import parse_link
 
-    try:
+    with reraised(MalformedError, as_=UsageError):
         return parse_link(text)
-    except MalformedError as error:
-        raise UsageError(str(error)) from None
 
 
 @click.command(cls=ConfigurableCommand, epilog=_DETAILS)

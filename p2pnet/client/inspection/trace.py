@@ -17,7 +17,7 @@ from p2pnet.client.inspection.timeline import (
     parse_event,
     timeline_of,
 )
-from p2pnet.errors import MalformedError, UnreachableError, UsageError
+from p2pnet.errors import MalformedError, UnreachableError, UsageError, reraised
 from p2pnet.v1 import control_pb2
 
 if TYPE_CHECKING:  # a node formats events without loading the client
@@ -64,15 +64,13 @@ async def events(
     """
     request = control_pb2.EventsRequest(follow=follow, since=since)
     timeout_s = FOLLOW_TIMEOUT_S if follow else KEPT_TIMEOUT_S
-    try:
+    with reraised(UnreachableError, as_=UsageError, prefix="the local node does not answer"):
         async with session.control_stream(request, timeout_s) as stream:
             async for reply in stream:
                 event = parse_event(reply.json, "here")
                 names = (event.fields.get("network"), event.fields.get("network_id"))
                 if not network or network in names or event.event == "following":
                     yield event
-    except UnreachableError as error:
-        raise UsageError(f"the local node does not answer: {error}") from None
 
 
 async def trace(session: Session, name: str) -> tuple[dict[str, Any], Timeline]:

@@ -37,6 +37,7 @@ from p2pnet.errors import (
     RefusedError,
     RolledBackError,
     UsageError,
+    reraised,
 )
 from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.hops.refusals import clip
@@ -164,10 +165,8 @@ async def _validate(
     graph = await network.graph()
     router = InferenceRouter(network.session, network.info, graph)
     if scores_whole_samples(graph):
-        try:
+        with reraised(UsageError, as_=BatchError):
             x, y = fit(for_evaluation(graph), data.x, data.y)
-        except UsageError as error:
-            raise BatchError(str(error)) from None
     else:
         x, y = fit_job_data(graph, data, graph.micro_batches)
     score: Callable[..., Awaitable[log_pb2.JobScore]] = evaluate

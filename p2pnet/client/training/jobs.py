@@ -27,7 +27,7 @@ from p2pnet.client.training_version import warn_of_outdated_trainers
 from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.data.stored_records import holds_records
-from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageError
+from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageError, reraised
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
@@ -266,12 +266,10 @@ async def append(network: NetworkHandle, **statement: Any) -> None:
 
 async def write(session: Session, network: NetworkInfo, terms: common_pb2.Signed) -> None:
     """Asks the orchestrator to append a signed job statement to the network's log."""
-    try:
+    with reraised(RefusedError, as_=UsageError, prefix=network.name):
         await session.ask(
             network, orchestrator_pb2.JobRequest(terms=terms), timeout_s=APPEND_TIMEOUT_S
         )
-    except RefusedError as error:
-        raise UsageError(f"{network.name}: {error}") from None
 
 
 def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:

@@ -14,10 +14,10 @@ from p2pnet.data.datasets import sample_order
 from p2pnet.data.fitting import fit, holds_text, sequence_length
 from p2pnet.data.shards import assemble
 from p2pnet.data.token_samples import concatenate, samples_of
-from p2pnet.errors import MalformedError, RefusedError, UsageError
+from p2pnet.errors import MalformedError, UsageError
 from p2pnet.features.diloco.assignments import Positions
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.hops.refusals import BAD_REQUEST
+from p2pnet.hops.refusals import BAD_REQUEST, refused_as
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.v1.log_pb2 import JobBegin
@@ -55,10 +55,8 @@ class RoundSamples(ABC):
         """Selects the rows that `load` would return from the whole dataset, after `fit`."""
 
     async def _fitted(self, x: Array, y: Array) -> Data:
-        try:
+        with refused_as(BAD_REQUEST, UsageError):
             return await asyncio.to_thread(fit, self._graph, x, y)
-        except UsageError as error:
-            raise RefusedError(str(error), code=BAD_REQUEST) from None
 
 
 class ShardSamples(RoundSamples):

@@ -11,7 +11,7 @@ from enum import StrEnum
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, short
-from p2pnet.errors import MalformedError, NotFoundError, UsageError
+from p2pnet.errors import MalformedError, NotFoundError, UsageError, reraised
 from p2pnet.records import charter as charters
 from p2pnet.records import service as services
 from p2pnet.records.charter import NO_CHANGES, Changes
@@ -275,10 +275,8 @@ def oppose(signed: SignedService, governor: KeyPair, why: str) -> SignedService:
 
 
 def _checked(manifest: ServiceManifest) -> bytes:
-    try:
+    with reraised(MalformedError, as_=UsageError, prefix="invalid charter"):
         check_manifest(manifest)
-    except MalformedError as error:
-        raise UsageError(f"invalid charter: {error}") from None
     return manifest.SerializeToString(deterministic=True)
 
 

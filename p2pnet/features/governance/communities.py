@@ -17,7 +17,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.link import DNSADDR, HINTS_MAX, Link, choose_addrs, dnsaddr_of, parse_link
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.session import Session
-from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, UsageError
+from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, UsageError, reraised
 from p2pnet.features.governance import charter_actions
 from p2pnet.gossip.statements import name_in
 from p2pnet.records import charter as charters
@@ -52,12 +52,10 @@ async def create(
 
     A fork passes its original's `terms`, and further arguments of `charter_actions.begin`.
     """
-    try:
+    with reraised(MalformedError, as_=UsageError):
         check_name("community", name)
         if by:
             check_name("governor's", by)
-    except MalformedError as error:
-        raise UsageError(str(error)) from None
     me, now_ms = (await session.info()).peer_id, wall_ms()
     members = await session.live_member_records()
     machine = next((name_in(member.agent) for member in members if member.peer_id == me), "")
@@ -150,10 +148,8 @@ async def joined(session: Session) -> tuple[Community, Service]:
 
 
 def _names_of(dnsaddr: Sequence[str]) -> tuple[str, ...]:
-    try:
+    with reraised(MalformedError, as_=UsageError, prefix="--dnsaddr"):
         names = tuple(dict.fromkeys(map(dnsaddr_of, dnsaddr)))
-    except MalformedError as error:
-        raise UsageError(f"--dnsaddr: {error}") from None
     if len(names) > DNS_NAMES_MAX:
         raise UsageError(f"--dnsaddr: a link has at most {DNS_NAMES_MAX} names")
     return names

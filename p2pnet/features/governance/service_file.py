@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 from p2pnet.base import keys
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import decode_text
-from p2pnet.errors import RemoteError, ResourceError, UsageError
+from p2pnet.errors import RemoteError, ResourceError, UsageError, reraised
 from p2pnet.records import service as core
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import merge_signatures
@@ -62,10 +62,8 @@ def read_pin(text: str) -> Pin:
             f"{text!r} is neither a service's id, which has 32 hexadecimal digits, nor a file"
         )
     signed = read(path)
-    try:
+    with reraised(RemoteError, as_=UsageError, prefix=path):
         service = core.open_draft(signed)
-    except RemoteError as error:
-        raise UsageError(f"{path}: {error}") from None
     complete = len(service.signers) >= service.threshold
     return Pin(service.service_id, signed if complete else None)
 
@@ -76,10 +74,8 @@ def read(path: Path) -> records_pb2.SignedService:
     Raises:
         UsageError: the file cannot be read, or does not describe a service.
     """
-    try:
+    with reraised(ResourceError, as_=UsageError):
         data = read_whole(path, SERVICE_FILE_BYTES_MAX)
-    except ResourceError as error:
-        raise UsageError(str(error)) from None
     if data is None:
         raise UsageError(f"the file {path} does not exist: create one with `p2pnet service new`")
     try:

@@ -15,7 +15,7 @@ from typing import Any
 
 import trio
 
-from p2pnet.errors import RemoteError, UsageError
+from p2pnet.errors import RemoteError, UsageError, reraised
 from p2pnet.features.governance.charter_hints import CharterHints
 from p2pnet.features.governance.service_file import Pin, read_pin
 from p2pnet.gossip.statements import Capabilities
@@ -222,10 +222,8 @@ async def publish_list(
         UsageError: it has too few signatures, or the same or a higher version exists.
         UnreachableError: no DHT node accepted it.
     """
-    try:
+    with reraised(RemoteError, as_=UsageError, prefix="the manifest cannot be published"):
         service = open_list_or_proposal(signed)
-    except RemoteError as error:
-        raise UsageError(f"the manifest cannot be published: {error}") from None
     if service.charter is None:  # a charter's lists are chained by hash instead
         known = ServiceTracker(service.service_id)
         for record in await dht.get(service_key(service.service_id), FIND_LIST_S):

@@ -10,7 +10,7 @@ from pathlib import Path
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.keys import public_key_of
 from p2pnet.base.versioned_files import seal, unseal_message
-from p2pnet.errors import LocalError, MalformedError
+from p2pnet.errors import LocalError, MalformedError, reraised
 from p2pnet.features.verification.reputation import CONTRADICTED_KEPT, HOSTS_MAX, Reputation
 from p2pnet.v1 import kept_pb2
 
@@ -93,11 +93,9 @@ class PersistentReputation(Reputation):
     def _load(self, data: bytes) -> None:
         kept = unseal_message(kept_pb2.KeptHosts, _KIND, _VERSION, data, REPUTATION_BYTES_MAX)
         hosts = kept.hosts[-HOSTS_MAX:]
-        try:
+        with reraised(MalformedError, as_=LocalError):
             for host in hosts:
                 public_key_of(host.peer_id)
-        except MalformedError as error:
-            raise LocalError(str(error)) from None
         for host in hosts:
             if host.valid:
                 self._valid[host.peer_id] = host.valid

@@ -25,6 +25,7 @@ from p2pnet.hops.refusals import (
     STATE_LOST,
     bad_request,
     refused,
+    refused_as,
 )
 from p2pnet.hops.traffic import Traffic
 from p2pnet.log.entries import HOLDERS_MAX
@@ -414,10 +415,8 @@ class Host:
         hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
         if any(part.vnode not in hosted.vnodes for part in request.parts):
             raise bad_request("this peer does not host all of the VNodes to compare")
-        try:
+        with refused_as(FAILED, P2PNetError, prefix="the comparison failed"):
             return vnode_pb2.CompareReply(wrong=await hosted.compare(request))
-        except P2PNetError as error:
-            raise RefusedError(f"the comparison failed: {error}", code=FAILED) from None
 
     # Helpers
 

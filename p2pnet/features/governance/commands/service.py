@@ -19,7 +19,7 @@ from p2pnet.cli.options import (
     json_option,
 )
 from p2pnet.cli.output import print_result, show_key
-from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.errors import NotFoundError, UsageError, reraised
 
 _FILE = AnyPath(dir_okay=False, path_type=Path)
 
@@ -94,7 +94,7 @@ def new(
 
     if os.path.exists(file):
         raise UsageError(f"{file} already exists: delete it or choose another name")
-    try:
+    with reraised(MalformedError, as_=UsageError, prefix="invalid service"):
         payload = make_payload(
             name,
             threshold,
@@ -104,8 +104,6 @@ def new(
             owners=[parse_public_key(owner) for owner in owners],
             issued_at_ms=wall_ms(),
         )
-    except MalformedError as error:
-        raise UsageError(f"invalid service: {error}") from None
     signed = SignedService(payload=payload)
     service_file.write(file, signed)
     shown = to_json(open_draft(signed))

@@ -19,7 +19,7 @@ import numpy as np
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data import corpora
 from p2pnet.data.fitting import reads_tokens
-from p2pnet.errors import SpecError, TooLongError, UsageError
+from p2pnet.errors import SpecError, TooLongError, UsageError, reraised
 from p2pnet.features.language.generation.prefill_decode import (
     TEXTS_MAX,
     KVCacheBudget,
@@ -368,10 +368,8 @@ def context_of(graph: CompiledGraph) -> int:
             f"tokens, int64[context], and returns logits, float32[context, {corpora.BYTE_TOKENS}]; "
             "others come from `p2pnet import`, to which --from-scratch gives random weights"
         )
-    try:
+    with reraised(SpecError, as_=UsageError, prefix=f"{graph.name} cannot be fed token by token"):
         at_length(graph, 1)
-    except SpecError as error:
-        raise UsageError(f"{graph.name} cannot be fed token by token: {error}") from None
     if not graph.tokenizer and (node := first_noncausal_node(graph)):  # imported encoders are fine
         raise UsageError(
             f"{graph.name} cannot generate text, as {node} also looks at later tokens: use "
