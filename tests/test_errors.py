@@ -23,6 +23,8 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
     VersionError,
+    file_errors,
+    reraised,
     root_of,
 )
 
@@ -60,6 +62,19 @@ def test_refusal_carries_the_peers_details() -> None:
 
 def test_rollback_error_names_the_step_to_resume_from() -> None:
     assert RolledBackError("it went back", step=7).step == 7
+
+
+@pytest.mark.parametrize(("prefix", "text"), [("", "^no key$"), ("a.txt", "^a.txt: no key$")])
+def test_reraised_error_keeps_its_text(prefix: str, text: str) -> None:
+    converting = reraised(RemoteError, as_=UsageError, prefix=prefix)
+    with pytest.raises(UsageError, match=text), converting:
+        raise MalformedError("no key")
+
+
+@pytest.mark.parametrize("error", [OSError(28, "no space"), OSError("no space")])
+def test_file_error_gives_the_systems_reason(error: OSError) -> None:
+    with pytest.raises(ResourceError, match=r"^not saved: no space$"), file_errors("not saved"):
+        raise error
 
 
 def test_root_of_a_group_is_the_actionable_error() -> None:

@@ -44,7 +44,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from p2pnet.errors import NewerError, ResourceError, UsageError
+from p2pnet.errors import NewerError, ResourceError, UsageError, file_errors
 from p2pnet.platforms import files
 from p2pnet.platforms.file_systems import keeps_permissions
 from p2pnet.platforms.permissions import current_user, is_private, protect_folder, why_inaccessible
@@ -331,8 +331,6 @@ def _temporary_file(path: Path, data: bytes, mode: int) -> Iterator[Path]:
 
 def write_private(path: Path, data: bytes) -> None:
     """Like `write_whole`, but first creates the folder, readable only by this user."""
-    try:
+    with file_errors(f"{path.parent} cannot be created"):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except OSError as error:
-        raise ResourceError(f"{path.parent} cannot be created: {error.strerror}") from error
     write_whole(path, data)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from p2pnet.errors import ResourceError
+from p2pnet.errors import file_errors
 
 _ID = r"[0-9a-f]{32}"
 # Paths relative to the data dir; see `datadir` and `p2pnet.features.hivemind.datadir`. Names that
@@ -81,10 +81,8 @@ def delete(data_dir: Path, files: list[Path]) -> None:
         ResourceError: a file cannot be deleted.
     """
     for path in files:
-        try:
+        with file_errors(f"{path} cannot be deleted"):
             path.unlink(missing_ok=True)
-        except OSError as error:
-            raise ResourceError(f"{path} cannot be deleted: {error.strerror}") from error
     folders = dict.fromkeys(path.parent for path in files)
     ours = [data_dir / name for name in _FOLDERS]
     for folder in (*folders, *ours, data_dir):

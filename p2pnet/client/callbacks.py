@@ -11,7 +11,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from p2pnet.errors import ResourceError, UsageError
+from p2pnet.errors import UsageError, file_errors, needs_package
 
 SHOWN_EVERY_S = 0.2  # in notebooks
 
@@ -88,10 +88,8 @@ class CsvLogger(Callback):
     """Appends a row to a .csv file for each epoch and each validation."""
 
     def __init__(self, path: Path) -> None:
-        try:
+        with file_errors(f"{path} cannot be written"):
             self._file = path.open("a", newline="", encoding="utf-8")
-        except OSError as error:
-            raise ResourceError(f"{path} cannot be written: {error.strerror}") from None
         self._lines = csv.DictWriter(self._file, COLUMNS, extrasaction="ignore")
         if not self._file.tell():
             self._lines.writeheader()
@@ -121,17 +119,11 @@ class TensorBoardLogger(Callback):
     """Writes events for TensorBoard into a directory."""
 
     def __init__(self, directory: Path) -> None:
-        try:
+        install = "p2pnet[tensorboard], or log to a .csv file"
+        with needs_package(f"logging to {directory} for TensorBoard", "tensorboardX", install):
             writer = import_module("tensorboardX").SummaryWriter
-        except ImportError:
-            raise UsageError(
-                f"logging to {directory} for TensorBoard needs the package "
-                "tensorboardX: pip install p2pnet[tensorboard], or log to a .csv file"
-            ) from None
-        try:
+        with file_errors(f"{directory} cannot be written"):
             self._writer = writer(str(directory))
-        except OSError as error:
-            raise ResourceError(f"{directory} cannot be written: {error.strerror}") from None
         self._step = 0
 
     def on_step(self, step: int, loss: float) -> None:

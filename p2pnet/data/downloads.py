@@ -25,7 +25,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit, urlunsplit
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.waits import waiting
-from p2pnet.errors import ResourceError, UsageError
+from p2pnet.errors import ResourceError, UsageError, file_errors
 from p2pnet.net.object_store import open_bucket
 from p2pnet.platforms.paths import file_name
 
@@ -56,13 +56,11 @@ def downloaded(url: str) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="p2pnet-") as folder:
         path = folder / name_in(url)
         url, _, digest = url.partition(DIGEST_MARK)
-        try:
+        with file_errors(f"{url} cannot be stored here"):
             if url.startswith("s3://"):
                 _from_bucket(url, path)
             else:
                 _from_web(url, path)
-        except OSError as error:
-            raise ResourceError(f"{url} cannot be stored here: {error.strerror}") from None
         check_digest(path, digest, url)
         yield path
 

@@ -30,12 +30,3 @@ def read_text(path: Path, bytes_max: int) -> str:
         if (size_bytes := path.stat().st_size) > bytes_max:
             raise UsageError(f"{path} has {size_bytes} bytes, the limit is {bytes_max}")
         return decode_text(path.read_bytes()).replace("\r\n", "\n").replace("\r", "\n")
-
-
-@contextmanager
-def needs_package(what: object, package: str, install: str) -> Iterator[None]:
-    """Converts the ImportError of an optional dependency to a UsageError that says what to do."""
-    try:
-        yield
-    except ImportError:
-        raise UsageError(f"{what} needs the package {package}: pip install {install}") from None

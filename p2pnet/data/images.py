@@ -13,10 +13,9 @@ import numpy as np
 from p2pnet.base.text import counted
 from p2pnet.data import arrays
 from p2pnet.data.arrays import Array, Samples
-from p2pnet.data.files import needs_package
 from p2pnet.data.labels import Names, normalize_name, remap_labels
 from p2pnet.data.references import files_of
-from p2pnet.errors import UsageError
+from p2pnet.errors import UsageError, needs_package
 
 _HEIF = (".heic", ".heif")
 IMAGE_SUFFIXES = (

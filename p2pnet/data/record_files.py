@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple, TextIO, cast
 
 from p2pnet.base.text import encoding_of, not_utf8
-from p2pnet.data.files import needs_package
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.errors import MalformedError, UsageError, needs_package
 
 Numbered = tuple[str, int, str]
 """A record's unit (LINE, or ROW in a file without lines), its number, and its JSON text."""

@@ -29,9 +29,9 @@ from p2pnet.data.column_selection import (
     unique_names,
 )
 from p2pnet.data.columns import Array, Column
-from p2pnet.data.files import needs_package, read_text
+from p2pnet.data.files import read_text
 from p2pnet.data.labels import finite, normalize_name
-from p2pnet.errors import UsageError
+from p2pnet.errors import UsageError, needs_package
 
 Rows = list[tuple[int, list[str]]]
 """Each row's line number and cells."""

@@ -20,19 +20,20 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import cached_property
 from typing import IO, Any, NamedTuple
 
 import numpy as np
 
 from p2pnet.data.columns import Array as Array
-from p2pnet.errors import MalformedError, ResourceError, UsageError
+from p2pnet.errors import MalformedError, UsageError, file_errors
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED as IGNORED
 
 FORMAT = 1
 ROWS_AT_ONCE = 1 << 14
 _ENTRY = struct.Struct("<QII")
+_NOT_WRITTEN = "the tokenized data cannot be written to disk"
 _INDEX = np.dtype([("offset", "<u8"), ("length", "<u4"), ("trained", "<u4")])
 _FOOTER_BYTES_MAX = 1 << 20
 
@@ -328,7 +329,7 @@ class TokenWriter:
         self._vocabulary, self._dtype = vocabulary, token_dtype(vocabulary - 1)
         self._hash, self._top = hashlib.sha256(), 0
         self.samples = self.tokens = self.size_bytes = 0
-        with _disk_errors():
+        with file_errors(_NOT_WRITTEN):
             self._file = file or tempfile.TemporaryFile(prefix="p2pnet-data-")  # noqa: SIM115
             self._index = tempfile.TemporaryFile(prefix="p2pnet-data-")  # noqa: SIM115
         self._discard = weakref.finalize(self, _close, self._file, self._index)
@@ -360,7 +361,7 @@ class TokenWriter:
             )
         record = encode_record(Sample(ids, is_target), self._dtype)
         entry = _ENTRY.pack(self.size_bytes, length, len(targets))
-        with _disk_errors():
+        with file_errors(_NOT_WRITTEN):
             self._file.write(record)
             self._index.write(entry)
         self._hash.update(entry + record)
@@ -380,7 +381,7 @@ class TokenWriter:
             "notes": notes,
         }
         text = json.dumps(footer).encode()
-        with _disk_errors(), self._index:
+        with file_errors(_NOT_WRITTEN), self._index:
             self._index.seek(0)
             shutil.copyfileobj(self._index, self._file)
             self._file.write(text + len(text).to_bytes(8, "little"))
@@ -406,12 +407,3 @@ def _close(*files: IO[bytes]) -> None:
     for file in files:
         with suppress(OSError):  # flushing fails again on a full disk
             file.close()
-
-
-@contextmanager
-def _disk_errors() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        why = error.strerror or error
-        raise ResourceError(f"the tokenized data cannot be written to disk: {why}") from None

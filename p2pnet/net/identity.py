@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pnet.base.datadir import create_private, is_newer
 from p2pnet.base.keys import KeyPair, sha256
-from p2pnet.errors import MalformedError, NewerError, ResourceError
+from p2pnet.errors import MalformedError, NewerError, ResourceError, file_errors
 from p2pnet.platforms.file_systems import keeps_permissions, why_exposed
 from p2pnet.platforms.files import open_shared
 from p2pnet.platforms.permissions import describe_access, is_private
@@ -139,11 +139,9 @@ def load_or_create_certificate(directory: Path) -> ServerCertificate:
         pem = path.read_bytes()
     except FileNotFoundError:
         certificate = make_certificate()
-        try:
+        with file_errors(f"cannot write {path}"):
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             create_private(path, certificate.key_pem + certificate.cert_pem)
-        except OSError as error:
-            raise ResourceError(f"cannot write {path}: {error.strerror}") from error
         return certificate
     except OSError as error:
         raise ResourceError(f"cannot read {path}: {error.strerror}") from error

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from p2pnet.base.waits import waiting
-from p2pnet.errors import ResourceError, UsageError
+from p2pnet.errors import ResourceError, UsageError, needs_package
 from p2pnet.net.s3_settings import s3_settings
 from p2pnet.platforms.paths import local_path
 
@@ -240,10 +240,8 @@ def open_bucket(url: str) -> Bucket:
     """
     check_bucket_url(url)
     parts = urlsplit(url)
-    try:
+    with needs_package(url, "obstore", "obstore"):
         from obstore.store import S3Store
-    except ImportError:
-        raise UsageError(f"{url} needs the package obstore: pip install obstore") from None
     settings: dict[str, Any] = s3_settings()
 
     def store(timeout_s: float, retry_timeout_s: float) -> S3Store:

@@ -27,7 +27,7 @@ from typing import IO, Protocol
 
 from p2pnet.base.datadir import open_locked
 from p2pnet.base.units import format_size
-from p2pnet.errors import MalformedError, NotFoundError, ResourceError
+from p2pnet.errors import MalformedError, NotFoundError, ResourceError, file_errors
 from p2pnet.net.object_store import Bucket, check_bucket_url, open_bucket, path_of
 from p2pnet.platforms import files
 from p2pnet.storage.chunk_file import chunk_digests
@@ -65,10 +65,8 @@ class BlobStore:
         self._lock = threading.Lock()  # one writer at a time, to enforce the quota
         self._free_bytes = 0  # left in the quota at the last count
         self._written_bytes = 0  # since then
-        try:
+        with file_errors(f"cannot store states in {path}"):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except OSError as error:
-            raise ResourceError(f"cannot store states in {path}: {error.strerror}") from error
 
     def put(self, data: bytes, digest: str = "") -> str:
         """Stores a blob and returns its digest; an existing one is not written again.

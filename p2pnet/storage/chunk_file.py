@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import IO
 
 from p2pnet.base.keys import sha256
-from p2pnet.errors import ResourceError
+from p2pnet.errors import file_errors
 from p2pnet.platforms.files import read_into
 from p2pnet.storage import transfers
 
@@ -64,13 +64,10 @@ class ChunkFile:
             return False
         with self._lock:
             if self._file is not None and not self.have >> index & 1:
-                try:
+                with file_errors("a state cannot be written to disk"):
                     self._file.seek(index * transfers.CHUNK_BYTES)
                     self._file.write(data)
                     self._file.flush()
-                except OSError as error:
-                    why = f"a state cannot be written to disk: {error.strerror}"
-                    raise ResourceError(why) from error
                 self.have |= 1 << index
         return True
 

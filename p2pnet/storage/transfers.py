@@ -21,7 +21,7 @@ from p2pnet.base import clock
 from p2pnet.base.keys import sha256, short
 from p2pnet.base.units import format_size
 from p2pnet.base.waits import Wait, waiting
-from p2pnet.errors import ForgedError, P2PNetError, RefusedError, ResourceError, UnreachableError
+from p2pnet.errors import ForgedError, P2PNetError, RefusedError, UnreachableError, file_errors
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, clip
 from p2pnet.net.rpc.channel import GRPC_BYTES_MAX, Stream
 from p2pnet.v1 import common_pb2, data_pb2, vnode_pb2
@@ -140,10 +140,8 @@ async def append(file: IO[bytes], data: bytes | bytearray) -> None:
     if isinstance(file, io.BytesIO):
         file.write(data)
         return
-    try:
+    with file_errors("a state cannot be written to disk"):
         await asyncio.to_thread(_write, file, data)
-    except OSError as error:
-        raise ResourceError(f"a state cannot be written to disk: {error.strerror}") from error
 
 
 async def content_of(file: IO[bytes]) -> bytes:

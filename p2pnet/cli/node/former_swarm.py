@@ -14,7 +14,7 @@ from pathlib import Path
 from p2pnet.base.datadir import DataDir, read_whole
 from p2pnet.base.owned_files import find_owned_files
 from p2pnet.bootstrap.link import Link
-from p2pnet.errors import LocalError, MalformedError, ResourceError, UsageError
+from p2pnet.errors import LocalError, MalformedError, UsageError, file_errors
 from p2pnet.gossip import snapshot
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
@@ -72,10 +72,8 @@ def _has_stored(directory: Path) -> bool:
 
 def _forget_contacts(directory: Path) -> None:
     for name in _CONTACTS:
-        try:
+        with file_errors(f"cannot delete {directory / name}"):
             (directory / name).unlink(missing_ok=True)
-        except OSError as error:
-            raise ResourceError(f"cannot delete {directory / name}: {error.strerror}") from error
 
 
 def _farewell(config: NodeConfig) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from p2pnet.base.datadir import is_newer, read_whole, write_whole
-from p2pnet.errors import NewerError, ResourceError
+from p2pnet.errors import NewerError, ResourceError, file_errors
 from p2pnet.platforms.permissions import why_inaccessible
 from p2pnet.platforms.terminal import command_line
 
@@ -76,10 +76,8 @@ def has_left(data_dir: Path) -> bool:
 
 def forget_leaving(data_dir: Path) -> None:
     """Lets a plain `join` start the node again; raises ResourceError."""
-    try:
+    with file_errors(f"{data_dir / LEFT} cannot be deleted"):
         (data_dir / LEFT).unlink(missing_ok=True)
-    except OSError as error:
-        raise ResourceError(f"{data_dir / LEFT} cannot be deleted: {error.strerror}") from error
 
 
 def texts_of(value: object) -> list[str]:

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.base.datadir import write_whole
+from p2pnet.base.datadir import write_private
 from p2pnet.client import datasets
 from p2pnet.client.callbacks import Callback
 from p2pnet.client.inference.routing import InferenceRouter
@@ -65,8 +65,8 @@ class ResumeFile:
     def write(self, digest: str, after_step: int) -> None:
         """Replaces the record. Raises ResourceError."""
         if self._path is not None:
-            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_whole(self._path, json.dumps({"what": digest, "after_step": after_step}).encode())
+            record = json.dumps({"what": digest, "after_step": after_step})
+            write_private(self._path, record.encode())
 
     def report_new_run(self, digest: str, step: int, notify: Callable[[str], object]) -> None:
         """Tells the user if a run that starts after `step` abandons an interrupted one."""

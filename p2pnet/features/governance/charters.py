@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import read_whole, write_private
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find, find_all, pinned, publish
@@ -53,8 +53,7 @@ def _file(data_dir: Path, community_id: str) -> Path:
 
 def choose(data_dir: Path, charter_id: str, community_id: str = "") -> None:
     """Makes a charter the default for commands that do not name one."""
-    data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_whole(_file(data_dir, community_id), charter_id.encode())
+    write_private(_file(data_dir, community_id), charter_id.encode())
 
 
 async def default_id(session: Session, data_dir: Path, given: str = "") -> str:

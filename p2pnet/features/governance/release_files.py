@@ -17,7 +17,7 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.client.release_checks import signed_digest
 from p2pnet.client.session import Session
 from p2pnet.client.weights import GGUF, SIGNATURE_FILE
-from p2pnet.errors import UsageError
+from p2pnet.errors import UsageError, file_errors
 from p2pnet.features.language.checkpoints.gguf_header import read_header
 from p2pnet.features.language.export.directory import INDEX
 from p2pnet.features.language.export.earlier_versions import (
@@ -74,7 +74,7 @@ def file_digest(*paths: Path) -> str:
 
 def _options_of(path: Path) -> dict[str, Any]:
     """The arguments of `export` that wrote a checkpoint; raises UsageError."""
-    try:
+    with file_errors(f"{path} cannot be read", as_=UsageError):
         if not path.is_dir():
             with path.open("rb") as file:
                 type = read_header(file.read, str(path)).values.get("general.file_type")
@@ -82,8 +82,6 @@ def _options_of(path: Path) -> dict[str, Any]:
         if not (path / CONFIG).exists():
             return {}
         config = parse_object(CONFIG, (path / CONFIG).read_text("utf-8", "replace"))
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}") from None
     halved = config.get("dtype", config.get("torch_dtype")) == BFLOAT16
     return {"merge": True, "weights": BFLOAT16 if halved else ""}
 

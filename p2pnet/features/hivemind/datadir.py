@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from p2pnet.base.datadir import SOCKET_PATH_BYTES_MAX, lock_file, read_ports, write_whole
-from p2pnet.errors import ResourceError
+from p2pnet.errors import ResourceError, file_errors
 from p2pnet.platforms.file_systems import keeps_permissions
 from p2pnet.platforms.files import open_descriptor
 from p2pnet.platforms.permissions import current_user
@@ -61,11 +61,9 @@ class GatewayDir:
                 "first, or choose another node's data dir with --data-dir"
             ) from None
         self._lock = lock
-        try:
+        with file_errors(f"cannot write to {self.path}"):
             os.ftruncate(lock, 0)
             os.write(lock, f"{os.getpid()}\n".encode())
-        except OSError as error:
-            raise ResourceError(f"cannot write to {self.path}: {error.strerror}") from error
         self._remove_run_dirs()
 
     def close(self) -> None:
@@ -86,10 +84,8 @@ class GatewayDir:
             ResourceError: it cannot be created.
         """
         folder, prefix = self._run_place()
-        try:
+        with file_errors(f"cannot write to {folder}"):
             return Path(tempfile.mkdtemp(prefix=prefix, dir=folder))
-        except OSError as error:
-            raise ResourceError(f"cannot write to {folder}: {error.strerror}") from error
 
     def with_ports(self, listen: tuple[str, ...], *, others: bool = False) -> tuple[str, ...]:
         """The multiaddrs with port 0 replaced by the ports of the last run, or free ones.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from p2pnet.errors import UsageError
+from p2pnet.errors import UsageError, file_errors
 from p2pnet.features.sim.scenario import Report
 
 _COLUMNS_MAX = 3
@@ -38,10 +38,8 @@ def plot(report: Report, path: Path) -> None:
     for number, (name, values) in enumerate(drawn.items(), start=1):
         _draw(figure.add_subplot(rows, columns, number), report, name, values)
     figure.suptitle(f"{report.name}, {report.nodes} nodes, seed {report.seed}")
-    try:
+    with file_errors(f"cannot write {path}", as_=UsageError):
         figure.savefig(path)
-    except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror}") from error
 
 
 def _canvas() -> Any:

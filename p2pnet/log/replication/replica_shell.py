@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from p2pnet.base import clock
 from p2pnet.base.datadir import finished_files
 from p2pnet.base.keys import KeyPair
-from p2pnet.errors import LocalError, RefusedError, ResourceError
+from p2pnet.errors import LocalError, RefusedError, file_errors
 from p2pnet.hops.refusals import NOT_IN_SERVICE
 from p2pnet.log.entries import first_claim, parse_entry
 from p2pnet.log.history import History, open_manifest_of
@@ -123,10 +123,8 @@ class LogReplicaService:
 
     async def _persist(self) -> None:
         if self._unwritten:
-            try:
+            with file_errors("this log replica cannot write"):
                 await asyncio.to_thread(self._write, self._unwritten)
-            except OSError as error:
-                raise ResourceError(f"this log replica cannot write: {error.strerror}") from error
             self._unwritten = []
 
     def _write(self, kept: Sequence[Persist | Forget]) -> None:

@@ -13,7 +13,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import finished_files, read_whole, write_private
 from p2pnet.base.driver import Driver, TaskSet
 from p2pnet.base.keys import short
-from p2pnet.errors import P2PNetError, RefusedError, ResourceError, UnreachableError
+from p2pnet.errors import P2PNetError, RefusedError, ResourceError, UnreachableError, file_errors
 from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.hops.refusals import BUSY, FAILED
 from p2pnet.log.cache import LogCache
@@ -116,10 +116,8 @@ class TenancyFiles:
         if effect.data is not None:
             write_private(path, effect.data)
             return
-        try:
+        with file_errors(f"{path} cannot be deleted"):
             path.unlink(missing_ok=True)
-        except OSError as error:
-            raise ResourceError(f"{path} cannot be deleted: {error.strerror}") from error
 
 
 class TenancyShell:

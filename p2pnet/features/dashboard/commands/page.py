@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import click
 
 from p2pnet.cli.options import AnyPath, CommonOptions, Parsed, client_options
-from p2pnet.errors import ResourceError, UsageError
+from p2pnet.errors import ResourceError, UsageError, file_errors
 
 logger = logging.getLogger(__name__)
 
@@ -62,10 +62,8 @@ def page(
     with common.query() as client:
         view = client.run(snapshot(client.session, dnsaddr), 2 * READ_VIEW_S)
     html = render(view, wall_ms(), about=about, source=source or "")
-    try:
+    with file_errors(f"{file.parent} cannot be created"):
         file.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ResourceError(f"{file.parent} cannot be created: {error.strerror}") from error
     write_whole(file, html.encode())
     link, scope = view["invitation"]["link"], view["invitation"]["scope"]
     if scope != "public":

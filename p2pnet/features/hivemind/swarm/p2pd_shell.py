@@ -23,7 +23,7 @@ from hivemind.p2p import P2P
 from hivemind.utils.logging import use_hivemind_log_handler
 from hivemind.utils.multiaddr import Multiaddr
 
-from p2pnet.errors import ResourceError
+from p2pnet.errors import file_errors
 from p2pnet.features.hivemind.swarm import daemon_errors
 from p2pnet.platforms.processes import kill_group
 
@@ -191,15 +191,13 @@ def make_identity(path: Path) -> None:
     Raises:
         ResourceError: the file cannot be written.
     """
-    try:
+    with file_errors(f"cannot write {path}"):
         if not path.exists():
             new = path.with_name(f".identity.{os.getpid()}")
             new.unlink(missing_ok=True)
             P2P.generate_identity(str(new))
             os.replace(new, path)
         path.chmod(0o600)
-    except OSError as error:
-        raise ResourceError(f"cannot write {path}: {error.strerror}") from error
 
 
 async def _spawn(run_dir: Path, *command: str) -> asyncio.subprocess.Process:

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.errors import SpecError, UsageError
+from p2pnet.errors import SpecError, UsageError, file_errors
 from p2pnet.features.language.checkpoints.gguf_config import ARCHITECTURES, Metadata, config_of
 from p2pnet.features.language.checkpoints.gguf_header import Header, Tensor, damaged, read_header
 from p2pnet.features.language.checkpoints.gguf_names import BLOCK_NAME, reordered, source_of
@@ -228,12 +228,10 @@ def _shard_paths(path: Path) -> list[Path]:
 
 def _open(path: Path) -> tuple[Header, Array]:
     """Returns a file's header and a memory map of its tensor data."""
-    try:
+    with file_errors(f"{path} cannot be read", as_=UsageError):
         with path.open("rb") as file:
             header = read_header(file.read, str(path))
         data = np.memmap(path, np.uint8, "r")[header.size_bytes :]
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
     if any(tensor.end > len(data) for tensor in header.tensors.values()):
         raise damaged(str(path), "it ends within its tensors")
     return header, data

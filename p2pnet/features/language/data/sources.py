@@ -37,7 +37,7 @@ from p2pnet.data.record_files import COMPRESSED, LINE, RECORD_CHARS_MAX, ROW, pl
 from p2pnet.data.references import Reference, files_of, is_pattern
 from p2pnet.data.stored_records import SAMPLE_BYTES, records_info, records_source
 from p2pnet.data.token_cache import file_identity
-from p2pnet.errors import ForgedError, ResourceError, UsageError
+from p2pnet.errors import ForgedError, UsageError, file_errors
 from p2pnet.features.language.data.messages import SkippedError
 from p2pnet.features.language.data.prompts import parse_prompt
 from p2pnet.features.language.data.records import CONTEXT_KEYS, NEEDED_KEYS, parse_record
@@ -90,20 +90,20 @@ class RecordSource(ABC):
 
     def stored(self) -> tuple[Samples, str]:
         origin, count = ("", ""), 0
-        try:
-            with tempfile.TemporaryFile(prefix="p2pnet-data-") as file:
-                for row in self.rows():
-                    _check(row)
-                    if row.place[:2] != origin:
-                        origin = row.place[:2]
-                        _write(file, {"file": public_name(origin[0]), "unit": origin[1]})
-                    _write(file, [row.place.number, json.loads(row.text)])
-                    count += 1
-                file.write(b"\n" * (-file.tell() % SAMPLE_BYTES))
-                file.flush()
-                x = np.memmap(file, np.uint8, "r").reshape(-1, SAMPLE_BYTES)
-        except OSError as error:
-            raise ResourceError(f"there is no space for {self.name}: {error.strerror}") from None
+        with (
+            file_errors(f"there is no space for {self.name}"),
+            tempfile.TemporaryFile(prefix="p2pnet-data-") as file,
+        ):
+            for row in self.rows():
+                _check(row)
+                if row.place[:2] != origin:
+                    origin = row.place[:2]
+                    _write(file, {"file": public_name(origin[0]), "unit": origin[1]})
+                _write(file, [row.place.number, json.loads(row.text)])
+                count += 1
+            file.write(b"\n" * (-file.tell() % SAMPLE_BYTES))
+            file.flush()
+            x = np.memmap(file, np.uint8, "r").reshape(-1, SAMPLE_BYTES)
         return Samples(x, np.zeros(len(x), np.uint8)), records_source(count, self.name)
 
 

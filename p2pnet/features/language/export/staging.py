@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from p2pnet.base.units import format_size
-from p2pnet.errors import ResourceError, UsageError
+from p2pnet.errors import ResourceError, UsageError, file_errors
 from p2pnet.platforms import files
 
 
@@ -32,7 +32,7 @@ def staged(path: Path, size_bytes: int = 0, *, is_file: bool = False) -> Iterato
     check_unused(path, is_file=is_file)
     # An existing directory stays, since it may be a mount point or someone's working directory.
     folder = path if path.is_dir() else path.parent
-    try:
+    with file_errors(f"{path} cannot be written"):
         if not is_file:
             folder.mkdir(parents=True, exist_ok=True)
         if (free := shutil.disk_usage(folder).free) < size_bytes:
@@ -52,8 +52,6 @@ def staged(path: Path, size_bytes: int = 0, *, is_file: bool = False) -> Iterato
                 check_unused(path, is_file=is_file)
                 files.replace(made, path)
         files.sync_folder(folder)
-    except OSError as error:
-        raise ResourceError(f"{path} cannot be written: {error.strerror or error}") from error
 
 
 def _move_into(directory: Path, made: Path) -> None:
