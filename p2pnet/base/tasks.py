@@ -53,6 +53,14 @@ async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def wait_until_set(event: asyncio.Event, timeout_s: float) -> bool:
+    """Waits for an event; returns False if the time ran out first."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    return False
+
+
 def fail(future: asyncio.Future[Any], error: Exception) -> None:
     """Fails a future unless it is done. asyncio does not log the error if nobody awaits it."""
     if not future.done():

@@ -20,6 +20,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import KeyPair, sha256, short
+from p2pnet.base.tasks import wait_until_set
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
@@ -236,15 +237,13 @@ class Orchestrator:
             history = History(network_id)
             network = self._start_controller(request.manifest, manifest, graph, history, request)
             network.feed(m.Begin("submitted"))
-        try:
-            await asyncio.wait_for(network.settled.wait(), PLACE_WAIT_S)
-        except TimeoutError:
+        if not await wait_until_set(network.settled, PLACE_WAIT_S):
             state = network.state
             raise RefusedError(
                 f"{manifest.name} was submitted, but is still {state.state}: "
                 f"{state.detail or 'wait'} (`p2pnet status {manifest.name}` shows details)",
                 code=BUSY,
-            ) from None
+            )
         if network.over is not None:
             raise RefusedError(network.over.reason, code=network.over.code)
         return network.state
@@ -423,8 +422,7 @@ class Orchestrator:
         with _refusing():
             reason = f"orchestrator {short(caller.peer_id)} hands it over"
             network = await self._take_over(target, reason, handed_by=caller.peer_id)
-        with suppress(TimeoutError):  # the controller keeps trying
-            await asyncio.wait_for(network.settled.wait(), SUCCEED_TIMEOUT_S)
+        await wait_until_set(network.settled, SUCCEED_TIMEOUT_S)  # the controller keeps trying
         return pb.SucceedReply(epoch=network.state.term)
 
     async def _lease(self, request: pb.LeaseRequest, caller: Caller) -> pb.LeaseReply:

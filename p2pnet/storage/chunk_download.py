@@ -12,12 +12,12 @@ import logging
 import math
 import random
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from typing import IO, Any, Protocol
 
 from p2pnet.base import clock, waits
 from p2pnet.base.keys import short
-from p2pnet.base.tasks import cancel_all
+from p2pnet.base.tasks import cancel_all, wait_until_set
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError, UnreachableError
 from p2pnet.hops.refusals import clip
 from p2pnet.net.rpc.channel import Stream
@@ -242,9 +242,7 @@ class ChunkDownload:
             arrived = min(file.size_bytes, file.have.bit_count() * transfers.CHUNK_BYTES)
             history.advance(self._digest, arrived, file.size_bytes, now)
             waits.report("the download of weights or data", history.progress(), history.began)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(TICK_S):
-                    await self._ended.wait()
+            await wait_until_set(self._ended, TICK_S)
         if self._error is not None:
             raise self._error
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.driver import TaskSet
-from p2pnet.base.tasks import ask_each
+from p2pnet.base.tasks import ask_each, wait_until_set
 from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import (
     ForgedError,
@@ -124,15 +124,11 @@ class GarbageCollector:
     async def _check_periodically(self) -> None:
         pause_s = FIRST_CHECK_S
         while True:
-            try:
-                async with asyncio.timeout(pause_s):
-                    await self._hinted.wait()
-            except TimeoutError:
-                pause_s = min(CHECK_GROWTH * pause_s, CHECK_EVERY_S_MAX)
-            else:
+            if await wait_until_set(self._hinted, pause_s):
                 self._hinted.clear()
                 pause_s = FIRST_CHECK_S
                 continue
+            pause_s = min(CHECK_GROWTH * pause_s, CHECK_EVERY_S_MAX)
             try:
                 if await self._may_have_garbage():
                     await self._sweep()

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar, Unpack
 
 from p2pnet import wiring
+from p2pnet.base.tasks import cancel_all
 from p2pnet.client.callbacks import Callback, FunctionCallback, all_callbacks, run_callbacks
 from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, with_timeout
 from p2pnet.client.datasets import tokens_per_sample
@@ -378,8 +379,7 @@ class NetworkTrainer(NetworkBase):
             await self._steps.flush(queued.step)
         except BaseException as error:
             if early is not None:
-                early.cancel()
-                await asyncio.gather(early, return_exceptions=True)
+                await cancel_all([early])
             await self._steps.step_failed(error)
             raise
         step = f"step {queued.step} of {self.name}"

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from p2pnet.base.keys import short
@@ -102,13 +101,6 @@ def event_of(event: NodeEvent, who: str) -> dict[str, Any]:
 def pick(source: Mapping[str, Any], keys: str) -> dict[str, Any]:
     """Copies the space-separated `keys` to a new dict."""
     return {key: source[key] for key in keys.split()}
-
-
-async def wait(event: asyncio.Event, seconds: float) -> None:
-    """Waits until the event is set, for at most `seconds`."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
 
 
 async def repeat(poll: Callable[[], Awaitable[None]]) -> None:

@@ -22,6 +22,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.hlc import Timestamp
 from p2pnet.base.keys import short
+from p2pnet.base.tasks import wait_until_set
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.inspection.event_messages import ROUTINE, with_names
 from p2pnet.client.inspection.explain import read_log
@@ -30,7 +31,7 @@ from p2pnet.client.inspection.trace import events, since_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.features.dashboard import local_view, view_model
-from p2pnet.features.dashboard.local_view import EVENTS_SINCE, REST, VIEW_RETRY_S, repeat, wait
+from p2pnet.features.dashboard.local_view import EVENTS_SINCE, REST, VIEW_RETRY_S, repeat
 from p2pnet.features.dashboard.view_model import Step
 from p2pnet.features.verification.verdicts import quarantined
 from p2pnet.graph.compiler import from_json
@@ -254,7 +255,7 @@ class _Poller:
             except P2PNetError as error:
                 self._board.put("trouble", str(error))
             await asyncio.sleep(REST * (now() - began))
-            await wait(self._members_changed, MEMBERS_EVERY_S)
+            await wait_until_set(self._members_changed, MEMBERS_EVERY_S)
 
     async def _follow_events(self) -> None:
         since = since_of(EVENTS_SINCE, wall_ms())
@@ -293,7 +294,7 @@ class _Poller:
             self._board.put("networks", [row["network_id"] for row in rows])
             # In a large swarm, listing networks takes many calls.
             await asyncio.sleep(max(VIEW_RETRY_S, REST * (now() - began)))
-            await wait(self._networks_changed, NETWORKS_EVERY_S)
+            await wait_until_set(self._networks_changed, NETWORKS_EVERY_S)
 
 
 class _Network:

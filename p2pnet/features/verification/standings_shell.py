@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import read_whole
 from p2pnet.base.keys import short
+from p2pnet.base.tasks import wait_until_set
 from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError
 from p2pnet.features.verification.reputation_file import SavedFile
@@ -56,8 +56,7 @@ class ReplicatedStandings:
             await self.save()
             if me in (trusted := self._swarm.policy().trusted):
                 await asyncio.gather(*(self._exchange(p) for p in trusted if p != me))
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), EXCHANGE_EVERY_S)
+            await wait_until_set(self._changed, EXCHANGE_EVERY_S)
 
     async def serve(self, request: StandingsRequest, callers: Sequence[str]) -> StandingsReply:
         """Answers another trusted node's exchange, or lifts a penalty for a governor.

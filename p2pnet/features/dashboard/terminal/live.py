@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pnet.base.clock import wall_ms
+from p2pnet.base.tasks import wait_until_set
 from p2pnet.cli.node.join_output import LiveView
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.inspection.event_messages import ROUTINE, with_names
@@ -218,7 +219,7 @@ async def _watch(socket: Path, peer_id: str, rows: LiveRows, view: dict[str, Any
         view["events"] = [event | {"text": with_names(event["text"], names)} for event in events]
         view["mine"] = local_view.local_usage_of(await ask(control_pb2.FiguresRequest()))
         await asyncio.sleep(local_view.REST * (time.monotonic() - began))
-        await local_view.wait(changed, POLL_EVERY_S)
+        await wait_until_set(changed, POLL_EVERY_S)
 
     async def follow_events() -> None:
         since = events[-1]["at"] if events else since_of(local_view.EVENTS_SINCE, wall_ms())

@@ -7,10 +7,10 @@ import logging
 import math
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
+from p2pnet.base.tasks import wait_until_set
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.hivemind.experts.batching_shell import Batcher
@@ -213,6 +213,4 @@ class Offering:
     async def _until_due(self) -> None:
         deadlines = (self._directory.deadline(), self._claims.deadline())
         due = min((one for one in deadlines if one is not None), default=math.inf)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(min(_SLEEP_MAX_S, max(0.0, due - time.time()))):
-                await self._changed.wait()
+        await wait_until_set(self._changed, min(_SLEEP_MAX_S, max(0.0, due - time.time())))
