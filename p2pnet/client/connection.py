@@ -13,12 +13,11 @@ from p2pnet.base.backoff import Backoff
 from p2pnet.errors import UnreachableError
 from p2pnet.hops import refusals
 from p2pnet.records.policy import Policy
-from p2pnet.v1 import Asks, control_pb2, gossip_pb2, records_pb2
+from p2pnet.v1 import Asks, ReplyT, control_pb2, gossip_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-ReplyT = TypeVar("ReplyT", bound=Message)
 
 CALL_TIMEOUT_S = 120.0
 STEP_TIMEOUT_S = 3600.0  # longer than a training run waits for an orchestrator

@@ -33,6 +33,7 @@ from p2pnet.errors import (
     UsageError,
     reraised,
 )
+from p2pnet.hops.peers import call_each
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import (
@@ -179,7 +180,7 @@ async def keep_for_proposal(
     """As a governor, has the trusted nodes keep a dataset while a proposal to list it is open."""
     request = data_pb2.KeepRequest(dataset=dataset.signed, proposed_until_ms=until_ms)
     online = await online_trusted(session, policy)
-    replies = await ask_each(online, lambda to: session.call(to, request, timeout_s=KEEP_TIMEOUT_S))
+    replies = await call_each(session, online, request, KEEP_TIMEOUT_S)
     if all(reply.HasField("refusal") for reply in replies.values()):
         raise UnreachableError(f"no online trusted node has the dataset {dataset.dataset_id}")
 
@@ -422,10 +423,7 @@ async def held_by(session: Session, peers: Sequence[str]) -> Held:
 async def _list(
     session: Session, peers: Sequence[str], name: str = ""
 ) -> dict[str, data_pb2.ListDatasetsReply]:
-    request = data_pb2.ListDatasetsRequest(name=name)
-    return await ask_each(
-        peers, lambda peer: session.call(peer, request, timeout_s=LIST_DATASETS_S)
-    )
+    return await call_each(session, peers, data_pb2.ListDatasetsRequest(name=name), LIST_DATASETS_S)
 
 
 def _held_in(replies: Mapping[str, data_pb2.ListDatasetsReply]) -> Held:

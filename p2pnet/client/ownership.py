@@ -8,12 +8,12 @@ from contextlib import suppress
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.tasks import ask_each
 from p2pnet.client.networks import NetworkInfo, access_of, check_owner
 from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiler import from_json
+from p2pnet.hops.peers import call_each
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.new_entries import new_access, new_cancellation
@@ -112,7 +112,4 @@ async def reclaim(session: Session, network_id: str, first: Iterable[str] = ()) 
     request = vnode_pb2.ReclaimRequest(network_id=network_id)
     with suppress(TimeoutError):
         async with asyncio.timeout(RECLAIM_TIMEOUT_S):
-            await ask_each(
-                [*asked][:QUERIED_MAX],
-                lambda peer: session.call(peer, request, timeout_s=RECLAIM_TIMEOUT_S),
-            )
+            await call_each(session, [*asked][:QUERIED_MAX], request, RECLAIM_TIMEOUT_S)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from p2pnet.base.keys import short
 from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import Connection
+from p2pnet.hops.peers import call_each
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.replication.single_replica import read_from_any
@@ -72,13 +73,10 @@ async def find_logs(
         asked = dict.fromkeys(near)
 
     timeout_s = NEAREST_TIMEOUT_S if name else SURVEY_TIMEOUT_S
-
-    async def ask(peer_id: str) -> log_pb2.ListLogsReply:
-        request = log_pb2.ListLogsRequest(name=name)
-        return await connection.call(peer_id, request, timeout_s=timeout_s)
-
+    request = log_pb2.ListLogsRequest(name=name)
+    replies = await call_each(connection, [*asked][:QUERIED_MAX], request, timeout_s)
     summaries: dict[str, list[tuple[log_pb2.LogSummary, str]]] = {}
-    for source, reply in (await ask_each([*asked][:QUERIED_MAX], ask)).items():
+    for source, reply in replies.items():
         for log in reply.logs:
             summaries.setdefault(log.network_id, []).append((log, source))
     found: dict[str, ReplicatedLog] = {}

@@ -19,7 +19,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.base.waits import waiting
 from p2pnet.client import networks, releases
-from p2pnet.client.connection import STEP_TIMEOUT_S, ReplyT, RetryBudget, raise_refusal
+from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, raise_refusal
 from p2pnet.client.networks import NetworkInfo, find_orchestrator
 from p2pnet.client.replicated_logs import find_logs, read_replicated_log, status_of
 from p2pnet.client.training.orchestrator_link import is_not_orchestrator
@@ -56,6 +56,7 @@ from p2pnet.storage.transfers import (
 )
 from p2pnet.v1 import (
     Asks,
+    ReplyT,
     common_pb2,
     control_pb2,
     gossip_pb2,

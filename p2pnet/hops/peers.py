@@ -6,14 +6,13 @@ are immutable snapshots, and asynchronous calls cross to the trio thread at most
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
-from typing import IO, Any, Protocol, TypeVar
-
-from google.protobuf.message import Message
+from typing import IO, Any, Protocol
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.tasks import ask_each
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import MalformedError
 from p2pnet.gossip.vivaldi import Coordinate
@@ -22,9 +21,7 @@ from p2pnet.net.multiaddr import parse
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.policy import Policy
 from p2pnet.records.record import OpenRecord
-from p2pnet.v1 import Asks, common_pb2, records_pb2, vnode_pb2
-
-ReplyT = TypeVar("ReplyT", bound=Message)
+from p2pnet.v1 import Asks, ReplyT, common_pb2, records_pb2, vnode_pb2
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +69,20 @@ class MemberView:
             return " ".join(sorted({parse(addr).host for addr in self.addrs}))
         except MalformedError:  # it is reachable only through a relay
             return ""
+
+
+class Calls(Protocol):
+    """A node or a client."""
+
+    async def call(self, peer_id: str, request: Asks[ReplyT], *, timeout_s: float) -> ReplyT:
+        """Calls a peer; raises RemoteError."""
+
+
+async def call_each(
+    caller: Calls, peers: Iterable[str], request: Asks[ReplyT], timeout_s: float
+) -> dict[str, ReplyT]:
+    """Sends a request to several peers concurrently; returns the replies of those that answer."""
+    return await ask_each(peers, lambda peer: caller.call(peer, request, timeout_s=timeout_s))
 
 
 class Peers(Protocol):

@@ -17,10 +17,10 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.keys import peer_id_of
-from p2pnet.base.tasks import ask_each, cancel_all
+from p2pnet.base.tasks import cancel_all
 from p2pnet.base.versioned_files import seal, unseal_message, unusable
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, RefusedError, ResourceError
-from p2pnet.hops.peers import Peers
+from p2pnet.hops.peers import Peers, call_each
 from p2pnet.hops.refusals import (
     BAD_REQUEST,
     BUSY,
@@ -424,9 +424,7 @@ class CommunityDatasets(DatasetService):
         me = self._swarm.keypair.peer_id
         alive = dict.fromkeys(member.peer_id for member in self._swarm.members() if member.alive)
         peers = [peer for peer in community.trusted if peer != me and peer in alive]
-        return await ask_each(
-            peers, lambda peer: self._swarm.call(peer, request, timeout_s=SYNC_TIMEOUT_S)
-        )
+        return await call_each(self._swarm, peers, request, SYNC_TIMEOUT_S)
 
     async def _synchronize(self, community: Community) -> None:
         """Applies the other trusted nodes' tombstones, and copies the datasets that this lacks."""
@@ -479,7 +477,7 @@ class CommunityDatasets(DatasetService):
     async def _offer(self, dataset: OpenDataset, peers: Sequence[str]) -> None:
         me = self._swarm.keypair.peer_id
         offer = data_pb2.KeepRequest(dataset=dataset.signed, holders=[me])
-        await ask_each(peers, lambda peer: self._swarm.call(peer, offer, timeout_s=KEEP_TIMEOUT_S))
+        await call_each(self._swarm, peers, offer, KEEP_TIMEOUT_S)
 
 
 def _is_governor(community: Community, caller: Caller) -> bool:

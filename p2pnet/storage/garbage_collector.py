@@ -31,7 +31,7 @@ from p2pnet.errors import (
     RemoteError,
     UnreachableError,
 )
-from p2pnet.hops.peers import Peers, network_record_in
+from p2pnet.hops.peers import Peers, call_each, network_record_in
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.frozen import frozen_states
 from p2pnet.log.history import History
@@ -284,8 +284,7 @@ async def all_logs(swarm: Peers) -> dict[str, Listings]:
 async def _list_logs(
     swarm: Peers, peers: Collection[str], network_id: str = ""
 ) -> dict[str, log_pb2.ListLogsReply]:
-    request = log_pb2.ListLogsRequest(name=network_id)
-    return await ask_each(peers, lambda peer: swarm.call(peer, request, timeout_s=SLOT_TIMEOUT_S))
+    return await call_each(swarm, peers, log_pb2.ListLogsRequest(name=network_id), SLOT_TIMEOUT_S)
 
 
 def _load(file: Path) -> dict[str, Owner]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from p2pnet.base.tasks import ask_each
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find, find_all
 from p2pnet.errors import RemoteError
 from p2pnet.features.governance.succession import latest_networks, manifest_of, newest_provable
+from p2pnet.hops.peers import call_each
 from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.records.community import Community
@@ -34,10 +34,7 @@ async def ever_trusted(session: Session, community: Community) -> list[str]:
 
 async def read_logs(session: Session, community: Community, nodes: Sequence[str]) -> list[History]:
     """Returns the `newest_provable` copy of each log that these nodes have."""
-    request = log_pb2.ListLogsRequest()
-    replies = await ask_each(
-        nodes, lambda peer: session.call(peer, request, timeout_s=LOGS_TIMEOUT_S)
-    )
+    replies = await call_each(session, nodes, log_pb2.ListLogsRequest(), LOGS_TIMEOUT_S)
     lengths: dict[str, dict[str, int]] = {}  # by network and node; only claims
     for peer, reply in replies.items():
         for log in reply.logs:

@@ -7,24 +7,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Protocol
 
 from p2pnet.base.keys import short
 from p2pnet.errors import ForgedError, RemoteError, UnreachableError
-from p2pnet.hops.peers import ReplyT
+from p2pnet.hops.peers import Calls
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import add_decided
-from p2pnet.v1 import Asks, log_pb2
+from p2pnet.v1 import log_pb2
 
 SLOT_TIMEOUT_S = 3.0
 WHOLE_LOG_S = 30.0  # a whole log
-
-
-class Calls(Protocol):
-    """A node or a client."""
-
-    async def call(self, peer_id: str, request: Asks[ReplyT], *, timeout_s: float) -> ReplyT:
-        """Calls a peer; raises RemoteError."""
 
 
 async def read_from_any(peers: Calls, network_id: str, replicas: Sequence[str]) -> History:

@@ -6,9 +6,9 @@ import logging
 from collections.abc import Sequence
 
 from p2pnet.base.core import keep_latest
-from p2pnet.base.tasks import ask_each
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError
+from p2pnet.hops.peers import call_each
 from p2pnet.v1 import pnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -79,8 +79,6 @@ class NetworkFinder:
             members = (members[first:] + members[:first])[:MEMBERS_ASKED]
             self._first += MEMBERS_ASKED
         request = pnode_pb2.DescribeRequest()
-        replies = await ask_each(
-            members, lambda peer: self._session.call(peer, request, timeout_s=DESCRIBE_TIMEOUT_S)
-        )
+        replies = await call_each(self._session, members, request, DESCRIBE_TIMEOUT_S)
         ids = {vnode.network_id for reply in replies.values() for vnode in reply.vnodes}
         return sorted(ids)[:NETWORKS_MAX]
