@@ -12,6 +12,7 @@ import itertools
 import logging
 import math
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from p2pnet.base.core import Core, Tick
@@ -23,11 +24,13 @@ logger = logging.getLogger(__name__)
 class TaskSet:
     """Keeps references to running tasks, and cancels the rest on `close`.
 
-    A task that fails is logged, under the name `what`.
+    A task's error goes to `on_error`; by default it is logged, under the name `what`.
     """
 
-    def __init__(self, what: str) -> None:
-        self._what = what
+    def __init__(
+        self, what: str = "", *, on_error: Callable[[BaseException], None] | None = None
+    ) -> None:
+        self._on_error = on_error or partial(_log_failure, what)
         # ordered, so that closing is deterministic
         self._tasks: dict[asyncio.Task[None], None] = {}
 
@@ -50,7 +53,11 @@ class TaskSet:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.error("%s: a task failed", self._what, exc_info=error)
+            self._on_error(error)
+
+
+def _log_failure(what: str, error: BaseException) -> None:
+    logger.error("%s: a task failed", what, exc_info=error)
 
 
 class Alarm:

@@ -11,13 +11,14 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import IO, Any, Protocol
+from typing import IO, Protocol
 
 from p2pnet.base import clock, waits
+from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import short
-from p2pnet.base.tasks import cancel_all, wait_until_set
+from p2pnet.base.tasks import wait_until_set
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError, UnreachableError
 from p2pnet.hops.refusals import clip
 from p2pnet.net.rpc.channel import Stream
@@ -105,7 +106,7 @@ class ChunkDownload:
         self._reciprocated: dict[str, None] = {}
         self._prefers_direct = False
         self.received = {True: 0, False: 0}
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks = TaskSet(on_error=self._fail)
         self._ended = asyncio.Event()
         self._error: BaseException | None = None
         self._picker = ChunkPicker(0, self._rng)
@@ -127,14 +128,14 @@ class ChunkDownload:
         self.file, self._began = file, clock.now()
         try:
             for tracker in self._trackers:
-                self._spawn(self._track(tracker))
+                self._tasks.spawn(self._track(tracker))
             await self._supervise(file)
         finally:
             self._ended.set()
             self._history.end(self._digest, not self._picker.missing)
             if self._picker.missing:
                 file.detach()
-            await cancel_all(self._tasks)
+            await self._tasks.close()
         if self._picker.missing:
             return False
         return await asyncio.to_thread(transfers.digest_of_file, into) == self._digest
@@ -267,7 +268,7 @@ class ChunkDownload:
         is_usable = peer_id in self._trackers or not self._history.is_avoided(peer_id, clock.now())
         if not is_usable or peer_id == self._me or peer_id in self._sources:
             return False
-        self._sources[peer_id] = self._spawn(self._use(peer_id))
+        self._sources[peer_id] = self._tasks.spawn(self._use(peer_id))
         return True
 
     async def _use(self, peer_id: str) -> None:
@@ -364,14 +365,6 @@ class ChunkDownload:
                 self._ended.set()
         return reply.have
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        def ended(task: asyncio.Task[None]) -> None:
-            del self._tasks[task]
-            if not task.cancelled() and task.exception() is not None:
-                self._error = task.exception()
-                self._ended.set()
-
-        task = asyncio.create_task(work)
-        self._tasks[task] = None
-        task.add_done_callback(ended)
-        return task
+    def _fail(self, error: BaseException) -> None:
+        self._error = error
+        self._ended.set()

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from itertools import product
-from typing import Any
 
 from p2pnet.base.backoff import Backoff
+from p2pnet.base.driver import TaskSet
 from p2pnet.base.units import format_size
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import PartsBatch
@@ -84,6 +84,7 @@ class BatchSender:
         self._payload_limits = _payload_limits(graph)
         self._on_failed = on_failed
         self._on_error = on_error
+        self._tasks = TaskSet(on_error=self._end_run)
         self._mode = mode_of(graph)
         # If hosts report their work, `FeederCore` knows when a step has stalled.
         self._patience_s = math.inf if self._mode.reports_work else BUSY_S + graph.slow_step_s
@@ -115,7 +116,7 @@ class BatchSender:
                 self._drop_held_decision()
         self._steps.put_nowait(fed)
         if self._worker is None:
-            self._worker = self._spawn(self._send_batches(self._steps))
+            self._worker = self._tasks.spawn(self._send_batches(self._steps))
 
     def send_decision(self, decided: SendDecision) -> None:
         """Sends a decision to hosts, unless a batch that carries it follows within HOLD_S.
@@ -146,7 +147,7 @@ class BatchSender:
             host for vnode in self._decision_vnodes for host in decided.assignment.living(vnode)
         ):
             if host not in self._unsent_decisions:
-                task = self._spawn(self._send_decisions_to(host))
+                task = self._tasks.spawn(self._send_decisions_to(host))
                 self._decision_tasks[task] = None
                 task.add_done_callback(self._decision_tasks.pop)
             self._unsent_decisions[host] = decided
@@ -164,11 +165,8 @@ class BatchSender:
     async def close(self) -> None:
         """Cancels everything that is being sent."""
         self._drop_held_decision()
-        tasks = [*self._hops, *self._decision_tasks, *([self._worker] if self._worker else [])]
         self._stop()
-        for task in self._decision_tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
 
     def _stop(self) -> None:
         if self._worker is not None:
@@ -177,16 +175,8 @@ class BatchSender:
         for hop in self._hops:
             hop.cancel()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Starts a task; if it raises an error, the run ends."""
-
-        def done(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self._on_error(error if isinstance(error, Exception) else LocalError(str(error)))
-
-        task = asyncio.ensure_future(work)
-        task.add_done_callback(done)
-        return task
+    def _end_run(self, error: BaseException) -> None:
+        self._on_error(error if isinstance(error, Exception) else LocalError(str(error)))
 
     def _host(self, fed: FeedStep, node: str, shard: int = 0) -> str:
         return fed.assignment.host(self._graph.home(node), shard)
@@ -305,7 +295,7 @@ class BatchSender:
 
         await self._room.acquire()
         before = self._newest.get((host, what))
-        task = self._spawn(self._hop(fed, host, what, request, payload, before))
+        task = self._tasks.spawn(self._hop(fed, host, what, request, payload, before))
         self._newest[host, what] = task
         self._hops[task] = fed.step
         task.add_done_callback(done)
