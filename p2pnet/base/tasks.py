@@ -30,6 +30,17 @@ async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         raise errors.exceptions[0] from None
 
 
+async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[None]], at_once: int) -> None:
+    """Calls `work` for the items in order, `at_once` at a time. Fails like `all_of`."""
+    waiting = iter(items)
+
+    async def worker() -> None:
+        for item in waiting:
+            await work(item)
+
+    await all_of(worker() for _ in range(at_once))
+
+
 async def ask_each(keys: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> dict[str, T]:
     """Calls `ask` for each key with bounded concurrency; omits keys that raise RemoteError."""
     slots = asyncio.Semaphore(ASKED_AT_ONCE)

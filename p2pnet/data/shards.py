@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.base.tasks import all_of
+from p2pnet.base.tasks import all_of, for_each
 from p2pnet.data import token_shards
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.labels import NAMELESS, Names
@@ -119,15 +119,13 @@ async def assemble(
     in_shard = int(about.part_samples)
     first, end = shards.start * in_shard, min(shards.stop * in_shard, int(about.samples))
     data = await asyncio.to_thread(DiskDataset, end - first, columns)
-    slots = asyncio.Semaphore(FETCHED_AT_ONCE)
 
     async def add(number: int) -> None:
         start = number * in_shard
-        async with slots:
-            shard = await fetch(number)
-            await asyncio.to_thread(data.put, start - first, min(in_shard, end - start), shard)
+        shard = await fetch(number)
+        await asyncio.to_thread(data.put, start - first, min(in_shard, end - start), shard)
 
-    await all_of(map(add, shards))
+    await for_each(shards, add, FETCHED_AT_ONCE)
     return Samples(data.x, data.y, data.names)
 
 

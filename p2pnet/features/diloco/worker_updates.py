@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import short
-from p2pnet.base.tasks import all_of
+from p2pnet.base.tasks import for_each
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.features.diloco import assignments, outer_step, rounds
 from p2pnet.features.diloco.round_base import RoundBase
@@ -94,17 +94,15 @@ class WorkerUpdates:
             RefusedError: none of them has taken a copy (code BUSY), which a retry may change.
         """
         refs: dict[str, common_pb2.BlobRef] = {}
-        waiting = iter(states.items())
 
-        async def store_some() -> None:
-            for vnode, data in waiting:
-                refs[vnode] = await self._blobs.store(
-                    data, net.network_id, copy_to, net.state_url, net.guard
-                )
-                local.stored.append(refs[vnode].digest)
+        async def store(vnode: str) -> None:
+            refs[vnode] = await self._blobs.store(
+                states[vnode], net.network_id, copy_to, net.state_url, net.guard
+            )
+            local.stored.append(refs[vnode].digest)
 
         try:
-            await all_of(store_some() for _ in range(STORED_AT_ONCE if copy_to else 1))
+            await for_each(states, store, STORED_AT_ONCE if copy_to else 1)
         except P2PNetError as error:
             if not copy_to:
                 raise

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
-from p2pnet.base.tasks import wait_until_set
+from p2pnet.base.tasks import for_each, wait_until_set
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.hivemind.experts.batching_shell import Batcher
@@ -145,18 +145,14 @@ class Offering:
 
     async def _locate(self) -> None:
         while True:
-            networks = list(self._offered.values())
-            semaphore = asyncio.Semaphore(LOCATED_AT_ONCE)
-            await asyncio.gather(
-                *(self._locate_one(network.info, semaphore) for network in networks)
-            )
-            vnodes = sum(len(network.info.vnodes) for network in networks)
+            networks = [network.info for network in self._offered.values()]
+            await for_each(networks, self._locate_one, LOCATED_AT_ONCE)
+            vnodes = sum(len(network.vnodes) for network in networks)
             await asyncio.sleep(max(LOCATE_S, vnodes / LOCATED_A_SECOND))
 
-    async def _locate_one(self, info: NetworkInfo, semaphore: asyncio.Semaphore) -> None:
+    async def _locate_one(self, info: NetworkInfo) -> None:
         try:
-            async with semaphore:
-                rows = await self._session.where_is(info)
+            rows = await self._session.where_is(info)
         except P2PNetError as error:
             logger.info("cannot look up the hosts of %s: %s", info.name, error)
             return

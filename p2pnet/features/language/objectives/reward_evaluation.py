@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from p2pnet.base.tasks import all_of
+from p2pnet.base.tasks import for_each
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Array
@@ -59,23 +59,22 @@ async def score_replies(
     generator = TextGenerator(router, tokenizer, together=True)
     await generator.check(sampling)
     router.require_step(step)
-    rows, results = iter(range(count)), list[tuple[float, int, bool]]()
+    results: list[tuple[float, int, bool]] = []
 
-    async def answer_rows() -> None:
-        for row in rows:
-            ((prompt, answer),) = prompts_of(x[row : row + 1], y[row : row + 1])
-            if needed := reward.unmet_need(answer):
-                raise UsageError(
-                    f"the data was tokenized for another reward, and an answer is not {needed}: "
-                    "name its source instead"
-                )
-            reply = [token async for token, _ in generator.sample(prompt, sampling)]
-            earned = await asyncio.to_thread(reward, reply_text(tokenizer, reply), answer)
-            results.append((earned, len(reply), reply[-1] not in tokenizer.ends))
-            progress(len(results), count)
+    async def answer_row(row: int) -> None:
+        ((prompt, answer),) = prompts_of(x[row : row + 1], y[row : row + 1])
+        if needed := reward.unmet_need(answer):
+            raise UsageError(
+                f"the data was tokenized for another reward, and an answer is not {needed}: "
+                "name its source instead"
+            )
+        reply = [token async for token, _ in generator.sample(prompt, sampling)]
+        earned = await asyncio.to_thread(reward, reply_text(tokenizer, reply), answer)
+        results.append((earned, len(reply), reply[-1] not in tokenizer.ends))
+        progress(len(results), count)
 
     progress(0, count)
-    await all_of(answer_rows() for _ in range(TEXTS_MAX))
+    await for_each(range(count), answer_row, TEXTS_MAX)
     # An exact sum does not depend on the order in which the replies ended.
     mean, length, cut_off = (math.fsum(column) / count for column in zip(*results, strict=True))
     correct = sum(earned == 1 for earned, _, _ in results)

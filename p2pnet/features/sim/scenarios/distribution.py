@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from p2pnet.base.keys import sha256
-from p2pnet.base.tasks import all_of
+from p2pnet.base.tasks import for_each
 from p2pnet.errors import RemoteError
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, quantile
 from p2pnet.net.rpc.methods import Caller, method_for
@@ -72,17 +72,14 @@ class _Member(Process):
         self.begin(self._download())
 
     async def _download(self) -> None:
-        waiting = iter(self._run.refs)
+        async def fetch(ref: common_pb2.BlobRef) -> None:
+            while not self.store.has(ref.digest.hex()):
+                try:
+                    await self.blobs.hold(ref, _NETWORK)
+                except RemoteError:
+                    await asyncio.sleep(_FETCH_RETRY_S)
 
-        async def fetch_some() -> None:
-            for ref in waiting:
-                while not self.store.has(ref.digest.hex()):
-                    try:
-                        await self.blobs.hold(ref, _NETWORK)
-                    except RemoteError:
-                        await asyncio.sleep(_FETCH_RETRY_S)
-
-        await all_of(fetch_some() for _ in range(self._run.at_once))
+        await for_each(self._run.refs, fetch, self._run.at_once)
         self.done_s = self.machine.world.now
 
     async def _chunks(
