@@ -29,6 +29,7 @@ from p2pnet.errors import ResourceError, UsageError
 from p2pnet.gossip.statements import ARCH_CHARS_MAX, DEVICE_CHARS_MAX, DEVICES_MAX, Capabilities
 from p2pnet.node.cgroups import own_limits
 from p2pnet.node.node_config import NodeConfig
+from p2pnet.platforms.processes import output_of
 from p2pnet.platforms.system import read_kernel, usable_cpus
 
 CACHE_NAME = "capabilities.json"
@@ -203,13 +204,8 @@ def _values_of(key: str, text: str) -> list[str]:
 
 
 def _devices_by_tool(timeout_s: float) -> list[str]:
-    try:
-        done = subprocess.run(
-            ["nvidia-smi", "-L"], capture_output=True, text=True, timeout=timeout_s, check=True
-        )
-    except (OSError, subprocess.SubprocessError):
-        return []  # no tool, no driver, or it hangs: no usable GPU
-    lines = [line for line in done.stdout.splitlines() if line.startswith("GPU ")]
+    listed = output_of(["nvidia-smi", "-L"], timeout_s)  # without an answer, no GPU is usable
+    lines = [line for line in listed.splitlines() if line.startswith("GPU ")]
     return [line.partition(": ")[2].partition(" (UUID")[0] for line in lines]
 
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 import os
 import shlex
 import stat
-import subprocess
 import sys
 import tempfile
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+from p2pnet.platforms.processes import output_of
 
 LSBLK_TIMEOUT_S = 5.0
 _FILE_PERSISTENT_ACLS = 8  # a flag of a volume on Windows
@@ -71,12 +72,8 @@ def mount_of(path: Path) -> Mount:
 def _format_of(device: str) -> str:
     """The file system type of a block device; "" if unknown. blkid needs root, lsblk needs udev."""
     for command in (["lsblk", "-no", "FSTYPE"], ["blkid", "-o", "value", "-s", "TYPE"]):
-        with suppress(OSError, subprocess.SubprocessError):
-            done = subprocess.run(
-                [*command, device], capture_output=True, text=True, timeout=LSBLK_TIMEOUT_S
-            )
-            if done.stdout.strip():
-                return done.stdout.strip()
+        if kind := output_of([*command, device], LSBLK_TIMEOUT_S).strip():
+            return kind
     return ""
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
 import time
 from pathlib import Path
 
 import psutil
 
 from p2pnet.platforms import system
+from p2pnet.platforms.processes import output_of
 
 _SUPPLIES = Path("/sys/class/power_supply")
 _BUSCTL_S = 2
@@ -54,16 +54,11 @@ class MeteredCheck:
         """Returns False if NetworkManager does not answer, and then skips the query for a while."""
         if not system.IS_LINUX or time.monotonic() < self._ask_at:
             return False
-        try:
-            done = subprocess.run(
-                self._ASK, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL, timeout=2 * _BUSCTL_S, check=True,
-            )  # fmt: skip
-        except (OSError, subprocess.SubprocessError):
+        if not (answer := output_of(self._ASK, 2 * _BUSCTL_S)):
             if self._metered:  # NetworkManager may just be restarting
                 self._metered = False
                 return True
             self._ask_at = time.monotonic() + _ASK_AGAIN_S
             return False
-        self._metered = done.stdout.decode(errors="replace").strip() in self._METERED
+        self._metered = answer.strip() in self._METERED
         return self._metered

@@ -9,9 +9,10 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
+from subprocess import DEVNULL
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -86,6 +87,16 @@ def next_of(items: queue.SimpleQueue[T]) -> T:
     while True:
         with suppress(queue.Empty):
             return items.get(timeout=WAIT_SLICE_S)
+
+
+def output_of(command: Sequence[str], timeout_s: float) -> str:
+    """Runs a program and returns its output; "" if it is missing, fails or takes too long."""
+    try:
+        return subprocess.check_output(
+            command, stdin=DEVNULL, stderr=DEVNULL, text=True, errors="replace", timeout=timeout_s
+        )
+    except (OSError, subprocess.SubprocessError):
+        return ""
 
 
 def ask_to_stop(node: subprocess.Popen[str]) -> None:

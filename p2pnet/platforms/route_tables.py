@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import socket
 import struct
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -13,6 +12,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 import psutil
+
+from p2pnet.platforms.processes import output_of
 
 _INDIRECT = 4  # Windows's MIB_IPROUTE_TYPE_INDIRECT
 _ROW = struct.Struct("<II4x4sII12xI16x")  # of MIB_IPFORWARDROW
@@ -67,10 +68,7 @@ def of_forward_table(table: bytes, name_of: Callable[[int], str]) -> Route:
 def _netstat(version: int, state: object) -> str:
     """A node asks every few seconds, so the program runs again only when `state` changes."""
     command = ("/usr/sbin/netstat", "-rn", "-f", "inet" if version == 4 else "inet6")
-    try:
-        return subprocess.check_output(command, text=True, errors="replace", timeout=1.0)
-    except (OSError, subprocess.SubprocessError):
-        return ""
+    return output_of(command, timeout_s=1.0)
 
 
 if sys.platform == "win32":
