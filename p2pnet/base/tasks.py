@@ -7,9 +7,10 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from p2pnet.errors import RemoteError
+from p2pnet.v1 import Asks, ReplyT
 
 T = TypeVar("T")
 
@@ -54,6 +55,20 @@ async def ask_each(keys: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> d
     asked = list(keys)
     await asyncio.gather(*map(ask_one, asked))
     return {key: found[key] for key in asked if key in found}
+
+
+class Calls(Protocol):
+    """A node or a client."""
+
+    async def call(self, peer_id: str, request: Asks[ReplyT], *, timeout_s: float) -> ReplyT:
+        """Calls a peer; raises RemoteError."""
+
+
+async def call_each(
+    caller: Calls, peers: Iterable[str], request: Asks[ReplyT], timeout_s: float
+) -> dict[str, ReplyT]:
+    """Sends a request to several peers concurrently; returns the replies of those that answer."""
+    return await ask_each(peers, lambda peer: caller.call(peer, request, timeout_s=timeout_s))
 
 
 async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256, short
-from p2pnet.base.tasks import ask_each, cancellable
+from p2pnet.base.tasks import ask_each, call_each, cancellable
 from p2pnet.base.waits import waiting
 from p2pnet.client.connection import online_trusted, raise_refusal
 from p2pnet.client.inspection.dataset_json import descriptor_json
@@ -33,7 +33,6 @@ from p2pnet.errors import (
     UsageError,
     reraised,
 )
-from p2pnet.hops.peers import call_each
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import (

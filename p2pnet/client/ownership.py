@@ -8,12 +8,12 @@ from contextlib import suppress
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.tasks import call_each
 from p2pnet.client.networks import NetworkInfo, access_of, check_owner
 from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiler import from_json
-from p2pnet.hops.peers import call_each
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.new_entries import new_access, new_cancellation

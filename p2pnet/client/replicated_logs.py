@@ -11,9 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pnet.base.keys import short
-from p2pnet.base.tasks import ask_each
+from p2pnet.base.tasks import ask_each, call_each
 from p2pnet.client.connection import Connection
-from p2pnet.hops.peers import call_each
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.replication.single_replica import read_from_any

@@ -6,13 +6,12 @@ are immutable snapshots, and asynchronous calls cross to the trio thread at most
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import IO, Any, Protocol
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.tasks import ask_each
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import MalformedError
 from p2pnet.gossip.vivaldi import Coordinate
@@ -69,20 +68,6 @@ class MemberView:
             return " ".join(sorted({parse(addr).host for addr in self.addrs}))
         except MalformedError:  # it is reachable only through a relay
             return ""
-
-
-class Calls(Protocol):
-    """A node or a client."""
-
-    async def call(self, peer_id: str, request: Asks[ReplyT], *, timeout_s: float) -> ReplyT:
-        """Calls a peer; raises RemoteError."""
-
-
-async def call_each(
-    caller: Calls, peers: Iterable[str], request: Asks[ReplyT], timeout_s: float
-) -> dict[str, ReplyT]:
-    """Sends a request to several peers concurrently; returns the replies of those that answer."""
-    return await ask_each(peers, lambda peer: caller.call(peer, request, timeout_s=timeout_s))
 
 
 class Peers(Protocol):

@@ -17,10 +17,10 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.keys import peer_id_of
-from p2pnet.base.tasks import cancel_all
+from p2pnet.base.tasks import call_each, cancel_all
 from p2pnet.base.versioned_files import seal, unseal_message, unusable
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, RefusedError, ResourceError
-from p2pnet.hops.peers import Peers, call_each
+from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (
     BAD_REQUEST,
     BUSY,

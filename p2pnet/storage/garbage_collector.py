@@ -20,7 +20,7 @@ from pathlib import Path
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.driver import TaskSet
-from p2pnet.base.tasks import ask_each, wait_until_set
+from p2pnet.base.tasks import ask_each, call_each, wait_until_set
 from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import (
     ForgedError,
@@ -31,7 +31,7 @@ from p2pnet.errors import (
     RemoteError,
     UnreachableError,
 )
-from p2pnet.hops.peers import Peers, call_each, network_record_in
+from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.frozen import frozen_states
 from p2pnet.log.history import History

@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Sequence
 
 from p2pnet.base.keys import short
+from p2pnet.base.tasks import Calls
 from p2pnet.errors import ForgedError, RemoteError, UnreachableError
-from p2pnet.hops.peers import Calls
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import add_decided
 from p2pnet.v1 import log_pb2

@@ -6,9 +6,9 @@ import logging
 from collections.abc import Sequence
 
 from p2pnet.base.core import keep_latest
+from p2pnet.base.tasks import call_each
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError
-from p2pnet.hops.peers import call_each
 from p2pnet.v1 import pnode_pb2
 
 logger = logging.getLogger(__name__)
