@@ -10,6 +10,7 @@ from functools import partial
 from google.protobuf.message import DecodeError
 
 from p2pnet.base.keys import peer_id_of
+from p2pnet.base.tasks import cancel_all, wait_until_set
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.peers import Peers
@@ -76,8 +77,7 @@ class NetworkCalls:
 
     async def _resolve(self, request: pb.ResolveRequest, caller: Caller) -> pb.ResolveReply:
         network = await self._use(request.network_id, USED_S)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(network.settled.wait(), RESOLVE_TIMEOUT_S)
+        await wait_until_set(network.settled, RESOLVE_TIMEOUT_S)
         if not network.settled.is_set():  # its log has only the former hosts
             state = network.state
             raise RefusedError(f"{state.graph.name} is {state.state}: {state.detail}", code=BUSY)
@@ -209,8 +209,7 @@ class NetworkCalls:
         finally:
             # Do this before any await, because a client's disconnect cancels this call.
             network.disconnect_feeder(feeder)
-            listener.cancel()
-            await asyncio.gather(listener, return_exceptions=True)
+            await cancel_all([listener])
 
     def _check_feeder(self, network: ControllerShell, begin: pb.TrainBegin, caller: Caller) -> str:
         """Returns the peer id under which the caller may feed now; otherwise raises RefusedError.
