@@ -1,4 +1,4 @@
-"""Files with a kind, a version and a checksum. Sans-I/O.
+"""Files with a kind, a version and a checksum. Sans-I/O, except for `MessageFormat.read`.
 
     "p2pnet" 0x00   kind, 4 bytes   version, 1 byte   SHA-256 of all the rest, 32 bytes   body
 
@@ -8,11 +8,13 @@ from users who can write to the data dir, so readers must still check the conten
 
 from __future__ import annotations
 
-from typing import TypeVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from p2pnet.base.datadir import SEALED
+from p2pnet.base.datadir import SEALED, read_whole
 from p2pnet.base.keys import sha256
 from p2pnet.errors import LocalError, NewerError
 
@@ -27,23 +29,6 @@ def seal(kind: bytes, version: int, body: bytes) -> bytes:
     """Adds the header to a body. `kind` has up to 4 bytes; `version` is from 0 to 255."""
     head = SEALED + kind.ljust(_KIND_BYTES)[:_KIND_BYTES] + bytes([version])
     return b"".join((head, sha256(head + sha256(body)), body))
-
-
-def unseal_message(
-    message: type[MessageT], kind: bytes, version: int, data: bytes, bytes_max: int
-) -> MessageT:
-    """Like `unseal`, and parses the body as a protobuf message.
-
-    Raises:
-        LocalError: see `unseal`; or the file exceeds `bytes_max`, or cannot be parsed.
-    """
-    body = unseal(kind, version, data)
-    if len(data) > bytes_max:
-        raise LocalError(f"it has {len(data)} bytes, over {bytes_max}")
-    try:
-        return message.FromString(body)
-    except DecodeError:
-        raise LocalError("it cannot be parsed") from None
 
 
 def unseal(kind: bytes, version: int, data: bytes) -> bytes:
@@ -66,6 +51,35 @@ def unseal(kind: bytes, version: int, data: bytes) -> bytes:
     if sha256(head + sha256(body)) != data[len(head) : HEAD_BYTES]:
         raise LocalError("it is damaged")
     return body
+
+
+@dataclass(frozen=True, slots=True)
+class MessageFormat(Generic[MessageT]):
+    """A kind of file whose body is one protobuf message."""
+
+    message: type[MessageT]
+    kind: bytes
+    version: int
+    bytes_max: int
+
+    def seal(self, message: MessageT) -> bytes:
+        """A file's content, which is the same for equal messages."""
+        return seal(self.kind, self.version, message.SerializeToString(deterministic=True))
+
+    def unseal(self, data: bytes) -> MessageT:
+        """Reverses `seal`; raises LocalError if the file is unusable or exceeds `bytes_max`."""
+        body = unseal(self.kind, self.version, data)
+        if len(data) > self.bytes_max:
+            raise LocalError(f"it has {len(data)} bytes, over {self.bytes_max}")
+        try:
+            return self.message.FromString(body)
+        except DecodeError:
+            raise LocalError("it cannot be parsed") from None
+
+    def read(self, path: Path | None) -> MessageT | None:
+        """The message in a file; None if there is no file. Raises LocalError."""
+        data = None if path is None else read_whole(path, self.bytes_max)
+        return None if data is None else self.unseal(data)
 
 
 def unusable(what: object, error: Exception, otherwise: str) -> LocalError:

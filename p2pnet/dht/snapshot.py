@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from p2pnet.base.keys import PEER_ID_CHARS_MAX, peer_id_bytes
-from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.dht.store import (
     ADDR_CHARS_MAX,
     MARKS_MAX,
@@ -31,9 +31,7 @@ from p2pnet.records.record import COUNTER_MAX, OpenRecord, Validator
 from p2pnet.v1 import common_pb2
 from p2pnet.v1 import kept_pb2 as pb
 
-STORE_KIND = b"dht"
-VERSION = 1
-STORE_FILE_BYTES_MAX = TOTAL_BYTES_MAX + (16 << 20)
+FORMAT = MessageFormat(pb.KeptStore, b"dht", version=1, bytes_max=TOTAL_BYTES_MAX + (16 << 20))
 HINT_BYTES_MAX = 8 << 20
 _SOURCE_CHARS_MAX = 64
 
@@ -86,7 +84,7 @@ def serialise(held: StoreSnapshot, wall_ms: int) -> bytes:
             age_ms=_ceil_ms(hint.age_s),
             source=hint.source,
         )
-    return seal(STORE_KIND, VERSION, out.SerializeToString())
+    return FORMAT.seal(out)
 
 
 def parse(
@@ -104,8 +102,7 @@ def parse(
     Raises:
         LocalError: the file is of another kind or damaged.
     """
-    kept = unseal_message(pb.KeptStore, STORE_KIND, VERSION, data, STORE_FILE_BYTES_MAX)
-    return _parts(kept, wall_ms, validate, records_at_once)
+    return _parts(FORMAT.unseal(data), wall_ms, validate, records_at_once)
 
 
 def _parts(

@@ -10,18 +10,17 @@ from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 
-from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import RemoteError
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import MEMBER_RECORD_BYTES_MAX, MemberRecord, open_member_record
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.v1 import kept_pb2 as pb
 
-PEERS_KIND = b"peer"
-VERSION = 1
 KNOWN_MAX = 256
 GONE_MS = 30 * 24 * 3600 * 1000  # how long a member that left or failed is remembered
 PEERS_FILE_BYTES_MAX = KNOWN_MAX * (MEMBER_RECORD_BYTES_MAX + 256)
+FORMAT = MessageFormat(pb.KeptPeers, b"peer", version=1, bytes_max=PEERS_FILE_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +77,7 @@ def serialise(peers: Sequence[KnownMember]) -> bytes:
     out = pb.KeptPeers()
     for peer in peers[:KNOWN_MAX]:
         out.peers.add(heard_at_ms=peer.heard_at_ms).advert.CopyFrom(peer.member_record.signed)
-    return seal(PEERS_KIND, VERSION, out.SerializeToString())
+    return FORMAT.seal(out)
 
 
 def parse(data: bytes) -> tuple[list[KnownMember], int]:
@@ -87,7 +86,7 @@ def parse(data: bytes) -> tuple[list[KnownMember], int]:
     Raises:
         LocalError: the file is of another kind or damaged.
     """
-    kept = unseal_message(pb.KeptPeers, PEERS_KIND, VERSION, data, PEERS_FILE_BYTES_MAX)
+    kept = FORMAT.unseal(data)
     found: dict[str, KnownMember] = {}
     for peer in kept.peers[:KNOWN_MAX]:
         try:

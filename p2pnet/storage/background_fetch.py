@@ -12,10 +12,10 @@ import logging
 from pathlib import Path
 
 from p2pnet.base.backoff import Backoff
-from p2pnet.base.datadir import finished_files, read_whole, write_private
+from p2pnet.base.datadir import finished_files, write_private
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import short
-from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal_message
+from p2pnet.base.versioned_files import HEAD_BYTES, MessageFormat
 from p2pnet.errors import LocalError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NO_MEMORY, refused_as
@@ -28,12 +28,11 @@ logger = logging.getLogger(__name__)
 
 FETCHING_MAX = 64
 STATES_MAX = 10_000
-PROMISE_BYTES_MAX = 4 << 20
 NAMED_HOLDERS_MAX = 8
 ASK_TIMEOUT_S = 10.0
 FETCH_RETRY_S, FETCH_RETRY_MAX_S = 2.0, 600.0
 TRIES_MAX = 200  # about a day, at the longest backoff
-_KIND, _VERSION = b"prom", 1
+_FORMAT = MessageFormat(data_pb2.KeepStatesRequest, b"prom", version=1, bytes_max=4 << 20)
 
 
 class BackgroundFetcher:
@@ -60,9 +59,8 @@ class BackgroundFetcher:
         """Resumes the fetches that were pending before a restart."""
         for path in finished_files(self._directory):
             try:
-                data = read_whole(path, PROMISE_BYTES_MAX) or b""
-                message = data_pb2.KeepStatesRequest
-                self._fetch_later(unseal_message(message, _KIND, _VERSION, data, PROMISE_BYTES_MAX))
+                if (request := _FORMAT.read(path)) is not None:
+                    self._fetch_later(request)
             except LocalError as error:
                 logger.warning("ignoring the list of states to fetch in %s: %s", path, error)
 
@@ -77,7 +75,7 @@ class BackgroundFetcher:
         if why := self._why_refused(request):
             raise RefusedError(why, code=NO_MEMORY)
         if request.states and request.network_id not in self._fetching:
-            data = seal(_KIND, _VERSION, request.SerializeToString(deterministic=True))
+            data = _FORMAT.seal(request)
             with refused_as(NO_MEMORY, ResourceError):
                 await asyncio.to_thread(write_private, self._directory / request.network_id, data)
             self._fetch_later(request)
@@ -89,7 +87,7 @@ class BackgroundFetcher:
         if request.network_id not in self._fetching and len(self._fetching) >= FETCHING_MAX:
             return "this peer fetches states of too many networks: try again later"
         states = request.states
-        too_many = len(states) > STATES_MAX or request.ByteSize() > PROMISE_BYTES_MAX - HEAD_BYTES
+        too_many = len(states) > STATES_MAX or request.ByteSize() > _FORMAT.bytes_max - HEAD_BYTES
         if too_many or any(ref.size_bytes > BLOB_BYTES_MAX for ref in states):
             return "the states are too many or too large"
         if any(len(ref.digest) != 32 or len(ref.holders) > NAMED_HOLDERS_MAX for ref in states):

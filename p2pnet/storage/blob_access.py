@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pnet.base.core import keep_latest
-from p2pnet.base.datadir import finished_files, read_whole, write_private
-from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.base.datadir import finished_files, write_private
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, P2PNetError, RefusedError
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.peers import Peers, network_record_in
@@ -43,8 +43,7 @@ RIGHTS_FRESH_S = 5.0  # how long the result of reading a log is reused
 LEARNS_S = 0.5  # replicas may learn of a claim this much later than its hosts
 READ_RIGHTS_S = 10.0
 QUICK_LOOKUP_S = 3.0
-ACCESS_FILE_BYTES_MAX = 1 << 20
-_KIND, _VERSION = b"grd", 1
+_FORMAT = MessageFormat(kept_pb2.KeptGuard, b"grd", version=1, bytes_max=1 << 20)
 
 
 @dataclass(slots=True)
@@ -115,8 +114,7 @@ class BlobAccess:
         manifests = dict(self._manifests.get(digest, {}))
         keep_latest(manifests, network_id_of(manifest), manifest, SHARING_MAX)
         if self._directory is not None:
-            kept = kept_pb2.KeptGuard(manifests=manifests.values())
-            data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+            data = _FORMAT.seal(kept_pb2.KeptGuard(manifests=manifests.values()))
             await asyncio.to_thread(write_private, self._directory / digest.hex(), data)
         self._manifests[digest] = manifests
 
@@ -196,8 +194,7 @@ class BlobAccess:
 def _load(path: Path) -> dict[str, common_pb2.Signed]:
     """Loads a file written by `BlobAccess.put`. If it is damaged, nobody gets that state."""
     try:
-        data = read_whole(path, ACCESS_FILE_BYTES_MAX) or b""
-        kept = unseal_message(kept_pb2.KeptGuard, _KIND, _VERSION, data, ACCESS_FILE_BYTES_MAX)
+        kept = _FORMAT.read(path) or kept_pb2.KeptGuard()
     except LocalError as error:
         logger.warning("cannot read the access restrictions of a state from %s: %s", path, error)
         return {}

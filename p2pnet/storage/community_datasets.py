@@ -15,10 +15,10 @@ from pathlib import Path
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import peer_id_of
 from p2pnet.base.tasks import call_each, cancel_all
-from p2pnet.base.versioned_files import seal, unseal_message, unusable
+from p2pnet.base.versioned_files import MessageFormat, unusable
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, RefusedError, ResourceError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (
@@ -47,8 +47,7 @@ logger = logging.getLogger(__name__)
 UPLOAD_IDLE_S = 600.0  # an unfinished upload is deleted this long after its last shard
 SYNC_TIMEOUT_S = 20.0
 TOMBSTONES_MAX = 1024  # of members' datasets
-DATASETS_FILE_BYTES_MAX = 4 << 20
-_KIND, _VERSION = b"dsts", 1
+_FORMAT = MessageFormat(data_pb2.DatasetStatuses, b"dsts", version=1, bytes_max=4 << 20)
 
 
 @dataclass(slots=True)
@@ -84,8 +83,8 @@ class CommunityDatasets(DatasetService):
         """Raises LocalError if a file is damaged."""
         super().__init__(swarm, blobs, directory, enabled=enabled, state_url=state_url)
         self._file, self._saving = file, asyncio.Lock()
-        self._statuses = {} if file is None else _load(file)
-        self._saved = self._serialized()
+        self._statuses = _load(file)
+        self._saved = self._sealed()
         self._uploads: dict[str, _Upload] = {}
         self._copying: dict[str, asyncio.Task[None]] = {}
         self._announced: dict[str, None] = {}
@@ -368,14 +367,13 @@ class CommunityDatasets(DatasetService):
             self._announced[name] = None
             await super()._announce(dataset)
 
-    def _serialized(self) -> bytes:
-        saved = data_pb2.DatasetStatuses(statuses=self._statuses.values())
-        return saved.SerializeToString(deterministic=True)
+    def _sealed(self) -> bytes:
+        return _FORMAT.seal(data_pb2.DatasetStatuses(statuses=self._statuses.values()))
 
     async def _save(self) -> None:
         async with self._saving:
-            if self._file is not None and (data := self._serialized()) != self._saved:
-                await asyncio.to_thread(write_whole, self._file, seal(_KIND, _VERSION, data))
+            if self._file is not None and (data := self._sealed()) != self._saved:
+                await asyncio.to_thread(write_whole, self._file, data)
                 self._saved = data
 
     # Maintenance
@@ -484,13 +482,9 @@ def _is_governor(community: Community, caller: Caller) -> bool:
     return any(peer in community.governors for peer in caller.peer_ids)
 
 
-def _load(file: Path) -> dict[str, DatasetStatus]:
+def _load(file: Path | None) -> dict[str, DatasetStatus]:
     try:
-        if (data := read_whole(file, DATASETS_FILE_BYTES_MAX)) is None:
-            return {}
-        saved = unseal_message(
-            data_pb2.DatasetStatuses, _KIND, _VERSION, data, DATASETS_FILE_BYTES_MAX
-        )
+        saved = _FORMAT.read(file) or data_pb2.DatasetStatuses()
     except LocalError as error:
         otherwise = f"cannot use {file}: {error}; delete it, and other trusted nodes restore it"
         raise unusable(file, error, otherwise) from None

@@ -18,10 +18,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pnet.base.core import keep_latest
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import write_whole
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.tasks import ask_each, call_each, wait_until_set
-from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import (
     ForgedError,
     LocalError,
@@ -52,8 +52,7 @@ HINT_TRIES, HINT_RETRY_S = 3, 0.5  # replicas learn of a cancellation a moment a
 HINT_AGAIN_S = 10.0  # repeated hints about a network are refused for this long
 HINTED_MAX = 256
 READ_LOGS_MAX = 16_384  # how many logs are remembered as read
-OWNERS_FILE_BYTES_MAX = 64 << 20
-_KIND, _VERSION = b"ownr", 1
+_FORMAT = MessageFormat(kept_pb2.KeptBlobOwners, b"ownr", version=1, bytes_max=64 << 20)
 
 Listings = Sequence[tuple[str, log_pb2.LogSummary]]
 """The replicas of a log, each with its summary of it; the longest log first."""
@@ -256,9 +255,8 @@ class GarbageCollector:
         kept = kept_pb2.KeptBlobOwners()
         for name, owner in owners.items():
             kept.owners.add(id=name, digests=owner.digests, uploader=owner.uploader)
-        data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
         try:
-            await asyncio.to_thread(write_whole, self._file, data)
+            await asyncio.to_thread(write_whole, self._file, _FORMAT.seal(kept))
         except LocalError as error:  # a full disk is reported where states are stored
             logger.info("cannot save which networks need the states here: %s", error)
 
@@ -290,10 +288,7 @@ async def _list_logs(
 def _load(file: Path) -> dict[str, Owner]:
     """Loads the saved owners; returns none on an error, as most can be recovered from the logs."""
     try:
-        data = read_whole(file, OWNERS_FILE_BYTES_MAX)
-        if data is None:
-            return {}
-        kept = unseal_message(kept_pb2.KeptBlobOwners, _KIND, _VERSION, data, OWNERS_FILE_BYTES_MAX)
+        kept = _FORMAT.read(file) or kept_pb2.KeptBlobOwners()
     except LocalError as error:
         logger.warning("ignoring the owners of stored states in %s: %s", file, error)
         return {}

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 
 import pytest
 
-from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal, unusable
+from p2pnet.base.versioned_files import HEAD_BYTES, MessageFormat, seal, unseal, unusable
 from p2pnet.errors import LocalError, NewerError
+from p2pnet.v1.common_pb2 import Signed
 
 
 @pytest.mark.parametrize("body", [b"", b"x", bytes(100_000)], ids=["empty", "short", "long"])
@@ -48,3 +50,14 @@ def test_a_file_of_a_newer_version_is_not_called_damaged() -> None:
     with pytest.raises(LocalError) as damaged:
         unseal(b"one", 1, seal(b"one", 1, b"")[:-1])
     assert str(unusable("the/file", damaged.value, "it is damaged")) == "it is damaged"
+
+
+def test_a_message_is_read_back_unless_its_file_is_missing_or_empty(tmp_path: Path) -> None:
+    file_format, file = MessageFormat(Signed, b"test", version=1, bytes_max=99), tmp_path / "file"
+    assert file_format.read(file) is file_format.read(None) is None
+    file.write_bytes(file_format.seal(Signed(payload=b"text")))
+    assert file.read_bytes() == seal(b"test", 1, b"\n\x04text")
+    assert file_format.read(file) == Signed(payload=b"text")
+    file.write_bytes(b"")
+    with pytest.raises(LocalError, match="truncated"):
+        file_format.read(file)

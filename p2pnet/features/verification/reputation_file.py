@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import public_key_of
-from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, MalformedError, reraised
 from p2pnet.features.verification.reputation import CONTRADICTED_KEPT, HOSTS_MAX, Reputation
 from p2pnet.v1 import kept_pb2
@@ -17,8 +17,7 @@ from p2pnet.v1 import kept_pb2
 logger = logging.getLogger(__name__)
 
 SAVE_EVERY_S = 30.0
-REPUTATION_BYTES_MAX = 8 << 20
-_KIND, _VERSION = b"seen", 1
+_FORMAT = MessageFormat(kept_pb2.KeptHosts, b"seen", version=1, bytes_max=8 << 20)
 
 
 class SavedFile:
@@ -58,10 +57,9 @@ class PersistentReputation(Reputation):
         loss = "after a restart, all hosts will be verified as if new"
         self._file = SavedFile(path, self._sealed, loss)
         try:
-            data = read_whole(path, REPUTATION_BYTES_MAX)
-            if data is not None:
-                self._load(data)
-                self._file.written = data
+            if (kept := _FORMAT.read(path)) is not None:
+                self._load(kept)
+                self._file.written = _FORMAT.seal(kept)
         except LocalError as error:
             logger.warning("ignoring %s, so all hosts are verified as if new: %s", path, error)
 
@@ -88,10 +86,9 @@ class PersistentReputation(Reputation):
                 for host in hosts
             )
         )
-        return seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+        return _FORMAT.seal(kept)
 
-    def _load(self, data: bytes) -> None:
-        kept = unseal_message(kept_pb2.KeptHosts, _KIND, _VERSION, data, REPUTATION_BYTES_MAX)
+    def _load(self, kept: kept_pb2.KeptHosts) -> None:
         hosts = kept.hosts[-HOSTS_MAX:]
         with reraised(MalformedError, as_=LocalError):
             for host in hosts:

@@ -8,10 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.datadir import read_whole
 from p2pnet.base.keys import short
 from p2pnet.base.tasks import wait_until_set
-from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError
 from p2pnet.features.verification.reputation_file import SavedFile
 from p2pnet.features.verification.standings import Standings
@@ -23,8 +22,7 @@ logger = logging.getLogger(__name__)
 
 EXCHANGE_EVERY_S = 30.0  # and after every change
 EXCHANGE_TIMEOUT_S = 10.0
-STANDINGS_BYTES_MAX = 4 << 20
-_KIND, _VERSION = b"stnd", 1
+_FORMAT = MessageFormat(KeptStandings, b"stnd", version=1, bytes_max=4 << 20)
 
 
 class ReplicatedStandings:
@@ -36,12 +34,14 @@ class ReplicatedStandings:
 
     def __init__(self, swarm: Peers, path: Path | None) -> None:
         self.table = Standings(wall_ms)
-        self._swarm, self._path = swarm, path
+        self._swarm = swarm
         self._community_id = ""
         self._file = SavedFile(path, self._sealed, "a restart would lose the volunteers' standings")
         self._changed = asyncio.Event()
         try:
-            self._load()
+            if (kept := _FORMAT.read(path)) is not None:
+                self.table.merge(kept.entries)
+                self._community_id, self._file.written = kept.community, _FORMAT.seal(kept)
         except (LocalError, MalformedError) as error:
             logger.warning("ignoring %s; other trusted nodes may restore it: %s", path, error)
         self._follow_community()
@@ -87,15 +87,7 @@ class ReplicatedStandings:
     def _sealed(self) -> bytes:
         """The file's content; empty, so that no file is made, until there is a standing."""
         kept = KeptStandings(community=self._community_id, entries=self.table.entries())
-        data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
-        return data if kept.entries or self._file.written else b""
-
-    def _load(self) -> None:
-        data = None if self._path is None else read_whole(self._path, STANDINGS_BYTES_MAX)
-        if data is not None:
-            kept = unseal_message(KeptStandings, _KIND, _VERSION, data, STANDINGS_BYTES_MAX)
-            self.table.merge(kept.entries)
-            self._community_id, self._file.written = kept.community, data
+        return _FORMAT.seal(kept) if kept.entries or self._file.written else b""
 
     def _follow_community(self) -> None:
         """Starts afresh if this node has joined another community."""

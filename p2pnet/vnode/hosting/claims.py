@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields
 
-from p2pnet.base import versioned_files
 from p2pnet.base.keys import sha256, short
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, MalformedError, RefusedError, reraised
 from p2pnet.hops import refusals
 from p2pnet.log.entries import parse_entry, placement_of
@@ -24,10 +24,10 @@ from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, pnode_pb2
 from p2pnet.vnode.hosting import tenancy_events as m
 from p2pnet.vnode.hosting.admission import Offer
 
-_KIND, _VERSION = b"host", 1
 _STORED_AS = {"log_replicas": "keepers", "term": "epoch"}  # released field names
 NEWEST_BYTES_MAX = 256 << 10
 RECORD_BYTES_MAX = NEWEST_BYTES_MAX + (16 << 10)
+_FORMAT = MessageFormat(kept_pb2.KeptStanding, b"host", version=1, bytes_max=RECORD_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +54,7 @@ class LogPosition:
         if newest is not None and newest.ByteSize() > NEWEST_BYTES_MAX:
             newest = None
         values = {_STORED_AS.get(name, name): value for name, value in asdict(self).items()}
-        kept = kept_pb2.KeptStanding(**values, newest=newest)
-        return versioned_files.seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+        return _FORMAT.seal(kept_pb2.KeptStanding(**values, newest=newest))
 
 
 def unseal_position(
@@ -66,9 +65,7 @@ def unseal_position(
     Raises:
         LocalError: the data is damaged; the message says how.
     """
-    kept = versioned_files.unseal_message(
-        kept_pb2.KeptStanding, _KIND, _VERSION, data, RECORD_BYTES_MAX
-    )
+    kept = _FORMAT.unseal(data)
     with reraised(MalformedError, as_=LocalError):
         check_network_id(network_id)
         claim = parse_entry(kept.newest).claim if kept.HasField("newest") else None

@@ -9,8 +9,8 @@ import asyncio
 import logging
 from pathlib import Path
 
-from p2pnet.base.datadir import read_whole, write_whole
-from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.base.datadir import write_whole
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, P2PNetError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.log.history import History
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 RELEASE_BYTES_MAX = 60 << 20  # it must fit into one reply
 SLOW_LOOKUP_S = 10.0
 SHARD_TIMEOUT_S = 300.0
-_KIND, _VERSION = b"rlog", 1
+_FORMAT = MessageFormat(HeldReleaseReply, b"rlog", version=1, bytes_max=RELEASE_BYTES_MAX)
 
 
 class HeldRelease:
@@ -91,16 +91,15 @@ class HeldRelease:
 
     def _load(self) -> HeldReleaseReply:
         try:
-            if self._file is not None and (data := read_whole(self._file, RELEASE_BYTES_MAX)):
-                return unseal_message(HeldReleaseReply, _KIND, _VERSION, data, RELEASE_BYTES_MAX)
+            return _FORMAT.read(self._file) or HeldReleaseReply()
         except LocalError as error:
             logger.warning("cannot read the release's log from %s: %s", self._file, error)
-        return HeldReleaseReply()
+            return HeldReleaseReply()
 
     def _save(self, held: HeldReleaseReply) -> None:
         try:
             if self._file is not None and held.entries:
-                write_whole(self._file, seal(_KIND, _VERSION, held.SerializeToString()))
+                write_whole(self._file, _FORMAT.seal(held))
             elif self._file is not None:
                 self._file.unlink(missing_ok=True)
         except (OSError, LocalError) as error:

@@ -14,9 +14,9 @@ import math
 from pathlib import Path
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import write_whole
 from p2pnet.base.driver import TaskSet, loop_time
-from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.hops.refusals import NO_MEMORY
@@ -38,8 +38,7 @@ WANTED_S = 24 * 3600.0  # how long it stays in memory after the user's last requ
 RELEASE_EVERY_S = 5.0
 SLOW_LOOKUP_S = 10.0
 QUORUM_TIMEOUT_S = 2.0  # for the release's log, if this node has a copy
-RELEASE_FILE_BYTES_MAX = 64 << 10
-_KIND, _VERSION = b"rels", 1
+_FORMAT = MessageFormat(common_pb2.Signed, b"rels", version=1, bytes_max=64 << 10)
 _NODE = ""  # the holder of the long lease
 
 
@@ -54,7 +53,7 @@ class OwnRelease:
         self, swarm: Peers, serving: Serving, blobs: BlobService, file: Path | None
     ) -> None:
         self._swarm, self._serving, self._blobs, self._file = swarm, serving, blobs, file
-        self._kept = None if file is None else _load(file)  # the release's manifest
+        self._kept = _load(file)  # the release's manifest
         blobs.own_release = network_id_of(self._kept) if self._kept else ""
         self._held = HeldRelease(swarm, file and file.with_name(f"{file.name}_log"))
         serving.read_log, serving.loaded = self._read_log, self._hold
@@ -168,14 +167,9 @@ class OwnRelease:
         raise UnreachableError("it is not running on the trusted nodes yet")
 
 
-def _load(file: Path) -> common_pb2.Signed | None:
+def _load(file: Path | None) -> common_pb2.Signed | None:
     try:
-        data = read_whole(file, RELEASE_FILE_BYTES_MAX)
-        return (
-            unseal_message(common_pb2.Signed, _KIND, _VERSION, data, RELEASE_FILE_BYTES_MAX)
-            if data
-            else None
-        )
+        return _FORMAT.read(file)
     except LocalError as error:
         logger.warning("cannot read from %s which release is on this disk: %s", file, error)
         return None
@@ -186,6 +180,6 @@ def _save(file: Path, manifest: common_pb2.Signed | None) -> None:
         if manifest is None:
             file.unlink(missing_ok=True)
         else:
-            write_whole(file, seal(_KIND, _VERSION, manifest.SerializeToString(deterministic=True)))
+            write_whole(file, _FORMAT.seal(manifest))
     except (OSError, LocalError) as error:
         logger.warning("cannot note in %s which release is on this disk: %s", file, error)
