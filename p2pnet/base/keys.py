@@ -241,12 +241,12 @@ def _is_valid_signature(public_key: bytes, signature: bytes, message: bytes) -> 
 MessageT = TypeVar("MessageT", bound=Message)
 
 
-def parse_message(kind: type[MessageT], data: bytes) -> MessageT:
-    """Parses a protobuf message that a peer sent; raises MalformedError if it is invalid."""
+def parse_message(kind: type[MessageT], data: bytes, problem: str = "") -> MessageT:
+    """Parses a protobuf message that a peer sent; raises MalformedError, with `problem` if set."""
     try:
         return kind.FromString(data)
     except DecodeError:
-        raise MalformedError(f"not a {kind.DESCRIPTOR.name}") from None
+        raise MalformedError(problem or f"not a {kind.DESCRIPTOR.name}") from None
 
 
 def parse_canonical(kind: type[MessageT], data: bytes, size_bytes_max: int) -> MessageT:

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from google.protobuf.message import DecodeError
-
-from p2pnet.base.keys import ACCEPTANCE, short, verify
-from p2pnet.errors import MalformedError, RefusedError, RemoteError
+from p2pnet.base.keys import ACCEPTANCE, parse_message, short, verify
+from p2pnet.errors import RefusedError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas, others
 from p2pnet.hops.refusals import BUSY, STATE_LOST
@@ -78,10 +76,8 @@ def check_accepted(
     for accepted in acceptances:
         if verify(ACCEPTANCE, accepted) != host:
             raise RefusedError("the host signed with another peer's key")
-        try:
-            row = records_pb2.Allocation.FromString(accepted.payload)
-        except DecodeError:
-            raise MalformedError("the host signed something other than an allocation") from None
+        problem = "the host signed something other than an allocation"
+        row = parse_message(records_pb2.Allocation, accepted.payload, problem)
         signed.append((row.network_id, row.vnode, row.host, row.epoch, tuple(row.standbys)))
     if sorted(signed) != [
         (network_id, vnode, host, term, replicas[vnode][1:])

@@ -20,8 +20,6 @@ from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from google.protobuf.message import DecodeError
-
 from p2pnet.base import keys
 from p2pnet.base.core import Tick
 from p2pnet.errors import ForgedError, MalformedError
@@ -116,10 +114,8 @@ def open_update(
         MalformedError, ForgedError: it is invalid, or its round starts from none of `bases`.
     """
     peer = keys.verify(keys.ROUND_UPDATE, signed)
-    try:
-        unit = pnode_pb2.Unit.FromString(signed.payload)
-    except DecodeError:
-        raise MalformedError("a peer's result of a round cannot be parsed") from None
+    problem = "a peer's result of a round cannot be parsed"
+    unit = keys.parse_message(pnode_pb2.Unit, signed.payload, problem)
     if (unit.network_id, unit.trainer) != (network_id, trainer) or unit.base not in bases:
         raise ForgedError("a peer's result is not the one that it was asked for")
     if assignment_of(unit).steps > LOOP_STEPS_MAX or unit.samples > ASSIGNED_MAX:

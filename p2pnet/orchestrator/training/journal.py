@@ -11,10 +11,8 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from google.protobuf.message import DecodeError
-
-from p2pnet.base.keys import STEP, peer_id_of, sha256, verify
-from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.base.keys import STEP, parse_message, peer_id_of, sha256, verify
+from p2pnet.errors import ForgedError
 from p2pnet.graph.attestations import parse_name
 from p2pnet.log.entries import LOSSES_MAX
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
@@ -46,10 +44,8 @@ def open_statement(
     """
     if verify(STEP, signed) != host:
         raise ForgedError("a host's statement is signed by another peer")
-    try:
-        body = orchestrator_pb2.StepStatement.FromString(signed.payload)
-    except DecodeError:
-        raise MalformedError("a host's statement cannot be read") from None
+    problem = "a host's statement cannot be read"
+    body = parse_message(orchestrator_pb2.StepStatement, signed.payload, problem)
     if (body.network_id, body.epoch, body.step) != (network_id, term, step):
         raise ForgedError("a host's statement is about another step")
     for name in (*body.got, *body.made):
@@ -131,15 +127,12 @@ def open_journal(
     Raises:
         MalformedError, ForgedError: it is invalid, or from another network or term.
     """
-    try:
-        journal = orchestrator_pb2.StepJournal.FromString(data)
-        found: dict[int, list[Statement]] = {}
-        for signed in journal.statements:
-            step = int(orchestrator_pb2.StepStatement.FromString(signed.payload).step)
-            host = peer_id_of(signed.public_key)
-            if host in hosts:
-                statement = open_statement(signed, host, network_id, term, step)
-                found.setdefault(step, []).append(statement)
-    except DecodeError:
-        raise MalformedError("a journal of steps cannot be read") from None
+    problem = "a journal of steps cannot be read"
+    found: dict[int, list[Statement]] = {}
+    for signed in parse_message(orchestrator_pb2.StepJournal, data, problem).statements:
+        step = int(parse_message(orchestrator_pb2.StepStatement, signed.payload, problem).step)
+        host = peer_id_of(signed.public_key)
+        if host in hosts:
+            statement = open_statement(signed, host, network_id, term, step)
+            found.setdefault(step, []).append(statement)
     return found
