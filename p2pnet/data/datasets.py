@@ -26,8 +26,7 @@ from p2pnet.data.column_selection import Selection
 from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
 from p2pnet.data.record_files import plain_suffix
-from p2pnet.data.references import Reference, files_of, is_pattern, parse_reference
-from p2pnet.data.references import rows_of as rows_of
+from p2pnet.data.references import Reference, files_of, is_pattern, parse_reference, rows_of
 from p2pnet.data.split_files import with_files
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import path_of

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pnet.base.keys import peer_id_from_bytes, sha256
-from p2pnet.dht.wire import RECORD_PROTOCOL, SENT_PEERS_MAX, Kind, Message
+from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, SENT_PEERS_MAX, Kind, Message
 from p2pnet.dht.wire import serialise as serialise_kad
 from p2pnet.gossip.messages import Kinds, write_message
 from p2pnet.gossip.statements import MemberRecord, Versions, build_accusation
@@ -21,10 +21,8 @@ from p2pnet.records.keyspace import peer_position, position
 from p2pnet.testing.environment.machine import Program
 from p2pnet.testing.environment.replies import NoReply
 from p2pnet.testing.environment.world import Machine
-from p2pnet.testing.nodes.dht_node import DHT_PROTOCOL as KAD_PROTOCOL
 from p2pnet.testing.nodes.dht_node import DhtNode
-from p2pnet.testing.nodes.gossip_node import GOSSIP_PROTOCOL as GOSSIP_PROTOCOL
-from p2pnet.testing.nodes.gossip_node import GossipNode
+from p2pnet.testing.nodes.gossip_node import GOSSIP_PROTOCOL, GossipNode
 from p2pnet.v1 import gossip_pb2, records_pb2
 
 _GRIND_MAX = 4_000_000

@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from p2pnet.base.keys import PEER_ID_CHARS_MAX, sha256
 from p2pnet.errors import MalformedError
-from p2pnet.log.verdicts import QUARANTINE_MS as QUARANTINE_MS
-from p2pnet.log.verdicts import lift_of, unlifted
+from p2pnet.log.verdicts import QUARANTINE_MS, lift_of, unlifted
 from p2pnet.v1.log_pb2 import Verdict
 from p2pnet.v1.orchestrator_pb2 import Standing
 

@@ -14,7 +14,8 @@ from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.packed_memory import activation_bytes
 from p2pnet.orchestrator.placement.cost_model import Forecast, HostView, Samples, packed_work
 from p2pnet.orchestrator.placement.host_memory import memory_by_host, shared_bytes
-from p2pnet.orchestrator.placement.placer import SwarmTooSmallError, place
+from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
+from p2pnet.orchestrator.placement.placer import place
 from p2pnet.orchestrator.placement.replicas import full_replicas
 from p2pnet.orchestrator.placement.sharing import sharing
 

@@ -32,7 +32,6 @@ from p2pnet.orchestrator.placement.host_memory import (
     with_memory_freed,
     with_working_memory,
 )
-from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError as SwarmTooSmallError
 from p2pnet.orchestrator.placement.out_of_memory import too_small
 from p2pnet.orchestrator.placement.partitioning import Chain, ChainHost, Unit, units_of
 

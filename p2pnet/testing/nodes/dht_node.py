@@ -17,7 +17,6 @@ from p2pnet.testing.environment.machine import BaseMachine
 from p2pnet.testing.environment.world import Machine
 from p2pnet.testing.nodes.core_driver import Driver
 
-DHT_PROTOCOL = kad_wire.KAD_PROTOCOL
 # The same values as in the real shell.
 CHECK_TIMEOUT_S = 5.0
 CHECKS_MAX = 256
@@ -30,7 +29,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
     `save_s` is the interval at which held records are saved to disk; None disables saving.
     """
 
-    protocol = DHT_PROTOCOL
+    protocol = kad_wire.KAD_PROTOCOL
 
     def __init__(self, machine: Machine, *, save_s: float | None = None) -> None:
         super().__init__(machine)
@@ -174,7 +173,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         self.machine.world.wire.request(
             self.machine,
             request.peer.peer_id,
-            DHT_PROTOCOL,
+            kad_wire.KAD_PROTOCOL,
             kad_wire.request_with_us(request.message, self._us(), server=True),
             timeout_s=request.timeout_s,
             addrs=request.peer.addrs,
@@ -195,7 +194,8 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         def done(reply: None, who: BaseMachine | None) -> None:
             self._checking.pop(peer_id, None)
             if who is not None:
-                server, holder = who.speaks(DHT_PROTOCOL), who.speaks(kad_wire.RECORD_PROTOCOL)
+                server = who.speaks(kad_wire.KAD_PROTOCOL)
+                holder = who.speaks(kad_wire.RECORD_PROTOCOL)
                 addr = self.machine.seen_at(peer_id)
                 self.feed(ev.PeerSeen(peer_id, addrs or who.addrs, server, holder, addr))
 

@@ -10,8 +10,9 @@ from memory_swarm import MemorySwarm
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.verification import standings
-from p2pnet.features.verification.standings import HOUR_MS, QUARANTINE_MS, Standings
+from p2pnet.features.verification.standings import HOUR_MS, Standings
 from p2pnet.features.verification.standings_shell import ReplicatedStandings
+from p2pnet.log.verdicts import QUARANTINE_MS
 from p2pnet.v1.log_pb2 import Verdict
 from p2pnet.v1.orchestrator_pb2 import Standing
 
