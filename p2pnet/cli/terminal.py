@@ -10,7 +10,7 @@ import sys
 import unicodedata
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 import click
 
@@ -19,6 +19,8 @@ from p2pnet.platforms.terminal import prepare_streams
 
 if TYPE_CHECKING:
     import asyncio
+
+    import trio
 
 _PLAIN = {
     "…": "...", "–": "-", "—": "-", "−": "-", "→": "->", "←": "<-", "×": "x", "≤": "<=", "≥": ">=",
@@ -55,17 +57,7 @@ def print_last(text: str, end: str = "\n") -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
 
 
-class Stop(Protocol):
-    """An asyncio or trio event."""
-
-    def is_set(self) -> bool:
-        """Whether the event is set."""
-
-    def set(self) -> None:
-        """Sets the event."""
-
-
-def stop_requested(stop: Stop, number: int, as_json: bool) -> None:
+def stop_requested(stop: asyncio.Event | trio.Event, number: int, as_json: bool) -> None:
     """Handles one of `stop_signals`. A second Ctrl-C or SIGTERM exits immediately.
 
     A second SIGHUP does not, since a closing terminal may send several.
