@@ -55,11 +55,9 @@ def meaning(code: int) -> Meaning:
     return _MEANINGS.get(code, Meaning.FAILED)
 
 
-def refusal(
-    code: common_pb2.RefusalCode | str, detail: str, *, term: int = 0, host: str = ""
-) -> common_pb2.Refusal:
-    """Builds a refusal for a reply; `code` may also be the name of a code."""
-    return common_pb2.Refusal(code=code, detail=redacted(detail), epoch=term, host=host)
+def refusal(code: common_pb2.RefusalCode, detail: str) -> common_pb2.Refusal:
+    """Builds a refusal for a reply."""
+    return common_pb2.Refusal(code=code, detail=redacted(detail))
 
 
 def raise_refusal(no: common_pb2.Refusal | None) -> None:

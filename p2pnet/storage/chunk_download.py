@@ -109,7 +109,7 @@ class ChunkDownload:
         self._tasks = TaskSet(on_error=self._fail)
         self._ended = asyncio.Event()
         self._error: BaseException | None = None
-        self._picker = ChunkPicker(0, self._rng)
+        self._picker = ChunkPicker(self._rng)
         self._began = self._progress_at = clock.now()
         self.file: ChunkFile | None = None
         self.changed = asyncio.Event()

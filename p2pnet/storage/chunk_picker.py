@@ -75,8 +75,8 @@ class ChunkPicker:
         missing: the chunks that have not arrived.
     """
 
-    def __init__(self, missing: int, rng: random.Random) -> None:
-        self.missing = missing
+    def __init__(self, rng: random.Random) -> None:
+        self.missing = 0
         self.patience = Patience()
         self._rng = rng
         self._sources: dict[str, _Source] = {}

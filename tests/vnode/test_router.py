@@ -18,11 +18,11 @@ from small_network import batch, plain, small_graph, submit, train
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, ResourceError, UnreachableError
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.hops.frames import Buffer, Request
-from p2pnet.hops.refusals import refusal
 from p2pnet.hops.tensors import AUTO_CODEC, RAW, ZSTD, decode
 from p2pnet.hops.traffic import Traffic
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
+from p2pnet.v1.common_pb2 import Refusal
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.router import UNDER_WAY_MAX, HopFailed, HopRouter, TermEnded
 
@@ -132,6 +132,10 @@ async def test_an_empty_cache_is_filled_from_the_dht(tmp_path: Path) -> None:
 
 
 Refusing = Callable[[PendingCall], common_pb2.Refusal | None]
+
+
+def refusal(code: str, detail: str, term: int = 0, host: str = "") -> Refusal:
+    return Refusal(code=code, detail=detail, epoch=term, host=host)
 
 
 def answering(swarm: MemorySwarm, answer: Refusing) -> None:

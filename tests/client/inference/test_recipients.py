@@ -17,8 +17,9 @@ from p2pnet.client.inference.recipients import CHARTER_FRESH_S, Recipients
 from p2pnet.client.inference.routing import TransientError
 from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.errors import UnreachableError
-from p2pnet.hops.refusals import STALE_TERM, refusal
+from p2pnet.hops.refusals import STALE_TERM
 from p2pnet.v1 import control_pb2, vnode_pb2
+from p2pnet.v1.common_pb2 import Refusal
 from p2pnet.vnode import router as hop_router
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -101,7 +102,7 @@ async def test_forged_allocation_gets_nothing(tmp_path: Path, client: Any) -> No
 async def test_redirect_to_a_stranger_is_not_followed(tmp_path: Path) -> None:
     async with a_club(tmp_path) as club:
         network = await club.submit("model", 3)
-        moved = refusal(STALE_TERM, "moved", term=9, host=club.swarm["x"].peer_id)
+        moved = Refusal(code=STALE_TERM, detail="moved", epoch=9, host=club.swarm["x"].peer_id)
         club.swarm["a"].answer_hop = lambda *_: (vnode_pb2.HopReply(refusal=moved), None)
         with pytest.raises(TransientError, match="neither a trusted node"):
             await router_of(club.governor, network).try_once({"x": X})
