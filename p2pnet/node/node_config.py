@@ -23,7 +23,7 @@ class NodeConfig:
     """The configuration of a node."""
 
     data_dir: Path
-    """See `p2pnet.base.datadir`."""
+    """Where the node keeps its keys and files, which `p2pnet.base.datadir` lists."""
     name: str = ""
     """The name that other members display for this machine. It is not verified or unique."""
     listen: tuple[str, ...] = ("/ip4/0.0.0.0/tcp/0",)
@@ -126,7 +126,7 @@ class NodeInfo:
     device: str
     """The compute device, for display."""
     service: Mapping[str, Any] | None
-    """See `PolicySource.describe`."""
+    """The service that the node is restricted to, if any, as JSON."""
     urls: Mapping[str, str] = field(default_factory=dict)
     """The base URLs of "api" and "dashboard", if the node serves them."""
     policy: Policy = OPEN_SWARM

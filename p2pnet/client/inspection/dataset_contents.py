@@ -71,7 +71,7 @@ def _row(
 
 
 async def read_samples(session: Session, ref: str) -> dict[str, Any]:
-    """See `AsyncClient.read_data`."""
+    """Returns as text the samples of a stored dataset that `NAME[START:STOP]` selects."""
     name, rows = rows_of(ref)
     dataset, holders = await datasets.existing(session, name.removeprefix("mem://"))
     about, rows = dataset.about, rows or slice(READ_BY_DEFAULT)

@@ -512,7 +512,7 @@ class _Step:
         return tuple(reversed(path))
 
     def slowest_edge(self, path: Sequence[str]) -> tuple[str, str, float] | None:
-        """See `Prediction`."""
+        """A path's slowest edge between hosts, as (source, target, seconds), if it has one."""
         edges = [
             (self._distances.edge_ns(self._at[a], self._at[b], self._of.sizes[a]), a, b)
             for a, b in pairwise(path)

@@ -101,7 +101,7 @@ class Process(Transfers):
         return open_log(self, network_id_of(manifest), manifest)
 
     def serves(self, network_id: str, owner: bytes) -> str:
-        """Like `NodeContext.computes_for`."""
+        """Why this node refuses to host or orchestrate a network; "" if it does not."""
         return self.policy().why_unlisted(network_id, owner)
 
     def _serve(self, part: Any) -> None:
@@ -136,7 +136,7 @@ class Process(Transfers):
         return None
 
     async def introduce(self, peer_id: str, member_record: common_pb2.Signed) -> None:
-        """See `Peers`. All peers are known already, so this only validates the record."""
+        """All peers are known already, so this only validates the record."""
         if open_member_record(member_record).peer_id != peer_id:
             raise RefusedError("the member record belongs to another peer")
 
@@ -171,7 +171,7 @@ class Process(Transfers):
         self.records.drop(key)
 
     async def provide(self, key: bytes) -> None:
-        """See `Peers`."""
+        """Does nothing: simulated nodes announce no provider hints."""
 
     def emit(self, event: str, **fields: Any) -> None:
         """Does nothing: observers instrument the cores instead."""
@@ -326,7 +326,7 @@ class SimulatedPNode(Process):
         self.loop.enter(self.orchestrator.member_changed, peer_id, alive, "has failed")
 
     def members(self) -> Sequence[MemberView]:
-        """See `Peers`. Liveness comes from the view; capabilities are of this instant."""
+        """Liveness comes from the view; capabilities are of this instant."""
         return [self._nodes[peer_id].member() for peer_id in self._view.alive()]
 
     def member(self) -> MemberView:

@@ -79,7 +79,7 @@ class OwnRelease:
         return await self._serving.serve(request, self._swarm.keypair.peer_id)
 
     async def describe(self, tokenizer: str) -> pnode_pb2.HeldReleaseReply:
-        """See `HeldReleaseRequest`."""
+        """Returns the held release's log, or its tokenizer if that has the given dataset id."""
         held = await self._held.read()
         if not tokenizer:
             return pnode_pb2.HeldReleaseReply(entries=held.entries)

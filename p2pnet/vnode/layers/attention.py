@@ -24,7 +24,7 @@ class PositionalEmbedding(nn.Embedding):
         return x + super().forward(torch.arange(x.shape[1], device=x.device))
 
     def forward_packed(self, lengths: Sequence[int], x: Tensor) -> Tensor:
-        """See `p2pnet.vnode.layers.packed`."""
+        """The output for a pack, in which each sample's positions count from 0."""
         return x + super().forward(torch.cat([torch.arange(n, device=x.device) for n in lengths]))
 
 

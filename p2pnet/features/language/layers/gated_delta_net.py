@@ -85,7 +85,7 @@ class GatedDeltaNet(nn.Module):
     def forward_packed(
         self, lengths: Sequence[int], x: Tensor, adapter: Tensor | None = None
     ) -> Tensor:
-        """See `p2pnet.vnode.layers.packed`."""
+        """The output for a pack, in which each sample begins with an empty state."""
         *into, out = pairs(adapter, self._sizes)
         mixed, gate, beta, decay = project(x, list(map(Projection.of, self.into, into)))
         given = (mixed, beta.sigmoid(), self._log_decay(decay))

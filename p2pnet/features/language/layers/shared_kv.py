@@ -87,7 +87,7 @@ class SharedKVAttention(nn.Module):
     def forward_packed(
         self, lengths: Sequence[int], x: Tensor, kv: Tensor, adapter: Tensor | None = None
     ) -> Tensor:
-        """See `p2pnet.vnode.layers.packed`."""
+        """The output for a pack, in which each sample attends only to its own tokens."""
         into, out = pairs(adapter, self._sizes)
         heads = (x.shape[1], -1, self.head_dim)
         (query,) = project(x, [Projection.of(self.q_proj, into)])
