@@ -125,7 +125,7 @@ class Begin:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Stop running these VNodes."""
+    """These VNodes are dropped, so all of the network's stop here."""
 
     network_id: str
     vnodes: tuple[str, ...]
