@@ -11,7 +11,7 @@ import click
 
 from p2pnet.base.units import parse_duration
 from p2pnet.cli.options import (
-    WEIGHTS,
+    WEIGHT_FORMAT,
     AnyPath,
     CommonOptions,
     Integer,
@@ -209,7 +209,7 @@ def _commit_line(row: dict[str, Any]) -> str:
 )  # fmt: skip
 @click.option("--merge", is_flag=True, help="Merge an adapter into the model; .gguf implies it.")
 @click.option(
-    "--weights", type=WEIGHTS, metavar="FORMAT",
+    "--weights", type=WEIGHT_FORMAT, metavar="FORMAT",
     help="float32 (a directory's default) or bfloat16; for .gguf also int8 or int4.",
 )  # fmt: skip
 @click.option(

@@ -55,7 +55,7 @@ def _peer(text: str) -> str:
 
 
 PEER = Parsed("peer", _peer)
-WEIGHTS = click.Choice(["float32", "bfloat16", "int8", "int4"])
+WEIGHT_FORMAT = click.Choice(["float32", "bfloat16", "int8", "int4"])
 _SHOW_ALL = "p2pnet.help_all"
 
 

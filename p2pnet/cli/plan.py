@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.text import counted
-from p2pnet.cli.options import WEIGHTS, AnyPath, CommonOptions, Integer, client_options
+from p2pnet.cli.options import WEIGHT_FORMAT, AnyPath, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled
 from p2pnet.errors import UsageError
 
@@ -37,7 +37,7 @@ _HELPS_MIN = 0.9  # a speed-up below this is more than the estimate's error
 )  # fmt: skip
 @click.option("--max-length", type=Integer(1), metavar="TOKENS", help="As for train.")
 @click.option(
-    "--weights", type=WEIGHTS, metavar="FORMAT",
+    "--weights", type=WEIGHT_FORMAT, metavar="FORMAT",
     help="As for import: float32, bfloat16, int8 or int4.",
 )  # fmt: skip
 @click.option("--context", type=Integer(1), metavar="TOKENS", help="As for import.")

@@ -18,7 +18,7 @@ from p2pnet.base.text import decode_text
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.cli.options import (
     PEER,
-    WEIGHTS,
+    WEIGHT_FORMAT,
     AnyPath,
     CommonOptions,
     FiniteFloat,
@@ -56,7 +56,7 @@ class _Steps(Integer):
     help="The context length, for which hosts reserve KV cache memory.",
 )  # fmt: skip
 @click.option(
-    "--weights", type=WEIGHTS, default=None,
+    "--weights", type=WEIGHT_FORMAT, default=None,
     show_default="the checkpoint's format",
     help="Quantization: fewer bits need less memory and time, and are less accurate.",
 )  # fmt: skip

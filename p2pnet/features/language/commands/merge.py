@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from p2pnet.cli.options import WEIGHTS, CommonOptions, Integer, client_options
+from p2pnet.cli.options import WEIGHT_FORMAT, CommonOptions, Integer, client_options
 from p2pnet.cli.output import ProgressBar
 
 
@@ -16,7 +16,7 @@ from p2pnet.cli.output import ProgressBar
     help="Use an earlier commit that was kept (`train --keep`), or a charter's earlier release.",
 )  # fmt: skip
 @click.option(
-    "--weights", type=WEIGHTS,
+    "--weights", type=WEIGHT_FORMAT,
     show_default="as in NETWORK, but int8 for an adapter of int4",
     help="The format of the new weights.",
 )  # fmt: skip
