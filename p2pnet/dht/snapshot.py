@@ -31,7 +31,7 @@ from p2pnet.records.record import COUNTER_MAX, OpenRecord, Validator
 from p2pnet.v1 import common_pb2
 from p2pnet.v1 import kept_pb2 as pb
 
-FORMAT = MessageFormat(pb.KeptStore, b"dht", version=1, bytes_max=TOTAL_BYTES_MAX + (16 << 20))
+STORE_FILE = MessageFormat(pb.KeptStore, b"dht", version=1, bytes_max=TOTAL_BYTES_MAX + (16 << 20))
 HINT_BYTES_MAX = 8 << 20
 _SOURCE_CHARS_MAX = 64
 
@@ -84,7 +84,7 @@ def serialise(held: StoreSnapshot, wall_ms: int) -> bytes:
             age_ms=_ceil_ms(hint.age_s),
             source=hint.source,
         )
-    return FORMAT.seal(out)
+    return STORE_FILE.seal(out)
 
 
 def parse(
@@ -102,7 +102,7 @@ def parse(
     Raises:
         LocalError: the file is of another kind or damaged.
     """
-    return _parts(FORMAT.unseal(data), wall_ms, validate, records_at_once)
+    return _parts(STORE_FILE.unseal(data), wall_ms, validate, records_at_once)
 
 
 def _parts(

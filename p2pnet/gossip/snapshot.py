@@ -20,7 +20,7 @@ from p2pnet.v1 import kept_pb2 as pb
 KNOWN_MAX = 256
 GONE_MS = 30 * 24 * 3600 * 1000  # how long a member that left or failed is remembered
 PEERS_FILE_BYTES_MAX = KNOWN_MAX * (MEMBER_RECORD_BYTES_MAX + 256)
-FORMAT = MessageFormat(pb.KeptPeers, b"peer", version=1, bytes_max=PEERS_FILE_BYTES_MAX)
+PEERS_FILE = MessageFormat(pb.KeptPeers, b"peer", version=1, bytes_max=PEERS_FILE_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ def serialise(peers: Sequence[KnownMember]) -> bytes:
     out = pb.KeptPeers()
     for peer in peers[:KNOWN_MAX]:
         out.peers.add(heard_at_ms=peer.heard_at_ms).advert.CopyFrom(peer.member_record.signed)
-    return FORMAT.seal(out)
+    return PEERS_FILE.seal(out)
 
 
 def parse(data: bytes) -> tuple[list[KnownMember], int]:
@@ -86,7 +86,7 @@ def parse(data: bytes) -> tuple[list[KnownMember], int]:
     Raises:
         LocalError: the file is of another kind or damaged.
     """
-    kept = FORMAT.unseal(data)
+    kept = PEERS_FILE.unseal(data)
     found: dict[str, KnownMember] = {}
     for peer in kept.peers[:KNOWN_MAX]:
         try:

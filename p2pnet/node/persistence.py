@@ -214,7 +214,7 @@ class SavedState:
         task_status.started()
 
     def _parts(self) -> Iterator[snapshot.StoreSnapshot]:
-        data = read_whole(self._records_file, snapshot.FORMAT.bytes_max)
+        data = read_whole(self._records_file, snapshot.STORE_FILE.bytes_max)
         if data is None:
             return iter(())
         return snapshot.parse(

@@ -54,9 +54,9 @@ def read(data: bytes, wall_ms: int = WALL_MS, **limits: int) -> list[StoreSnapsh
 
 def changed(change: Callable[[pb.KeptStore], object]) -> bytes:
     """A file that was modified and given a valid checksum again."""
-    kept = pb.KeptStore.FromString(unseal(snapshot.FORMAT.kind, 1, serialise(HELD, WALL_MS)))
+    kept = pb.KeptStore.FromString(unseal(snapshot.STORE_FILE.kind, 1, serialise(HELD, WALL_MS)))
     change(kept)
-    return seal(snapshot.FORMAT.kind, 1, kept.SerializeToString())
+    return seal(snapshot.STORE_FILE.kind, 1, kept.SerializeToString())
 
 
 def test_stored_data_is_restored() -> None:
@@ -125,7 +125,7 @@ def test_data_beyond_the_store_limits_is_dropped(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(snapshot, "TOTAL_BYTES_MAX", 2 * len(RECORDS[0].signed.payload))
     (held,) = read(data)
     assert len(held.records) == 2
-    monkeypatch.setattr(snapshot, "FORMAT", replace(snapshot.FORMAT, bytes_max=1000))
+    monkeypatch.setattr(snapshot, "STORE_FILE", replace(snapshot.STORE_FILE, bytes_max=1000))
     with pytest.raises(LocalError, match="over 1000"):
         read(data)
 
@@ -194,9 +194,9 @@ def test_invalid_tombstone_or_hint_is_dropped_and_counted(
         (lambda data: data + b"\0", "damaged"),
         (lambda data: data[:100] + bytes([data[100] ^ 1]) + data[101:], "damaged"),
         (lambda data: seal(b"pees", 1, data), "another kind of file"),
-        (lambda data: seal(snapshot.FORMAT.kind, 2, data), "written by a newer p2pnet"),
+        (lambda data: seal(snapshot.STORE_FILE.kind, 2, data), "written by a newer p2pnet"),
         (lambda data: data[:11] + b"\2" + data[12:], "written by a newer p2pnet"),
-        (lambda data: seal(snapshot.FORMAT.kind, 1, b"\xff\xff"), "cannot be parsed"),
+        (lambda data: seal(snapshot.STORE_FILE.kind, 1, b"\xff\xff"), "cannot be parsed"),
     ],
 )
 def test_damaged_or_foreign_file_is_reported(damage: Callable[[bytes], bytes], what: str) -> None:
@@ -209,7 +209,7 @@ def test_damaged_or_foreign_file_is_reported(damage: Callable[[bytes], bytes], w
 @given(st.binary(max_size=300))
 def test_any_body_is_refused_or_read(body: bytes) -> None:
     try:
-        parts = read(seal(snapshot.FORMAT.kind, 1, body))
+        parts = read(seal(snapshot.STORE_FILE.kind, 1, body))
     except LocalError:
         return
     assert all(not part.records for part in parts)

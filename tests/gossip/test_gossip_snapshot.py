@@ -106,7 +106,7 @@ def test_time_when_a_member_was_last_alive_is_kept() -> None:
 
 
 def test_tampered_records_are_dropped() -> None:
-    file = pb.KeptPeers.FromString(unseal(snapshot.FORMAT.kind, 1, serialise(kept(*range(6)))))
+    file = pb.KeptPeers.FromString(unseal(snapshot.PEERS_FILE.kind, 1, serialise(kept(*range(6)))))
     member_records = [peer.advert for peer in file.peers]
     # A changed address; another peer's signature; another domain; not a member record.
     member_records[1].payload = member_record(1, addr="/ip4/203.0.113.66/tcp/6666").signed.payload
@@ -114,7 +114,7 @@ def test_tampered_records_are_dropped() -> None:
     member_records[3].CopyFrom(keypair(3).sign(b"p2pnet/v1/record", member_records[3].payload))
     member_records[4].payload = b"\xff"
     file.peers.add().advert.CopyFrom(member_records[5])
-    found, dropped = parse(seal(snapshot.FORMAT.kind, 1, file.SerializeToString()))
+    found, dropped = parse(seal(snapshot.PEERS_FILE.kind, 1, file.SerializeToString()))
     assert found == kept(0, 5)
     assert dropped == 5
 
@@ -125,8 +125,8 @@ def test_tampered_records_are_dropped() -> None:
         b"",
         b'["/ip4/192.0.2.1/tcp/1"]',
         seal(b"dht", 1, b""),
-        seal(snapshot.FORMAT.kind, 9, b""),
-        seal(snapshot.FORMAT.kind, 1, b"\xff"),
+        seal(snapshot.PEERS_FILE.kind, 9, b""),
+        seal(snapshot.PEERS_FILE.kind, 1, b"\xff"),
         serialise(kept(1))[:-1],
         bytes(snapshot.PEERS_FILE_BYTES_MAX + 1),
     ],

@@ -87,9 +87,9 @@ READERS: dict[str, Callable[[Path], object]] = {
     "keeper": _log_replica,
     "entry": _stored_entry,
     "dataset": _dataset,
-    "members": _sealed(members.FORMAT.kind, members.parse),
+    "members": _sealed(members.PEERS_FILE.kind, members.parse),
     "records": _sealed(
-        snapshot.FORMAT.kind, lambda data: snapshot.parse(data, lambda: 0, open_record)
+        snapshot.STORE_FILE.kind, lambda data: snapshot.parse(data, lambda: 0, open_record)
     ),
     "state": _state,
     "hosting": _sealed(b"host", lambda data: unseal_position(NETWORK, data)),

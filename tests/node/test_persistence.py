@@ -163,7 +163,7 @@ async def test_an_oversized_or_unreadable_file_is_skipped(
 ) -> None:
     (tmp_path / "records").write_bytes(bytes(100))
     (tmp_path / "peers").mkdir()
-    monkeypatch.setattr(snapshot, "FORMAT", replace(snapshot.FORMAT, bytes_max=99))
+    monkeypatch.setattr(snapshot, "STORE_FILE", replace(snapshot.STORE_FILE, bytes_max=99))
     assert await NodeRun(tmp_path).begin() == []
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * 2
 
