@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from docutils import nodes
@@ -10,7 +11,7 @@ from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
 from p2pnet.features.dashboard.metrics import Sample, write
-from p2pnet.v1.control_pb2 import Traffic
+from p2pnet.v1.control_pb2 import FiguresReply, Traffic
 
 CAPABILITIES = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops")
 DHT = ("peers", "records", "record_bytes", "round_trip_s", "records_refused")
@@ -34,8 +35,11 @@ def sample_metrics() -> str:
     dht = dict.fromkeys((*DHT, *REQUESTS), 1.0)
     by_kind = {"grpc": 1}
     traffic = Traffic(month_limit_bytes=1, sent_by_kind=by_kind, received_by_kind=by_kind)
-    seen = Sample("me", 1, members, dht, {"decided": 1}, [NETWORK], {("n", "i"): 1}, traffic)
-    return write(seen, "")[0].decode()
+    figures = FiguresReply(
+        dht=dht, events={"decided": 1}, decided=[json.dumps(NETWORK)], traffic=traffic
+    )
+    figures.sent.add(network="n", network_id="i", size_bytes=1)
+    return write(Sample("me", 1, members, figures), "")[0].decode()
 
 
 class Metrics(SphinxDirective):
