@@ -310,7 +310,7 @@ MUTANTS = {
         "_excuse",
         waits_for_ever,
         nodes=15,
-        rounds=2,
+        rounds=20,  # the run ends when one of them is first drawn
         tactic=Tactic.NEVER_READY,
     ),
     "volunteers cannot outvote a referee": Mutant(
