@@ -14,14 +14,12 @@ from needs import needs
 from p2pnet import AsyncNetwork
 from p2pnet.errors import UnreachableError
 
-pytestmark = pytest.mark.runs_on("virtual asyncio")
+pytestmark = [pytest.mark.runs_on("virtual asyncio"), needs("diloco")]
 
 EPOCHS = 40
 DATA = np.random.default_rng(0).standard_normal((16, 6), np.float32), np.arange(16) % 3
 OPTIONS: dict[str, Any] = {"epochs": EPOCHS, "batch_size": 4}
 ROUNDS: dict[str, Any] = {"rounds": {"steps": 4}, "cut_every": 4}
-
-pytestmark = needs("diloco")
 
 
 async def advice(network: AsyncNetwork, **options: Any) -> list[str]:
