@@ -24,7 +24,7 @@ from p2pnet.errors import MalformedError, RemoteError, UnreachableError
 from p2pnet.net.connections import enable_keepalive
 from p2pnet.net.multiaddr import in_url, of_socket, parse
 from p2pnet.net.nat import tunnel
-from p2pnet.net.nat.relay_selection import RESERVED_S, refusal
+from p2pnet.net.nat.relay_selection import RELAYED_PEERS_MAX, RESERVED_S, refusal
 from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.net.origins import passed_on
 from p2pnet.net.swarm import Swarm
@@ -117,12 +117,14 @@ class Relay:
 
     Args:
         willing: returns why this node currently refuses to relay, or "" if it accepts.
+        peers_max: returns how many peers it serves at most.
     """
 
     network: Swarm
     nursery: trio.Nursery
     pace: Pace
     willing: Callable[[], str] = lambda: ""
+    peers_max: Callable[[], int] = lambda: RELAYED_PEERS_MAX
 
     def __post_init__(self) -> None:
         self._reservations: dict[str, _Reservation] = {}
@@ -146,9 +148,12 @@ class Relay:
 
     async def _reserve(self, peer_id: str, ports: int) -> reach_pb2.RelayReply:
         reservation = self._reservations.get(peer_id)
-        if reservation is None or not self.pace.bytes_per_s:
-            if reason := refusal(ports, self.peers, self.pace.bytes_per_s) or self.willing():
-                return reach_pb2.RelayReply(refusal=reason)
+        # Renewals are refused too. Machines behind one NAT take each other for dialable until an
+        # outsider is online, and would otherwise keep relays that nobody else can reach.
+        others = self.peers - (reservation is not None)
+        if why := refusal(ports, others, self.pace.bytes_per_s, self.peers_max()) or self.willing():
+            return reach_pb2.RelayReply(refusal=why)
+        if reservation is None:
             reservation = self._reservations[peer_id] = _Reservation()
             listeners = [await self._listen() for _ in range(ports)]
             reservation.ports = [each[0].socket.getsockname()[1] for each in listeners]

@@ -13,6 +13,7 @@ ASK_RELAY_S = 20.0
 NO_RELAY_S = 1.0  # the retry interval while the node has no relay
 RESERVED_S = 90.0  # the lifetime of a reservation that is not renewed
 RELAYED_PEERS_MAX = 32  # that one relay serves
+TRUSTED_RELAYED_MAX = 256  # a trusted node is often the only relay of a whole class
 PORTS_MAX = 4  # per peer
 
 
@@ -23,7 +24,7 @@ def to_ask(using: Sequence[str], others: Iterable[str], rng: random.Random) -> l
     return [*using, *candidates[:RELAYS_ASKED_MAX]]
 
 
-def refusal(ports: int, serves: int, bytes_per_s: float) -> str:
+def refusal(ports: int, serves: int, bytes_per_s: float, most: int = RELAYED_PEERS_MAX) -> str:
     """Why a relay that already `serves` that many peers refuses another; "" if it accepts.
 
     Raises:
@@ -33,4 +34,4 @@ def refusal(ports: int, serves: int, bytes_per_s: float) -> str:
         raise MalformedError(f"a peer asks a relay for {ports} ports")
     if not bytes_per_s:
         return "this peer relays nothing"
-    return "this peer relays for as many as it can" if serves >= RELAYED_PEERS_MAX else ""
+    return "this peer relays for as many as it can" if serves >= most else ""

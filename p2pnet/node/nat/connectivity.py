@@ -12,6 +12,7 @@ from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.multiaddr import can_dial, is_private, named, parse
 from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
+from p2pnet.net.nat.relay_selection import RELAYED_PEERS_MAX, TRUSTED_RELAYED_MAX
 from p2pnet.net.nat.tunnel import LIBP2P_LISTENER
 from p2pnet.net.traffic import RELAYED
 from p2pnet.node.context import NodeContext
@@ -56,7 +57,7 @@ class Connectivity:
         )
         self._relaying = Pace(config.relayed_bytes_per_s, RELAYED)
         self._why_stopped = ""
-        Relay(network, nursery, self._relaying, self._why_not_relay)
+        Relay(network, nursery, self._relaying, self._why_not_relay, self._relayed_max)
         if config.announce:  # the user has configured the public address
             return
         router = None
@@ -173,6 +174,10 @@ class Connectivity:
         """Releases the router's port mappings."""
         if self.reach is not None:
             await self.reach.close()
+
+    def _relayed_max(self) -> int:
+        is_trusted = self._node.keypair.peer_id in self._node.policy().trusted
+        return TRUSTED_RELAYED_MAX if is_trusted else RELAYED_PEERS_MAX
 
     def _why_not_relay(self) -> str:
         can_relay = self.reach is None or self.reach.can_relay

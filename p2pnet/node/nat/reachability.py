@@ -36,7 +36,9 @@ RECHECK_REACH_S = 120.0
 LACKING_S = 5.0  # how long to be without a relay before telling the user
 MAP_EVERY_S = 1200.0  # a third of a mapping's lease
 MAP_AGAIN_S = 10.0  # the minimum, however short the lease
-CLOSED_S, CLOSED_MAX = 600.0, 1024
+# A relay whose test has failed may only have been busy, so the wait doubles up to the second value.
+CLOSED_FIRST_S, CLOSED_S = 5.0, 600.0
+CLOSED_MAX = 1024
 
 DIRECT, BY_RELAY, UNKNOWN = "direct", "relayed", ""
 
@@ -68,7 +70,8 @@ class Reachability:
         self.meets = False
         # relays whose ports are unreachable, with the time to retry
         self._closed: dict[str, float] = {}
-        # the same for relays that work only through a tunnel
+        self._closed_for_s: dict[str, float] = {}  # the wait after the next failure
+        # relays that work only through a tunnel, with the time to retry
         self._firewalled: dict[str, float] = {}
         self._dial_back = DialBack(self.network, self.gossip, self.rng)
         self._mapped: Mapped | None = None
@@ -234,15 +237,17 @@ class Reachability:
             logger.info("no relay: %s", error)
             return
         if not is_new or await self.leads_here(way.host, way.ports[LIBP2P_LISTENER], ""):
+            self._closed_for_s.pop(peer_id, None)
             return
-        again_at = trio.current_time() + CLOSED_S
         if way.tunnels and await self.leads_here(way.host, way.meet, self.network.peer_id):
             self.relayed.use_tunnel(peer_id)
-            keep_latest(self._firewalled, peer_id, again_at, CLOSED_MAX)
+            keep_latest(self._firewalled, peer_id, trio.current_time() + CLOSED_S, CLOSED_MAX)
         else:
-            logger.info("no relay: a firewall closes the ports of peer %s", short(peer_id))
+            logger.info("no relay: peer %s is busy, or has a firewall", short(peer_id))
             self.relayed.leave(peer_id)
-            keep_latest(self._closed, peer_id, again_at, CLOSED_MAX)
+            wait_s = self._closed_for_s.get(peer_id, CLOSED_FIRST_S)
+            keep_latest(self._closed_for_s, peer_id, min(2 * wait_s, CLOSED_S), CLOSED_MAX)
+            keep_latest(self._closed, peer_id, trio.current_time() + wait_s, CLOSED_MAX)
 
     def _report(self) -> None:
         relays = [way.relay for way in self.ways]

@@ -168,10 +168,19 @@ async def test_relay_may_refuse_and_releases_its_ports() -> None:
         with pytest.raises(UnreachableError, match="it is busy"):
             await relayed.ask(one.peer_id)
         why[0] = ""
+        lending.peers_max = lambda: 0
+        with pytest.raises(UnreachableError, match="as many as it can"):
+            await relayed.ask(one.peer_id)
+        lending.peers_max = lambda: 1
         route = await relayed.ask(one.peer_id)
         assert lending.peers == 1
         async with await trio.open_tcp_stream(route.host, route.ports[0]) as caller:
             assert await caller.receive_some() == b"", "nobody listens there"
+        assert await relayed.ask(one.peer_id) == route
+        why[0] = "it has turned out to be behind NAT"
+        with pytest.raises(UnreachableError, match="behind NAT"):
+            await relayed.ask(one.peer_id)
+        assert not relayed.ways
         await other.drop(one.peer_id)
         with trio.fail_after(5):
             while lending.peers:

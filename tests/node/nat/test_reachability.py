@@ -201,6 +201,26 @@ async def test_relays_behind_a_firewall_are_not_used() -> None:
     assert [route.relay for route in found.ways] == ["farther"]
 
 
+@pytest.mark.runs_on("virtual trio", limit_s=7200)
+async def test_a_relay_that_was_busy_is_soon_tested_again() -> None:
+    members = Members()
+    members.firewalls = ("11.0.1.2", "11.0.2.2")
+    async with trio.open_nursery() as nursery:
+        network: Any = members
+        found = Reachability(
+            network, network, RelayClient(network, nursery, PORTS), None,
+            rng=random.Random(1), changed=lambda: None, notify=lambda text, relays: None,
+            can_meet=members.can_meet, leads_here=members.leads_here,
+        )  # fmt: skip
+        nursery.start_soon(found.run)
+        await trio.sleep(10)
+        assert not found.ways
+        members.firewalls = ()
+        await trio.sleep(10)
+        assert found.ways
+        nursery.cancel_scope.cancel()
+
+
 async def test_members_that_are_reached_through_a_relay_do_not_dial_back() -> None:
     """They would see this node at their own loopback address."""
     members = Members()
