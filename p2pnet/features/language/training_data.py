@@ -48,7 +48,7 @@ class _Records(Records):
         if rules.windows:
             x, y, lines = await asyncio.to_thread(window_arrays, source, rules)
         else:
-            found = await samples.tokenize(source, rules, session.token_cache)
+            found = await samples.tokenize(source, rules, await samples.cache_for(session, source))
             check_not_empty(source.name, len(found.samples), found.remarks)
             x, y, lines = found.samples.x, found.samples.y, found.summary(source.name)
             if objective.reward:  # its targets are the answers' bytes
@@ -102,7 +102,9 @@ async def tokenize_corpus(
 ) -> TokenSamples:
     """Cuts documents into samples of up to `max_length` tokens, or finds them in the cache."""
     tokenizer = await tokenizer_of(session, graph)
-    return await samples.tokenize_corpus(corpus, tokenizer, max_length, session.token_cache)
+    return await samples.tokenize_corpus(
+        corpus, tokenizer, max_length, await samples.cache_for(session, corpus)
+    )
 
 
 async def vocabulary_id(session: Session, graph: CompiledGraph) -> str:

@@ -117,6 +117,7 @@ def tell_story(folder: Path, model: Path, context: int, facts: Facts, words: dic
         govern(*shlex.split(dashboard.locator("#review-command").inner_text()))
         *_, train, release = commands(ROOT / "docs" / "corrections.md")
         govern(*train.words)
+        assert not list(ann.data_dir.glob("tokens/*")), "`data drop` could not delete this copy"
         govern(*release.words)
 
         def knows_release() -> bool:

@@ -37,6 +37,7 @@ from p2pnet.features.language.data.report import Place, Report
 from p2pnet.features.language.data.samples import (
     Rules,
     Tokenized,
+    cache_for,
     encode,
     tokenize,
     tokenize_corpus,
@@ -77,7 +78,6 @@ async def preview(
     rules = Rules(tokenizer, length or sequence_length(graph), windows=not length)
     if reward:
         rules = rules._replace(windows=False, objective=GRPO, reward=reward_text(reward))
-    cache = None if session is None else session.token_cache
     whole, share = share_of(ref)
     named, opened = parse_reference(whole), await _open(session, whole)
     source = opened if isinstance(opened, RecordSource) else None
@@ -87,7 +87,7 @@ async def preview(
         if objective == DPO:
             limit = max_length or _pair_limit(graph, rules.length)
             rules = rules._replace(length=limit, windows=False, objective=DPO)
-        found = await tokenize(source, rules, cache)
+        found = await tokenize(source, rules, await cache_for(session, source))
     elif reward:
         raise UsageError(f"{ref} has no records: --reward needs rows of prompt and answer")
     elif objective:
@@ -95,6 +95,7 @@ async def preview(
     elif lines:
         raise UsageError(f"{ref} has no records: choose samples by [START:STOP] after its name")
     elif isinstance(opened, Corpus) and (length or isinstance(model, str)):
+        cache = await cache_for(session, opened)
         found = _plain(await tokenize_corpus(opened, tokenizer, rules.length, cache))
     elif not isinstance(model, str):
         assert session is not None

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from p2pnet.base.text import counted
+from p2pnet.client.session import Session
 from p2pnet.data.arrays import Array
-from p2pnet.data.corpus_files import Corpus
+from p2pnet.data.corpus_files import Corpus, TextInMemory
 from p2pnet.data.mixtures import NoSamplesError
 from p2pnet.data.token_cache import CacheWriter, cached
 from p2pnet.data.token_samples import IGNORED, TokenSamples, cut
@@ -21,7 +22,7 @@ from p2pnet.features.language.data.preferences import PreferenceEncoder
 from p2pnet.features.language.data.prompts import PromptEncoder
 from p2pnet.features.language.data.report import SHORTENED, Place, Remark
 from p2pnet.features.language.data.rows import Row
-from p2pnet.features.language.data.sources import RecordSource
+from p2pnet.features.language.data.sources import RecordSource, StoredRecords
 from p2pnet.features.language.data.whole_samples import RecordEncoder
 from p2pnet.features.language.data.windows import WindowEncoder
 from p2pnet.features.language.text import documents
@@ -77,6 +78,16 @@ class Rules(NamedTuple):
             return PromptEncoder(self.tokenizer, self.length, source.date, self.reward)
         kind = WindowEncoder if self.windows else RecordEncoder
         return kind(self.tokenizer, self.length, source.date)
+
+
+async def cache_for(session: Session | None, source: RecordSource | Corpus) -> Path | None:
+    """Where a source's tokens are kept. A community's data has no copy that `data drop` misses."""
+    if session is None:
+        return None
+    may_be_withdrawn = (
+        isinstance(source, StoredRecords | TextInMemory) and (await session.policy()).community_id
+    )
+    return None if may_be_withdrawn else session.token_cache
 
 
 async def tokenize(source: RecordSource, rules: Rules, cache: Path | None) -> Tokenized:
