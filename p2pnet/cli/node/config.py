@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from p2pnet.bootstrap.link import redacted
 from p2pnet.cli.node.config_file import settings_of
 from p2pnet.cli.node.join import join
 from p2pnet.cli.options import CommandGroup, refuse_repeats
@@ -28,9 +29,18 @@ def show(flags: tuple[str, ...]) -> None:
     refuse_repeats(click.Context(join, info_name="p2pnet join"), list(flags))
     context = join.make_context("p2pnet join", list(flags))
     found = [setting for setting in settings_of(context) if setting.key != "json"]
-    rows = [{"key": item.key, "value": item.value, "from": item.source} for item in found]
-    lines = (f"{item.key:15} {_text_of(item.value):32} {item.source}" for item in found)
+    rows = [
+        {"key": item.key, "value": _without_secrets(item.value), "from": item.source}
+        for item in found
+    ]
+    lines = (f"{item.key:15} {redacted(_text_of(item.value)):32} {item.source}" for item in found)
     print_result(rows, context.params["as_json"], lines)
+
+
+def _without_secrets(value: object) -> object:
+    if isinstance(value, list | tuple):
+        return list(map(_without_secrets, value))
+    return redacted(value) if isinstance(value, str) else value
 
 
 def _text_of(value: object) -> str:

@@ -10,6 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from p2pnet.bootstrap.link import Link
 from p2pnet.cli import cli
 from p2pnet.cli.node.config_file import read_config
 from p2pnet.cli.node.join import join
@@ -142,3 +143,13 @@ def test_help_fits_one_screen() -> None:
 def test_the_name_can_be_in_the_file(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text('name = "attic"')
     assert join.make_context("join", ["--data-dir", str(tmp_path)]).params["name"] == "attic"
+
+
+def test_an_invitations_secret_is_not_shown(tmp_path: Path) -> None:
+    secret = "5e" * 16
+    link = Link("0" * 32, ("/dnsaddr/lab.example",)).with_secret(secret)
+    (tmp_path / "config.toml").write_text(f'bootstrap = ["{link}"]')
+    for flags in ([], ["--json"]):
+        result = CliRunner().invoke(cli, ["config", "show", "--data-dir", str(tmp_path), *flags])
+        assert "0" * 32 in result.output
+        assert secret not in result.output
