@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pnet.base.keys import KeyPair, peer_id_of
-from p2pnet.client.session import Session
+from p2pnet.client.session import GONE, Session
 from p2pnet.client.signed_lists import revoked_by
 from p2pnet.errors import RemoteError
 from p2pnet.features.governance.appointments import Appointments, Directory, as_id
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 async def directory_of(session: Session, community: Community) -> Directory:
     """Returns the community's keys and names, as the local node knows them."""
     rows = [(Advert.FromString(row.advert.payload), row.state) for row in await session.members()]
-    alive = [member.peer_id for member, state in rows if state == "alive"]
+    alive = [member.peer_id for member, state in rows if state not in GONE]
     return Directory(community, (member for member, _ in rows), alive)
 
 
