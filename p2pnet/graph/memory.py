@@ -36,6 +36,15 @@ def vnode_bytes(graph: CompiledGraph, vnode: str) -> int:
     With replicas it also covers the all-reduce: the host's own sums, those that it reduces for
     others, and the result.
     """
+    return _bytes_by_vnode(graph)[vnode]
+
+
+@per_graph
+def _bytes_by_vnode(graph: CompiledGraph) -> dict[str, int]:
+    return {vnode: _vnode_bytes(graph, vnode) for vnode in graph.vnodes()}
+
+
+def _vnode_bytes(graph: CompiledGraph, vnode: str) -> int:
     mode = mode_of(graph)
     if not graph.trainable:
         return _inference_bytes(graph, vnode) + mode.kv_cache_bytes([vnode]) + VNODE_OVERHEAD_BYTES

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import NamedTuple, Protocol
 
 from p2pnet.errors import RefusedError
@@ -47,6 +48,12 @@ class Signer(NamedTuple):
     wall_ms: int = 0
 
 
+@lru_cache(maxsize=64)
+def _opened(terms: bytes, network_id: str, owner: bytes) -> tuple[int, Access]:
+    """Caches `open_access`, since an orchestrator needs its result for nearly every event."""
+    return open_access(common_pb2.Signed.FromString(terms), network_id, owner)
+
+
 @dataclass(frozen=True, slots=True)
 class Permissions:
     """Who may do what with one network."""
@@ -71,7 +78,7 @@ class Permissions:
         """
         if terms is None:
             return self
-        at_ms, access = open_access(terms, self.network_id, self.owner)
+        at_ms, access = _opened(terms.SerializeToString(), self.network_id, self.owner)
         is_newer = at_ms > self.issued_at_ms
         return replace(self, access=access, issued_at_ms=at_ms) if is_newer else self
 
