@@ -21,7 +21,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.tasks import wait_until_set
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError, UnreachableError
-from p2pnet.hops.refusals import clip
+from p2pnet.hops.refusals import STATE_LOST, clip
 from p2pnet.net.rpc.channel import Stream
 from p2pnet.storage import transfers
 from p2pnet.storage.chunk_file import ChunkFile, chunk_count
@@ -65,9 +65,9 @@ class Swarm(Protocol):
 
 
 def is_shared(ref: common_pb2.BlobRef, trusted: Sequence[str], me: str) -> bool:
-    """Whether a blob is fetched in chunks. Trusted nodes copy from each other without queueing."""
+    """Whether a blob is fetched in chunks. That takes another trusted node as its tracker."""
     is_large = chunk_count(ref.size_bytes) > SMALL_CHUNKS
-    return is_large and me not in trusted and any(peer in trusted for peer in ref.holders)
+    return is_large and any(peer in trusted and peer != me for peer in ref.holders)
 
 
 class ChunkDownload:
@@ -93,11 +93,12 @@ class ChunkDownload:
         history: DownloadHistory,
         serves: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._swarm, self._me, self._trusted = swarm, me, trusted
+        self._swarm, self._me = swarm, me
         self._digest, self._network_id = ref.digest, network_id
         self._history, self.serves = history, serves
         self._rng = random.Random(me.encode() + ref.digest)
-        holders = [peer for peer in trusted if peer in ref.holders]
+        holders = [peer for peer in trusted if peer in ref.holders and peer != me]
+        self._trusted = set(holders)  # one that lacks the blob is a source like any other member
         reachable = [peer for peer in holders if not history.is_avoided(peer, clock.now())]
         self._trackers = (reachable or holders)[:TRACKERS_MAX]
         self._idle: dict[str, bool] = {}  # trackers that serve this peer like any other source
@@ -179,6 +180,8 @@ class ChunkDownload:
         self._idle.pop(tracker, None)
         if isinstance(error, UnreachableError):
             self._history.avoid(tracker, clock.now() + AVOID_SOURCE_S)
+        elif isinstance(error, RefusedError) and error.code == STATE_LOST:
+            self._trusted.discard(tracker)  # it has promised to hold the blob, and is fetching it
 
     async def _track(self, tracker: str) -> None:
         """Asks a trusted holder for chunks that no source has, and fetches those that it grants."""
