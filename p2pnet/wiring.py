@@ -32,6 +32,7 @@ HOOKS: Mapping[str, str] = {
     "decoder": "p2pnet.features.language.inference.decoder:LanguageDecoder",
     "remote layers": "p2pnet.features.hivemind.remote_stages:RemoteStages",
     "round forecast": "p2pnet.features.diloco.forecast:forecast",
+    "trainer slots": "p2pnet.features.diloco.forecast:trainer_slots",
     "round worker": "p2pnet.features.diloco.worker:DilocoWorker",
     "objective": "p2pnet.features.language.objectives.loading:load_objective",
     "fault injector": "p2pnet.features.demo.faults:Faults",

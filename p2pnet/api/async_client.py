@@ -14,6 +14,7 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client import datasets, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.connection import with_timeout
@@ -266,13 +267,10 @@ class AsyncClient(Governance, ModelImporter):
         check_id("name", name)
         known = await with_timeout(self.session.look_up(name)) if exist_ok else None
         theirs = None if known is None else await AsyncNetwork(self, known).graph()
-        version = graph.training_version
-        if (
-            graph.rounds
-            and load_spec(spec, {"training_version": 2}, overrides).training_version > 1
-        ):
+        version, latest = graph.training_version, {"training_version": TRAINING_VERSION}
+        if graph.rounds and load_spec(spec, latest, overrides).training_version > version:
             usual = with_usual_version(self.session, replace(graph, name=name), theirs)
-            version = (await with_timeout(usual)).training_version  # as the spec does not name 1
+            version = (await with_timeout(usual)).training_version  # as the spec names none
 
         def compile_with(chosen: Mapping[str, int]) -> CompiledGraph:
             given = {**chosen, "access": preset, "training_version": version}

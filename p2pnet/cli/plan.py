@@ -88,6 +88,9 @@ def plan(
         exchange updates; trainers, batch: averages of a round; machines: how many help,
         including verifiers; limit: machines, length, batch, bandwidth, verification or
         slots; seconds: of an epoch of --data; without that, null, and a long job is assumed
+        In a community also download_s: until all members have the model; needs: for "trusted"
+        and "volunteer", {"memory_bytes", "disk_bytes", "download_bytes", "round_bytes"}
+    disk_error: for a community's rounds, which trusted node lacks disk (exit code 1), or ""
     checks: with `check` in the spec: repeated: the minimum fraction of steps verified;
         unseen: the probability that 1, 10 or 100 wrong results go undetected
     warnings: {"peer_id", "factor", "step_ms_without", "text"} for each peer without
@@ -122,6 +125,7 @@ def plan(
         common.print(found, () if "error" in found else list(_adapter_text(found)))
         if "error" in found:
             raise UsageError(_advice(found))
+        _check_disk(found)
     elif max_length or weights or context or datasets[1:]:
         raise UsageError(
             "--max-length, --weights, --context and several --data are for a language model's "
@@ -157,6 +161,12 @@ def _plan_spec(spec: Path, batch_size: int | None, dataset: str, common: CommonO
     common.print(found, () if "error" in found else [*_text(found), *explain(graph, made)])
     if "error" in found:
         raise UsageError(f"{graph.name} cannot be placed: {found['error']}")
+    _check_disk(found)
+
+
+def _check_disk(found: dict[str, Any]) -> None:
+    if why := found.get("disk_error"):
+        raise UsageError(why)
 
 
 def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
@@ -205,12 +215,20 @@ def _training_text(found: dict[str, Any]) -> Iterator[str]:
 
 
 def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
-    from p2pnet.base.units import format_duration
+    from p2pnet.base.units import format_duration, format_size
 
     rounds = found["rounds"]
     if not rounds or "outlook" not in rounds:  # older nodes do not report this
         return
     yield from found.get("participation", {}).get("warnings", ())
+    for role, needs in rounds.get("needs", {}).items():
+        sizes = {key: format_size(size_bytes) for key, size_bytes in needs.items()}
+        yield (
+            f"A {role} node needs {sizes['memory_bytes']} of memory and {sizes['disk_bytes']} of "
+            f"disk, and transfers about {sizes['round_bytes']} per round."
+        )
+    if rounds.get("download_s"):
+        yield f"The model takes about {format_duration(rounds['download_s'])} to reach all members."
     if rounds["trainers"] > 1:
         yield (
             f"In a round of {format_duration(rounds['round_s'])}, {rounds['trainers']:.3g} peers "

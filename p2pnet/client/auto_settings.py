@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pnet.client.participation import participation
 from p2pnet.client.session import Session
+from p2pnet.client.trusted_needs import why_disk_is_short
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_default_split, is_splittable
@@ -53,6 +54,8 @@ async def plan(
     found = dict(json.loads((await session.ask_node(request, PLAN_TIMEOUT_S)).json))
     if found.get("rounds") and (await session.policy()).community_id:
         found["participation"] = await participation(session, host_bytes(graph))
+        trainers = math.ceil(found["rounds"].get("trainers", 1))  # 0.2.0 does not report them
+        found["disk_error"] = await why_disk_is_short(session, graph, trainers)
     return found
 
 

@@ -9,7 +9,6 @@ from typing import Any
 from p2pnet.base.text import counted
 from p2pnet.base.units import format_size
 from p2pnet.client.session import GONE, Session
-from p2pnet.errors import UsageError
 from p2pnet.records.policy import Policy
 from p2pnet.v1.control_pb2 import MemberRow
 from p2pnet.v1.gossip_pb2 import Advert
@@ -64,20 +63,3 @@ def reach_warnings(policy: Policy, live: Iterable[Advert]) -> list[str]:
     """Warns if all online trusted nodes are behind NAT. A private community has seats anyway."""
     reaches = {record.capabilities.reach for record in live if record.peer_id in policy.trusted}
     return [NONE_DIALABLE] if reaches == {"relayed"} and not policy.is_private else []
-
-
-async def check_trusted_can_train(session: Session, name: str, memory_bytes: int) -> None:
-    """Raises UsageError if no trusted node has the memory for a job in rounds.
-
-    One of them must repeat the volunteers' work. One that is offline is assumed to be able to.
-    """
-    live = await session.live_member_records()
-    offered = {record.peer_id: record.capabilities.memory_bytes for record in live}
-    trusted = (await session.policy()).trusted
-    most = max((offered.get(peer, memory_bytes) for peer in trusted), default=memory_bytes)
-    if most < memory_bytes:
-        raise UsageError(
-            f"a trusted node must train {name} too, which needs {format_size(memory_bytes)}, but "
-            f"none contributes more than {format_size(most)}: give one more --memory, or trust a "
-            "larger machine with `p2pnet propose --add-trusted MACHINE`"
-        )

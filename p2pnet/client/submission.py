@@ -265,7 +265,7 @@ def _new_enough(graph: CompiledGraph, members: Sequence[gossip_pb2.Advert]) -> l
         _check_layers(graph, members)
         missing = "use decay: matrices" if graph.decay == MATRICES else "train on whole samples"
         if graph.training_version > 1:
-            missing = f"use training version {graph.training_version} (Muon, rounds of auto steps)"
+            missing = f"use training version {graph.training_version}"
         raise UsageError(
             f"{graph.name} cannot be placed: all {len(members)} hosting peer(s) run a version "
             f"before {graph.version_needed}, which cannot {missing}: update p2pnet on them"

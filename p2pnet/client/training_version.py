@@ -10,6 +10,7 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.training_rules import RULES
 from p2pnet.log.reward_versions import FIRST_RELEASES, split_version
 from p2pnet.v1 import log_pb2
 
@@ -18,10 +19,10 @@ logger = logging.getLogger(__name__)
 NAMED_MAX = 3  # peers in a message
 
 
-async def outdated_peers(session: Session) -> list[str]:
-    """The live trusted nodes, or in an open swarm the hosts, without the latest version."""
+async def outdated_peers(session: Session, version: int) -> list[str]:
+    """The live trusted nodes, or in an open swarm the hosts, that lack a training version."""
     members = filter((await session.policy()).may_store, await session.live_member_records())
-    return [m.peer_id for m in members if m.capabilities.training_version < TRAINING_VERSION]
+    return [m.peer_id for m in members if max(1, m.capabilities.training_version) < version]
 
 
 async def with_usual_version(
@@ -30,41 +31,54 @@ async def with_usual_version(
     existing: CompiledGraph | None = None,
     *,
     is_preset: bool = False,
+    named: int | None = None,
 ) -> CompiledGraph:
-    """Sets the training version of a network whose user has named none.
+    """Sets the training version of a network, and whether the planner chooses its steps.
 
     A network that exists keeps its settings. A new one gets the latest version if it trains in
     rounds, and is packed or a community's, unless that would exclude the `outdated_peers`.
 
     Args:
         is_preset: a community has preset its rounds, so the planner chooses their steps if it can.
+        named: the version that its user has asked for, which `graph` already has.
     """
+    if named == 1:
+        return graph
     may_plan = is_preset and graph.rounds > 0 and graph.is_packed
     if existing is not None:
-        version = max(graph.training_version, existing.training_version)
+        version = named or max(graph.training_version, existing.training_version)
         plans_steps = graph.plans_steps or (may_plan and existing.plans_steps)
         return replace(graph, training_version=version, plans_steps=plans_steps)
     has_trusted = bool((await session.policy()).trusted)
     if not graph.rounds or not (graph.is_packed or has_trusted):
         return graph
-    if graph.training_version < TRAINING_VERSION and (outdated := await outdated_peers(session)):
-        logger.warning(
-            "%d %s run a version before 0.3.0, so %s will train by the slower rules of training "
-            "version 1: for the latest, update p2pnet on %s and start anew",
-            len(outdated), "trusted node(s)" if has_trusted else "hosting peer(s)", graph.name,
-            named_peers(outdated),
-        )  # fmt: skip
-        return graph
-    plans_steps = graph.plans_steps or may_plan
-    return replace(graph, training_version=TRAINING_VERSION, plans_steps=plans_steps)
+    version = named or await _latest_known(session, graph)
+    plans_steps = graph.plans_steps or (may_plan and RULES[version].has_planned_steps)
+    return replace(graph, training_version=version, plans_steps=plans_steps)
+
+
+async def _latest_known(session: Session, graph: CompiledGraph) -> int:
+    """The latest version without `outdated_peers`, but at least the one that a graph needs."""
+    for version in range(graph.training_version, TRAINING_VERSION):
+        if outdated := await outdated_peers(session, version + 1):
+            kind = "trusted node(s)" if (await session.policy()).trusted else "hosting peer(s)"
+            logger.warning(
+                "%d %s run a version before %s, so %s will train by the slower rules of training "
+                "version %d: for the latest, update p2pnet on %s and start anew",
+                len(outdated), kind, RULES[version + 1].first_release, graph.name, version,
+                named_peers(outdated),
+            )  # fmt: skip
+            return version
+    return TRAINING_VERSION
 
 
 async def check_trusted_nodes(session: Session, graph: CompiledGraph) -> None:
     """Raises UsageError if a trusted node could not replicate a network's log."""
-    if graph.training_version > 1 and (outdated := await outdated_peers(session)):
+    if outdated := await outdated_peers(session, graph.training_version):
         raise UsageError(
             f"{graph.name} needs training version {graph.training_version}, which {len(outdated)} "
-            f"trusted node(s) lack: update p2pnet on {named_peers(outdated)} to 0.3.0 or later"
+            f"trusted node(s) lack: update p2pnet on {named_peers(outdated)} to "
+            f"{graph.rules.first_release} or later"
         )
 
 
@@ -73,8 +87,8 @@ async def warn_of_outdated_trainers(session: Session, graph: CompiledGraph) -> N
     members = await session.hosting_member_records() if graph.training_version > 1 else ()
     if outdated := sum(not graph.is_known_to(member.capabilities) for member in members):
         logger.warning(
-            "%d of %d machines run a version before 0.3.0, and cannot train %s until their owners "
-            "update p2pnet", outdated, len(members), graph.name,
+            "%d of %d machines run a version before %s, and cannot train %s until their owners "
+            "update p2pnet", outdated, len(members), graph.version_needed, graph.name,
         )  # fmt: skip
 
 

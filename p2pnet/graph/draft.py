@@ -255,7 +255,9 @@ class Settings:
     @property
     def version_needed(self) -> str:
         """The first version of p2pnet for which `is_known_to` holds."""
-        if self.training_version > 1 or self.decay != EVERYTHING:
+        if self.training_version > 1:
+            return self.rules.first_release
+        if self.decay != EVERYTHING:
             return "0.3.0"
         return "0.2.0" if self.is_packed else "0.1.0"
 

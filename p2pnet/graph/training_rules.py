@@ -6,7 +6,7 @@ A network keeps its training version for life, since all peers must get the same
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -14,6 +14,7 @@ class TrainingRules:
     """The rules of one training version.
 
     Attributes:
+        first_release: the version of p2pnet that introduced them.
         has_muon: the optimizer may be Muon.
         has_planned_steps: the planner may choose the inner steps of each round.
         has_objectives: a job may train by DPO or GRPO.
@@ -22,6 +23,9 @@ class TrainingRules:
             neither skips nor repeats any.
         quantizes_outer_step: the outer step's change of the weights is rounded to int8, so that a
             peer with the old weights needs only that delta.
+        quantizes_mean: the mean of a round's updates is rounded to int8, so that a trusted node
+            with the old states needs only that mean to repeat the outer step.
+        resets_momentum: the outer momentum begins anew with each job. A resumed job keeps it.
         publishes_weights: in a community, a round starts from weights that the aggregator has
             published, which may not be committed yet. So it can overlap with the verification of
             the round before. Otherwise a round starts from a commit, with its outer momentum.
@@ -30,12 +34,15 @@ class TrainingRules:
         round_bytes: about what a volunteer downloads and uploads in a round, per trained value.
     """
 
+    first_release: str
     has_muon: bool
     has_planned_steps: bool
     has_objectives: bool
     has_tiles: bool
     records_untrained: bool
     quantizes_outer_step: bool
+    quantizes_mean: bool
+    resets_momentum: bool
     publishes_weights: bool
     has_trials: bool
     round_bytes: int
@@ -44,25 +51,32 @@ class TrainingRules:
 #: By training version. Those of a released version must never change.
 RULES = {
     1: TrainingRules(
+        first_release="0.1.0",
         has_muon=False,
         has_planned_steps=False,
         has_objectives=False,
         has_tiles=False,
         records_untrained=False,
         quantizes_outer_step=False,
+        quantizes_mean=False,
+        resets_momentum=False,
         publishes_weights=False,
         has_trials=False,
         round_bytes=9,
     ),
     2: TrainingRules(
+        first_release="0.3.0",
         has_muon=True,
         has_planned_steps=True,
         has_objectives=True,
         has_tiles=True,
         records_untrained=True,
         quantizes_outer_step=True,
+        quantizes_mean=False,
+        resets_momentum=False,
         publishes_weights=True,
         has_trials=True,
         round_bytes=2,
     ),
 }
+RULES[3] = replace(RULES[2], first_release="0.4.0", quantizes_mean=True, resets_momentum=True)

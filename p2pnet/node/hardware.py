@@ -10,6 +10,7 @@ import logging
 import math
 import os
 import platform
+import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -88,6 +89,7 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
         found,
         workers=workers,
         memory_bytes=memory_bytes,
+        disk_bytes=await trio.to_thread.run_sync(usable_disk, config.data_dir, config.disk_bytes),
         matmul_gflops=gflops,
         device=device.title,
         threads=config.threads,
@@ -128,6 +130,16 @@ def local_capabilities(
         training_version=TRAINING_VERSION,
         reward_version=REWARD_VERSION,
     )
+
+
+def usable_disk(data_dir: Path, quota_bytes: int) -> int:
+    """Caps the quota for blobs at what they take now, plus the disk's free space."""
+    blobs = data_dir / "blobs"
+    try:
+        free_bytes = shutil.disk_usage(blobs if blobs.exists() else data_dir).free
+        return min(quota_bytes, free_bytes + sum(file.stat().st_size for file in blobs.glob("*")))
+    except OSError:  # storing a blob will name the cause
+        return quota_bytes
 
 
 def usable_memory(memory_bytes: int) -> tuple[int, str]:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import asdict
 
 from p2pnet.errors import MalformedError
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.memory import host_bytes
+from p2pnet.graph.round_needs import volunteer_needs
 from p2pnet.log.community_credits import by_peer, credits_in, current_logs, summed
 from p2pnet.log.history import History
 from p2pnet.orchestrator.training.job_metrics import seconds_left
@@ -21,8 +22,6 @@ from p2pnet.v1 import orchestrator_pb2 as pb
 
 SUMMARY_FRESH_S = 2.0  # while no log grows, the summary is computed at most this often
 JOBS_MAX = 16
-# About how many times the trained weights are on a volunteer's disk.
-DISK_COPIES = 6
 
 
 class Overview:
@@ -112,19 +111,5 @@ def _recency(log: History) -> tuple[bool, int]:
 def cost_of(log: History) -> pb.TrainingCost:
     """What a volunteer needs for a network; raises MalformedError for an unknown graph."""
     assert log.genesis is not None
-    graph, states = from_json(log.genesis.graph), log.states
-    frozen = trained = 0
-    for vnode in graph.vnodes():
-        if not graph.is_frozen(vnode):
-            trained += graph.node(vnode).param_bytes
-        elif vnode in states:
-            frozen += states[vnode].size_bytes
-    # A volunteer that starts from a commit downloads the outer momentum too.
-    copies = 1 if graph.rules.publishes_weights else 2
-    return pb.TrainingCost(
-        name=graph.name,
-        download_bytes=frozen + trained * copies,
-        round_bytes=graph.rules.round_bytes * trained // 4 if graph.rounds else 0,
-        disk_bytes=frozen + DISK_COPIES * trained,
-        memory_bytes=host_bytes(graph),
-    )
+    graph = from_json(log.genesis.graph)
+    return pb.TrainingCost(name=graph.name, **asdict(volunteer_needs(graph)))

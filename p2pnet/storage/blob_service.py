@@ -20,7 +20,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import IO
 from weakref import WeakValueDictionary
@@ -210,6 +210,15 @@ class BlobService:
                 if not ref.holders:  # only submitted states also have holders
                     raise _lost(str(error)) from error
         return await self._find(ref, network_id, guard, uploader, returns_data=True)
+
+    async def open(
+        self, ref: common_pb2.BlobRef, network_id: str, guard: common_pb2.Signed | None = None
+    ) -> IO[bytes]:
+        """Like `fetch` from peers, but a blob that is on this disk is not read into memory."""
+        if await self.adopt(ref, network_id):
+            with suppress(NotFoundError, ResourceError):  # it is damaged or unreadable
+                return await asyncio.to_thread(self._store.open, ref.digest.hex())
+        return io.BytesIO(await self.fetch(ref, network_id, "", guard))
 
     async def adopt(self, ref: common_pb2.BlobRef, network_id: str) -> bool:
         """Whether a state is on this disk and the network may use it; it is then kept for it."""

@@ -20,7 +20,7 @@ import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import IO, TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import safetensors.numpy
@@ -118,6 +118,23 @@ def view_state(data: bytes | mmap) -> tuple[dict[str, Array], int]:
     except (ValueError, TypeError, KeyError, OverflowError) as error:
         raise MalformedError(f"a state is not valid safetensors: {error}") from None
     return dict(sorted(found.items())), step
+
+
+class StateFile:
+    """Reads single tensors from an open file, whose content `view_state` would accept."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        file.seek(0)
+        self._header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+        self._file, self._body = file, file.tell()
+
+    def tensor(self, name: str) -> Array:
+        """Reads a tensor. The result is read-only."""
+        about = self._header[name]
+        begin, stop = about["data_offsets"]
+        self._file.seek(self._body + begin)
+        data = self._file.read(stop - begin)
+        return np.frombuffer(data, _DTYPES[about["dtype"]]).reshape(about["shape"])
 
 
 def check_state(tensors: Mapping[str, Array], expected: Mapping[str, Expected]) -> None:

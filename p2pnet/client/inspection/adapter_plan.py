@@ -78,10 +78,11 @@ async def plan_adapter(
     given = adaptation
     adaptation = preset_adaptation(await session.policy(), model.graph, given)
     graph = with_adapters(model.graph, adaptation)
-    if given.training_version is None:
-        graph = await with_usual_version(session, graph, is_preset=adaptation != given)
-        rounds = PLANNED if graph.plans_steps else adaptation.rounds
-        adaptation = replace(adaptation, rounds=rounds, training_version=graph.training_version)
+    graph = await with_usual_version(
+        session, graph, is_preset=adaptation != given, named=given.training_version
+    )
+    rounds = PLANNED if graph.plans_steps else adaptation.rounds
+    adaptation = replace(adaptation, rounds=rounds, training_version=graph.training_version)
     epoch = None
     if data is not None:
         epoch = await _count(session, graph, data)

@@ -18,7 +18,7 @@ from p2pnet.client.connection import CALL_TIMEOUT_S
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import access_of
-from p2pnet.client.participation import check_trusted_can_train, participation
+from p2pnet.client.participation import participation
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import Data
 from p2pnet.client.training.evaluation import accuracy_of, score_json
@@ -27,6 +27,7 @@ from p2pnet.client.training.rollout_figures import rollouts_json
 from p2pnet.client.training.small_jobs import warn_if_small
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.client.training_version import check_reward_version, warn_of_outdated_trainers
+from p2pnet.client.trusted_needs import check_trusted_can_train, why_disk_is_short
 from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.data.stored_records import holds_records
@@ -180,10 +181,6 @@ async def begin(
     status = await session.status(network)
     graph = from_json(status.graph)
     access = access_of(status, graph)
-    if access.in_community and graph.rounds:
-        await check_trusted_can_train(session, graph.name, host_bytes(graph))
-        for warning in (await participation(session, host_bytes(graph)))["warnings"]:
-            logger.warning("%s", warning)
     if access.in_community:
         used = dict.fromkeys(filter(None, (terms.dataset, terms.validation)))
         unlisted = [await datasets.existing(session, n) for n in used if n not in access.datasets]
@@ -198,6 +195,8 @@ async def begin(
     if terms.validation:
         terms.validate_every = terms.validate_every or in_epoch
         terms.keep_best = True
+    if access.in_community and graph.rounds:
+        await _check_community(session, graph, terms)
     await check_reward_version(session, terms, status.orchestrator)
     if terms.objective.kind == DPO:
         await wiring.load("objective reference")(session, network, status, terms)
@@ -206,6 +205,19 @@ async def begin(
     if access.in_community and not terms.HasField("objective"):
         warn_if_small(graph, terms, is_first=not status.HasField("job"))
     return int(terms.steps)
+
+
+async def _check_community(session: Session, graph: CompiledGraph, terms: log_pb2.JobBegin) -> None:
+    """Raises UsageError if a job cannot fit on the trusted nodes, and says who is left out."""
+    await check_trusted_can_train(session, graph.name, host_bytes(graph))
+    # About half of the machines train, while the others verify.
+    trainers = len(await session.hosting_member_records()) // 2 + 1
+    trainers = min(trainers, wiring.load("trainer slots")(graph, terms))
+    kept = terms.keep_best + max(0, terms.keep_last - graph.keep) + (terms.objective.kind == DPO)
+    if why := await why_disk_is_short(session, graph, trainers, kept):
+        raise UsageError(why)
+    for warning in (await participation(session, host_bytes(graph)))["warnings"]:
+        logger.warning("%s", warning)
 
 
 async def _as_listed(session: Session, dataset_id: str, listed: Sequence[str]) -> str:

@@ -92,7 +92,10 @@ class RoundReplayer(Replayer):
             return Audit(before.step, commit.step, {}, steps, host=host, why=why)
         if len(updates) < len(units):  # so the outer step cannot be replayed
             return None
-        ours, _ = outer_step.apply_outer_step(self.graph, states, updates, commit.step, before.step)
+        job_after = 0 if self._job is None else self._job.begin.after_step
+        ours, _ = outer_step.apply_outer_step(
+            self.graph, states, updates, commit.step, before.step, job_after
+        )
         unequal = [vnode for vnode in ours if sha256(ours[vnode]) != commit.states[vnode].digest]
         if unequal:
             theirs = await self.states(commit, unequal)

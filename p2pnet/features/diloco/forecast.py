@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from dataclasses import asdict, replace
 from statistics import fmean, median
 from typing import Any
 
 from p2pnet.features.diloco.community.orchestrator.trainer_slots import average_trainers
 from p2pnet.features.diloco.planners import batch_sizes
-from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
+from p2pnet.features.diloco.round_sizes import Choice, Conditions, Workload, choose, distribution_s
+from p2pnet.features.diloco.round_times import slowest
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.round_needs import copy_bytes, trusted_needs, volunteer_needs
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.cost_model import (
     UNMEASURED_BYTES_PER_S,
@@ -20,6 +24,7 @@ from p2pnet.orchestrator.placement.cost_model import (
 )
 from p2pnet.orchestrator.placement.packed_report import trains_alone
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
+from p2pnet.v1.log_pb2 import JobBegin
 
 LONG_STEPS = 10**7  # of a job whose length is not given
 
@@ -58,7 +63,7 @@ def forecast(
     chosen = batch_sizes(
         median(speeds.values()), speeds, len(able) if job.in_community else work.slots
     )
-    linked = own[:1] if job.in_community else [host for host in able if host.peer_id in chosen]
+    linked = own if job.in_community else [host for host in able if host.peer_id in chosen]
     # For 0, `choose` assumes a home link, as it does for the orchestrator.
     unmeasured = 0 if graph.plans_steps or job.in_community else UNMEASURED_BYTES_PER_S
     trainers = len(able) / (1 + job.replays)
@@ -72,6 +77,13 @@ def forecast(
         down_bytes_per_s=min(h.down_bytes_per_s or unmeasured for h in linked),
         has_aggregator=job.in_community,
     )
+    if job.in_community:
+        given = replace(
+            given,
+            copy_bytes=copy_bytes(graph, len(own) - 1, max(0, job.trusted - len(own))),
+            trainer_up_bytes_per_s=slowest(host.up_bytes_per_s for host in able),
+            trainer_down_bytes_per_s=slowest(host.down_bytes_per_s for host in able),
+        )
     choice = choose(work, given)
     rate = work.samples / choice.seconds
     return {
@@ -89,4 +101,20 @@ def forecast(
         "limit": choice.limit,
         "outlook": choice.outlook(len(able)),
         "seconds": round(choice.seconds, 1) if job.samples else None,
+        **(_community_json(graph, given, choice) if job.in_community else {}),
     }
+
+
+def _community_json(graph: CompiledGraph, given: Conditions, choice: Choice) -> dict[str, Any]:
+    volunteer = volunteer_needs(graph)
+    trusted = trusted_needs(graph, math.ceil(choice.trainers), given.copy_bytes)
+    download_s = distribution_s(volunteer.download_bytes, given) if given.machines > 1 else 0.0
+    return {
+        "download_s": round(download_s, 1),
+        "needs": {"trusted": asdict(trusted), "volunteer": asdict(volunteer)},
+    }
+
+
+def trainer_slots(graph: CompiledGraph, job: JobBegin) -> int:
+    """The most peers that can train in one round of a job."""
+    return Workload.of(graph, job.batch_size, job.steps * job.batch_size).slots

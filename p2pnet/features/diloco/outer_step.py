@@ -7,21 +7,26 @@ elementwise operations in a fixed order, so all machines get the same bits.
 
 From training version 2 on, the outer step's change of the weights, the *delta*, is quantized to
 int8 before it is applied. So a peer with the old weights needs only the delta for the new ones.
+From version 3 on, the mean is quantized too. So a trusted node with the old states needs only the
+mean for the new ones, including their momentum.
 """
 
 from __future__ import annotations
 
 import hashlib
+import io
 import math
 import statistics
-from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import IO
 
 import numpy as np
 
 from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiled import CompiledGraph, per_graph
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, Array, flat, pack, packed_bytes, unpack
 from p2pnet.vnode.state import (
@@ -29,6 +34,7 @@ from p2pnet.vnode.state import (
     OPTIMIZER,
     PARAM,
     Expected,
+    StateFile,
     check_state,
     decode_state,
     encode_state,
@@ -55,6 +61,7 @@ States = Mapping[str, bytes]  # by VNode, as safetensors
 _Tensors = Mapping[str, Array]
 
 
+@per_graph
 def trained(graph: CompiledGraph) -> tuple[str, ...]:
     """Returns the VNodes that are not frozen."""
     return tuple(vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode))
@@ -123,98 +130,140 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
             elif name.startswith(PARAM):
                 change = flat(old[name] - array)
                 change = rounded(change, coarse, f"{vnode}/{name}", step, (0, 1), grain=GRAIN)
-                found[f"{vnode}/{name}"] = np.frombuffer(pack(change, INT8_CODEC), np.uint8)
+                found[f"{vnode}/{name}"] = _quantize(change)
     return encode_state(found, step)
 
 
-class OuterStep:
-    """Applies the outer step, with only one pseudo-gradient in memory at a time.
+@dataclass(frozen=True, slots=True)
+class OuterOptimizer:
+    """Applies the mean of a round's pseudo-gradients.
 
-    Pass each to `inspect`, then those of `valid()` to `add` in that order, and call `finish`.
+    Attributes:
+        after, step: the steps of the states before and after the round.
+        job_after: the step after which the round's job began.
+    """
+
+    graph: CompiledGraph
+    after: int
+    step: int
+    job_after: int = 0
+
+    def apply(
+        self, vnode: str, state: bytes, mean_of: Callable[[str], Array]
+    ) -> tuple[bytes, dict[str, Array]]:
+        """Returns a VNode's new state, and its part of the delta.
+
+        Args:
+            mean_of: returns the mean of a tensor `VNODE/NAME`, quantized if the rules say so.
+        """
+        graph, old = self.graph, view_state(state)[0]
+        rate, momentum = np.float32(graph.round_rate), np.float32(self._momentum)
+        new: dict[str, Array] = {}
+        delta: dict[str, Array] = {}
+        for name, array in old.items():
+            if name.startswith(OPTIMIZER):
+                continue
+            key = f"{vnode}/{name}"
+            change = mean_of(key)
+            if name.startswith(BUFFER):
+                new[name] = delta[key] = change
+                continue
+            if graph.rules.quantizes_mean:
+                change = _dequantize(change, array)
+            if graph.round_momentum:
+                kept = f"{OPTIMIZER}{name.removeprefix(PARAM)}.momentum_buffer"
+                new[kept] = change if kept not in old else old[kept] * momentum + change
+                change = change + new[kept] * momentum
+            change = change * rate
+            if graph.rules.quantizes_outer_step:
+                delta[key] = _quantize(change)
+                change = _dequantize(delta[key], array)
+            new[name] = array - change
+        return encode_state(new, self.step), delta
+
+    @property
+    def _momentum(self) -> float:
+        """It is 0 in the first round of its warm-up, which discards any earlier velocity."""
+        graph = self.graph
+        steps = self.step - self.after if graph.is_packed else graph.rounds
+        warmup_after = self.job_after if graph.rules.resets_momentum else 0
+        return outer_momentum(graph.round_momentum, steps, self.step - warmup_after)
+
+
+class OuterStep:
+    """Applies the outer step to one VNode at a time, while the pseudo-gradients stay in files.
+
+    Pass each pseudo-gradient to `inspect`, and then the state of each VNode to `apply`.
 
     Args:
-        states: of all VNodes in `trained`, at the start of the round after step `after`.
+        like: any weights of all VNodes in `trained`, for their shapes.
 
     Attributes:
         invalid: the reason for each pseudo-gradient that is left out.
-        delta: after `finish`, from training version 2 on; encoded like a pseudo-gradient.
+        delta, mean: the tensors of the VNodes so far, where the rules quantize them.
     """
 
-    def __init__(self, graph: CompiledGraph, states: States, after: int) -> None:
+    def __init__(self, optimizer: OuterOptimizer, like: States) -> None:
         self.invalid: dict[str, str] = {}
-        self.delta = b""
-        self._graph, self._after = graph, after
-        self._before = {vnode: view_state(states[vnode])[0] for vnode in trained(graph)}
+        self.delta: dict[str, Array] = {}
+        self.mean: dict[str, Array] = {}
+        self._optimizer = optimizer
+        self._like = {vnode: view_state(like[vnode])[0] for vnode in trained(optimizer.graph)}
         self._samples: dict[str, int] = {}
         self._norms: dict[str, float] = {}
-        self._totals: dict[str, Array] = {}
+        self._files: dict[str, StateFile] = {}
 
-    def inspect(self, peer: str, samples: int, data: bytes) -> None:
-        """Checks and measures a peer's pseudo-gradient over this many samples."""
+    def inspect(self, peer: str, samples: int, file: IO[bytes]) -> None:
+        """Checks and measures a peer's pseudo-gradient. Its file must stay open."""
         try:
-            self._norms[peer] = _norm(self._before, _open_update(self._before, data))
-            self._samples[peer] = samples
+            self._norms[peer] = _norm(self._like, _open_update(self._like, file.read()))
         except MalformedError as error:
             self.invalid[peer] = str(error)
+        else:
+            self._samples[peer] = samples
+            self._files[peer] = StateFile(file)
 
-    def valid(self) -> list[str]:
-        """The peers whose pseudo-gradients count. Raises MalformedError if there is none."""
+    def apply(self, vnode: str, state: bytes) -> bytes:
+        """Returns a VNode's new state. Raises MalformedError if no pseudo-gradient is valid."""
         if not self._samples:
             why = next(iter(self.invalid.values()), "none")
             raise MalformedError(f"a round has no valid update: {why}")
-        return sorted(self._samples)
+        new, delta = self._optimizer.apply(vnode, state, self._mean_of)
+        self.delta |= delta
+        return new
 
-    def add(self, peer: str, data: bytes) -> None:
-        """Adds to the weighted means. Of an integer buffer, a counter, the maximum is taken."""
-        weight = np.float32(weights_of(self._samples, self._norms)[peer])
-        share = np.float32(self._samples[peer] / sum(self._samples.values()))
-        update = decode_state(data)[0]
-        for vnode, old in self._before.items():
-            for name, like in old.items():
-                if name.startswith(OPTIMIZER):
-                    continue
-                key = f"{vnode}/{name}"
-                if name.startswith(BUFFER) and like.dtype.kind != "f":
-                    most = np.maximum(self._totals.get(key, update[key]), update[key])
-                    self._totals[key] = np.asarray(most, like.dtype)
-                    continue
-                if key not in self._totals:
-                    self._totals[key] = np.zeros_like(like)
-                if name.startswith(BUFFER):
-                    self._totals[key] += update[key] * share
-                else:
-                    self._totals[key] += _dequantize(update[key], like) * weight
+    def _mean_of(self, key: str) -> Array:
+        vnode, _, name = key.partition("/")
+        like = self._like[vnode][name]
+        is_buffer = name.startswith(BUFFER)
+        mean = self._buffer_mean(key, like) if is_buffer else self._parameter_mean(key, like)
+        if self._optimizer.graph.rules.quantizes_mean:
+            mean = self.mean[key] = mean if is_buffer else _quantize(mean)
+        return mean
 
-    def finish(self, step: int) -> dict[str, bytes]:
-        """Returns the states after `step`."""
-        graph = self._graph
-        steps = step - self._after if graph.is_packed else graph.rounds
-        rate = np.float32(graph.round_rate)
-        momentum = np.float32(outer_momentum(graph.round_momentum, steps, step))
-        after: dict[str, bytes] = {}
-        delta: dict[str, Array] = {}
-        for vnode, old in self._before.items():
-            new: dict[str, Array] = {}
-            for name, array in old.items():
-                key = f"{vnode}/{name}"
-                if name.startswith(BUFFER):
-                    new[name] = delta[key] = self._totals.pop(key)
-                elif not name.startswith(OPTIMIZER):
-                    total = self._totals.pop(key)
-                    if graph.round_momentum:
-                        kept = f"{OPTIMIZER}{name.removeprefix(PARAM)}.momentum_buffer"
-                        velocity = total if kept not in old else old[kept] * momentum + total
-                        new[kept] = velocity
-                        total = total + velocity * momentum
-                    change = total * rate
-                    if graph.rules.quantizes_outer_step:
-                        delta[key] = np.frombuffer(pack(flat(change), INT8_CODEC), np.uint8)
-                        change = _dequantize(delta[key], array)
-                    new[name] = array - change
-            after[vnode] = encode_state(new, step)
-        if graph.rules.quantizes_outer_step:
-            self.delta = encode_state(delta, step)
-        return after
+    def _parameter_mean(self, key: str, like: Array) -> Array:
+        total = np.zeros_like(like)
+        for peer, tensor in self._read(key):
+            total += _dequantize(tensor, like) * np.float32(self._weights[peer])
+        return total
+
+    def _buffer_mean(self, key: str, like: Array) -> Array:
+        """Of an integer buffer, a counter, the maximum is taken."""
+        if like.dtype.kind != "f":
+            return np.asarray(np.max([tensor for _, tensor in self._read(key)], axis=0), like.dtype)
+        total = np.zeros_like(like)
+        for peer, tensor in self._read(key):
+            total += tensor * np.float32(self._samples[peer] / sum(self._samples.values()))
+        return total
+
+    def _read(self, key: str) -> Iterator[tuple[str, Array]]:
+        """Each peer's tensor, in the same order on all machines."""
+        for peer in sorted(self._files):
+            yield peer, self._files[peer].tensor(key)
+
+    @cached_property
+    def _weights(self) -> dict[str, float]:
+        return weights_of(self._samples, self._norms)
 
 
 def apply_delta(weights: _Tensors, delta: bytes) -> dict[str, Array]:
@@ -238,14 +287,13 @@ def apply_outer_step(
     updates: Mapping[str, tuple[int, bytes]],
     step: int,
     after: int = 0,
+    job_after: int = 0,
 ) -> tuple[dict[str, bytes], dict[str, str]]:
     """Runs `OuterStep` on each peer's samples and pseudo-gradient; returns states and `invalid`."""
-    outer = OuterStep(graph, states, after)
-    for peer in sorted(updates):
-        outer.inspect(peer, *updates[peer])
-    for peer in outer.valid():
-        outer.add(peer, updates[peer][1])
-    return outer.finish(step), outer.invalid
+    outer = OuterStep(OuterOptimizer(graph, after, step, job_after), states)
+    for peer, (samples, update) in sorted(updates.items()):
+        outer.inspect(peer, samples, io.BytesIO(update))
+    return {vnode: outer.apply(vnode, states[vnode]) for vnode in trained(graph)}, outer.invalid
 
 
 def outer_momentum(most: float, steps: int, step: int) -> float:
@@ -336,11 +384,15 @@ def _open_update(before: Mapping[str, _Tensors], data: bytes) -> _Tensors:
         for name, array in tensors.items()
         if not name.startswith(OPTIMIZER)
     }
-    found = decode_state(data)[0]
+    found = view_state(data)[0]
     check_state(found, expected)
     if any(array.dtype.kind == "f" and not np.isfinite(array).all() for array in found.values()):
         raise MalformedError("an update has NaN or infinity")
     return found
+
+
+def _quantize(values: Array) -> Array:
+    return np.frombuffer(pack(flat(values), INT8_CODEC), np.uint8)
 
 
 def _dequantize(packed: Array, like: Array) -> Array:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from p2pnet.features.diloco.assignments import TRAINERS_MAX
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.round_needs import DELTA_BYTES, DELTA_COPIES, UPDATE_BYTES, trained_values
 from p2pnet.orchestrator.placement.cost_model import (
     USUAL_SAMPLES,
     VNODE_NS,
@@ -29,8 +30,6 @@ ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round 
 DRIFT_STEPS, JOB_SHARE, UPTIME_S = 2000, 1 / 8, 4 * 3600.0
 GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
 TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
-UPDATE_BYTES, DELTA_BYTES = 0.5, 1.0  # per trained value
-DELTA_COPIES = 2  # that the aggregator uploads; volunteers serve the rest
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
 USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
 
@@ -56,6 +55,8 @@ class Conditions:
         overhead_trainers: how many peers trained in those rounds.
         up_bytes_per_s, down_bytes_per_s: of the aggregator, or without one of the slowest peer.
         has_aggregator: one peer applies the outer step for all, as in a community.
+        copy_bytes: what the aggregator uploads per value for the other trusted nodes.
+        trainer_up_bytes_per_s, trainer_down_bytes_per_s: with an aggregator, of the slowest peer.
     """
 
     machines: int = 1
@@ -66,6 +67,9 @@ class Conditions:
     up_bytes_per_s: float = 0.0
     down_bytes_per_s: float = 0.0
     has_aggregator: bool = False
+    copy_bytes: int = 0
+    trainer_up_bytes_per_s: float = 0.0
+    trainer_down_bytes_per_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +104,7 @@ class Workload:
         """The workload of a network's job; `kind` describes a packed network's samples."""
         vnodes = graph.vnodes()
         steps = 0 if graph.plans_steps else graph.rounds
-        values = sum(map(graph.gradient_values, vnodes))
+        values = trained_values(graph)
         if not graph.is_packed:
             slots = min(TRAINERS_MAX, max(1, batch_size // graph.micro_batches))
             return cls(samples, batch_size, batch_size, slots, steps, values, is_divided=True)
@@ -234,7 +238,13 @@ def _transfer_s(work: Workload, given: Conditions, trainers: float) -> float:
     update, others = UPDATE_BYTES * work.values, max(0.0, trainers - 1)
     if not given.has_aggregator:
         return update * others / min(up, down)
-    once_s = (
-        max(update / up, update * others / down) + DELTA_COPIES * DELTA_BYTES * work.values / up
-    )
-    return once_s * min(1.0, others)
+    updates_s = max(update / (given.trainer_up_bytes_per_s or up), update * others / down)
+    deltas_s = distribution_s(DELTA_BYTES * work.values, given)
+    return (updates_s + deltas_s) * min(1.0, others) + given.copy_bytes * work.values / up
+
+
+def distribution_s(size_bytes: float, given: Conditions) -> float:
+    """The time until all members of a community have a blob that the aggregator has."""
+    up = given.up_bytes_per_s or UP_BYTES_PER_S
+    down = given.trainer_down_bytes_per_s or given.down_bytes_per_s or DOWN_BYTES_PER_S
+    return max(DELTA_COPIES * size_bytes / up, size_bytes / down)

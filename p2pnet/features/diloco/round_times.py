@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
 
@@ -58,7 +58,12 @@ class RoundTimes:
             speed=median(each.speed for each in rounds),
             overhead_s=median(each.overhead_s for each in rounds),
             overhead_trainers=median(each.trainers for each in rounds),
-            up_bytes_per_s=min(filter(None, (each.up_bytes_per_s for each in known)), default=0),
-            down_bytes_per_s=min(filter(None, (e.down_bytes_per_s for e in known)), default=0),
+            up_bytes_per_s=slowest(each.up_bytes_per_s for each in known),
+            down_bytes_per_s=slowest(each.down_bytes_per_s for each in known),
             has_aggregator=has_aggregator,
         )
+
+
+def slowest(rates: Iterable[int]) -> int:
+    """The lowest of the rates that have been measured; 0 if none has."""
+    return min(filter(None, rates), default=0)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from p2pnet.base import keys
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.inner_loop import RoundStart
+from p2pnet.features.diloco.outer_step import OuterOptimizer
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 
@@ -32,9 +33,18 @@ class StartingPoint:
         made = {
             vnode: common_pb2.BlobRef(digest=keys.sha256(data)) for vnode, data in states.items()
         }
+        following = self.with_refs(step, made)
+        return following.at(step, following.digest, states)
+
+    def with_refs(self, step: int, made: Mapping[str, common_pb2.BlobRef]) -> StartingPoint:
+        """Like `next_base`, for states that are stored instead of in memory."""
         refs = {**self.refs, **made}
         digest = rounds.base_of(step, refs, self.statements)
-        return replace(self.at(step, digest, states), refs=refs)
+        return replace(self.at(step, digest, {}), refs=refs)
+
+    def outer_optimizer(self, step: int) -> OuterOptimizer:
+        """The optimizer of the round from here to a step."""
+        return OuterOptimizer(self.start.graph, self.start.step, step, int(self.job.after_step))
 
     def at(self, step: int, digest: bytes, states: Mapping[str, bytes]) -> StartingPoint:
         """Another starting point of the same job."""

@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import short
-from p2pnet.base.tasks import for_each
-from p2pnet.errors import P2PNetError, RefusedError
-from p2pnet.features.diloco import assignments, outer_step, rounds
+from p2pnet.errors import P2PNetError
+from p2pnet.features.diloco import assignments, rounds
+from p2pnet.features.diloco.outer_step import OuterStep, trained
 from p2pnet.features.diloco.round_trainer import FETCHED_AT_ONCE
 from p2pnet.features.diloco.starting_point import StartingPoint
-from p2pnet.hops.refusals import BUSY, clip
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 
 logger = logging.getLogger(__name__)
-
-STORED_AT_ONCE = 8  # states, each of which waits for its copies
 
 
 @dataclass(kw_only=True)
@@ -90,45 +88,38 @@ class WorkerUpdates:
             held.stored.append(unit.update.digest)
         return data
 
+    @asynccontextmanager
+    async def outer_step(
+        self, held: HeldUpdates, base: StartingPoint, peers: Sequence[str], step: int
+    ) -> AsyncIterator[OuterStep]:
+        """Opens and inspects these peers' pseudo-gradients, which have been fetched."""
+        outer = await asyncio.to_thread(OuterStep, base.outer_optimizer(step), base.start.states)
+        with ExitStack() as files:
+            for peer in sorted(peers):
+                unit = held.updates[peer]
+                ref = common_pb2.BlobRef(digest=unit.update.digest, holders=[peer])
+                file = await self._blobs.open(ref, base.net.network_id, base.net.guard)
+                files.enter_context(file)
+                await asyncio.to_thread(outer.inspect, peer, assignments.samples_of(unit), file)
+            yield outer
+
     async def combine(
         self, held: HeldUpdates, base: StartingPoint, peers: Sequence[str], step: int
-    ) -> tuple[dict[str, bytes], outer_step.OuterStep]:
-        """Applies the outer step, reading one pseudo-gradient at a time from the disk."""
-        graph, states = base.start.graph, base.start.states
-        outer = await asyncio.to_thread(outer_step.OuterStep, graph, states, base.start.step)
-        for peer in sorted(peers):
-            data = await self.read(held, base, peer, held.updates[peer])
-            samples = assignments.samples_of(held.updates[peer])
-            await asyncio.to_thread(outer.inspect, peer, samples, data)
-        for peer in outer.valid():
-            data = await self.read(held, base, peer, held.updates[peer])
-            await asyncio.to_thread(outer.add, peer, data)
-        return await asyncio.to_thread(outer.finish, step), outer
+    ) -> tuple[dict[str, bytes], OuterStep]:
+        """Applies the outer step to states that are in memory."""
+        old, vnodes = base.start.states, trained(base.start.graph)
+        async with self.outer_step(held, base, peers, step) as outer:
+            new = await asyncio.to_thread(lambda: {v: outer.apply(v, old[v]) for v in vnodes})
+        return new, outer
 
     async def store(
-        self,
-        held: HeldUpdates,
-        net: HostedNetwork,
-        states: Mapping[str, bytes],
-        copy_to: Sequence[str],
+        self, held: HeldUpdates, net: HostedNetwork, states: Mapping[str, bytes]
     ) -> dict[str, common_pb2.BlobRef]:
-        """Stores the result of an outer step, here and on these peers.
-
-        Raises:
-            RefusedError: none of them has taken a copy (code BUSY), which a retry may change.
-        """
+        """Stores the result of `combine`."""
         refs: dict[str, common_pb2.BlobRef] = {}
-
-        async def store(vnode: str) -> None:
+        for vnode, state in states.items():
             refs[vnode] = await self._blobs.store(
-                states[vnode], net.network_id, copy_to, net.state_url, net.guard
+                state, net.network_id, (), net.state_url, net.guard
             )
             held.stored.append(refs[vnode].digest)
-
-        try:
-            await for_each(states, store, STORED_AT_ONCE if copy_to else 1)
-        except P2PNetError as error:
-            if not copy_to:
-                raise
-            raise RefusedError(clip(str(error)), code=BUSY) from None
         return refs

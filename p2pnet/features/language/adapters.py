@@ -101,9 +101,10 @@ async def adapt(
     if theirs and theirs.max_length != wanted.max_length and adaptation.max_length is None:
         with suppress(SpecError):  # it belongs to another model
             wanted = adapted(replace(adaptation, max_length=theirs.max_length))
-    if adaptation.training_version != 1:
-        is_planned = is_preset and not graph.rounds
-        wanted = await with_usual_version(session, wanted, theirs, is_preset=is_planned)
+    is_planned = is_preset and not graph.rounds
+    wanted = await with_usual_version(
+        session, wanted, theirs, is_preset=is_planned, named=adaptation.training_version
+    )
     initial = learned(wanted)
     if known is not None and theirs is not None:
         if with_access(theirs, access.shown()) != wanted or not await has_states(

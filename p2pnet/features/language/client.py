@@ -252,7 +252,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
             replicas: how many hosts have each layer, and share each step; with `check`, 2 by
                 default. Both settings are otherwise those of this network.
             chat_template: a Jinja template; by default the one in `path`, or else this network's.
-            training_version: as in a spec; 1 lets peers with earlier versions take part.
+            training_version: as in a spec; a lower one lets outdated peers take part.
             optimizer: `AdamW`, the default for a new network, or `Muon`.
 
         Raises:

@@ -38,7 +38,7 @@ from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
-from p2pnet.graph.draft import MATRICES, USUAL_CLIP_NORM
+from p2pnet.graph.draft import MATRICES, USUAL_CLIP_NORM, least_version
 from p2pnet.graph.packable import USUAL_MAX_LENGTH
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import open_dataset
@@ -171,7 +171,7 @@ async def usual_optimizer(
         return existing.optimizer.type
     if training_version == 1:
         return "AdamW"
-    if outdated := await outdated_peers(session):
+    if outdated := await outdated_peers(session, least_version(MUON)):
         logger.warning(
             "%d peer(s) run a version before 0.3.0, so %s will train with AdamW, which learns more "
             "slowly than Muon: for Muon, update p2pnet on those peers and start anew",

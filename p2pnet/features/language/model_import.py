@@ -82,7 +82,7 @@ class ModelImporter(Connected):
                 `rounds`. In a community the default is `auto`, and 0 trains without rounds.
             seed: of the random weights.
             check: `auto` or `all` to have other peers verify the training, as in a spec.
-            training_version: as in a spec; 1 lets peers with earlier versions take part.
+            training_version: as in a spec; a lower one lets outdated peers take part.
 
         Raises:
             SpecError: the model is not supported. This is raised before anything is uploaded.
@@ -170,8 +170,9 @@ class ModelImporter(Connected):
             graph, plan = compiled(0)
         if train:
             graph = await import_export.with_usual_training(session, graph, theirs)
-        if training_version != 1:
-            graph = await with_usual_version(session, graph, theirs, is_preset=is_preset)
+        graph = await with_usual_version(
+            session, graph, theirs, is_preset=is_preset, named=training_version
+        )
         states = import_export.States(graph, checkpoint, plan)
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
         # Once it is trained, its adapters no longer fit the model that it came from.

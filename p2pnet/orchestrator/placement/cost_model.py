@@ -104,6 +104,7 @@ class PlannedJob:
         usual_step_s: the step time of the median host, if it is known.
         replays: how often each update is replayed to verify it, on average.
         volunteers: the members of a community that may train, but not host.
+        trusted: how many trusted nodes that community has.
     """
 
     samples: int = 0
@@ -112,6 +113,7 @@ class PlannedJob:
     replays: float = 0.0
     in_community: bool = False
     volunteers: Sequence[HostView] = ()
+    trusted: int = 0
 
 
 def speed_of(host: HostView) -> float:

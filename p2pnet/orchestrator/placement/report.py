@@ -144,7 +144,13 @@ def plan_json(
     volunteers = others if in_community else []
     replays = verified.repeated * policy.verifiers
     job = PlannedJob(
-        job_samples, samples, training.get("step_s", 0.0), replays, in_community, volunteers
+        job_samples,
+        samples,
+        training.get("step_s", 0.0),
+        replays,
+        in_community,
+        volunteers,
+        len(policy.trusted),
     )
     rounds = None
     if graph.rounds:

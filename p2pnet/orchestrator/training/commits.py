@@ -33,7 +33,6 @@ from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 COMMIT_RETRY_S = 2.0
 RETAIN_TIMEOUT_S = 2.0
-UPLOAD_BYTES_PER_S = 1_000_000  # assumed for timeouts: a slow volunteer's uplink
 
 
 class Commits:

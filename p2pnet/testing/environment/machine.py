@@ -161,7 +161,8 @@ class BaseMachine:
     def path_to(self, peer: BaseMachine, relay: BaseMachine | None) -> list[SharedLink]:
         """The limited links that a message to a peer crosses."""
         between = () if relay is None else (relay.downlink, relay.uplink)
-        links = () if peer is self else (self.uplink, *between, peer.downlink)
+        is_same_computer = peer is self or (self.uplink is not None and peer.uplink is self.uplink)
+        links = () if is_same_computer else (self.uplink, *between, peer.downlink)
         return [link for link in links if link is not None]
 
     # Actions

@@ -34,8 +34,8 @@ from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.record import OpenRecord
-from p2pnet.storage.blob_service import BlobService
-from p2pnet.storage.blob_store import RESUMED_BYTES, BlobStore
+from p2pnet.storage.blob_service import BLOBS_BYTES_MAX, BlobService
+from p2pnet.storage.blob_store import RESUMED_BYTES, BlobStore, NoRoomError
 from p2pnet.storage.chunk_file import chunk_digests
 from p2pnet.storage.community_datasets import CommunityDatasets
 from p2pnet.storage.dataset_service import COPIES, DatasetService, nearest
@@ -429,8 +429,14 @@ class Disk:
 class _Blobs(BlobStore):
     def __init__(self, blobs: dict[str, bytes], downloads: dict[str, io.BytesIO]) -> None:
         self._blobs, self._downloads = blobs, downloads
+        self.bytes_max = BLOBS_BYTES_MAX
+
+    def used_bytes(self) -> int:
+        return sum(map(len, self._blobs.values()))
 
     def put(self, data: bytes, digest: str = "") -> str:
+        if digest not in self._blobs and self.used_bytes() + len(data) > self.bytes_max:
+            raise NoRoomError("the quota has no room for a state")
         self._blobs[digest] = data
         return digest
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import tracemalloc
 from collections.abc import Mapping
+from dataclasses import replace
 
 import numpy as np
 import pytest
 import torch
 from small_network import batch, small_graph
 
+from p2pnet.base.keys import sha256
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import inner_loop
 from p2pnet.features.diloco.assignments import Assignment
@@ -198,3 +200,36 @@ def test_rare_tokens_get_small_steps_and_frequent_ones_bounded_steps() -> None:
     expected[0] = -0.2 * COUPLED_STEP_MAX
     np.testing.assert_allclose(params["table"], expected, rtol=1e-3)
     np.testing.assert_allclose(params["other"], -0.2, rtol=1e-3)
+
+
+@pytest.mark.parametrize(("version", "is_reset"), [(2, False), (3, True)])
+def test_a_new_job_begins_without_momentum(version: int, is_reset: bool) -> None:
+    graph = replace(GRAPH, training_version=version)
+    updates = {"a": (1, update("a", states(0), states(1)))}
+    moving, _ = apply_outer_step(graph, states(0), updates, 30, 27)
+    resting = {
+        vnode: encode_state({k: v for k, v in decode_state(state)[0].items() if PARAM in k}, 30)
+        for vnode, state in moving.items()
+    }
+
+    def is_same(job_after: int) -> bool:
+        first, second = (
+            weights(apply_outer_step(graph, each, updates, 33, 30, job_after)[0])
+            for each in (moving, resting)
+        )
+        return all(np.array_equal(first[name], second[name]) for name in first)
+
+    assert is_same(job_after=30) == is_reset
+    assert not is_same(job_after=0), "a resumed job keeps it"
+
+
+@pytest.mark.parametrize(
+    ("version", "digest"),
+    [(1, "42c475467a295fcd"), (2, "d24015f551dbcfe4"), (3, "b06e35b0944d8ab5")],
+)
+def test_the_outer_step_of_a_version_never_changes(version: int, digest: str) -> None:
+    graph, here = replace(GRAPH, training_version=version), states(0)
+    for step in (3, 6, 9):
+        updates = {peer: (n, update(peer, here, states(n))) for n, peer in enumerate("abc", step)}
+        here, _ = apply_outer_step(graph, here, updates, step, step - 3)
+    assert sha256(b"".join(here.values())).hex()[:16] == digest

@@ -31,6 +31,7 @@ from test_packed_rounds import packed, slow_down
 from virtual_time import InlineCompute
 
 from p2pnet import AsyncNetwork
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
@@ -65,7 +66,7 @@ async def start(swarm: FedSwarm, epochs: int = EPOCHS, **options: Any) -> AsyncN
     await emulate_rounding(swarm)
     for node in swarm.nodes.values():
         slow_down(node, 1.0)
-    network = await packed(swarm, training_version=2)
+    network = await packed(swarm, training_version=TRAINING_VERSION)
     await network.begin_job(tokens(), epochs=epochs, batch_size=BATCH, **options)
     return network
 

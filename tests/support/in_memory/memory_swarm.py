@@ -70,6 +70,7 @@ class Node(SimulatedPNode):
         self.catalogue_version = CATALOGUE_VERSION
         self.training_version = TRAINING_VERSION
         self.reward_version = REWARD_VERSION
+        self.disk_bytes = 0  # that it advertises
         self.directory = swarm.directory / name
         self._swarm = swarm
         machine = swarm.machine(name)
@@ -133,6 +134,7 @@ class Node(SimulatedPNode):
                 guards=True,
                 packs=self.packs,
                 reward_version=self.reward_version,
+                disk_bytes=self.disk_bytes,
                 inherits_jobs=self.inherits_jobs,
                 exempts=self.packs and self.exempts,
                 catalogue_version=self.catalogue_version,

@@ -271,5 +271,5 @@ class OpenSwarmWorker:
             next_base = await asyncio.to_thread(base.next_base, step, states)
             ahead = self._ahead = LocalRound(step, expected=next_base)
             ahead.trains = self._spawn(ahead, self._train_own(ahead, next_base, assignment))
-        refs = await self._updates.store(local, net, states, ())
+        refs = await self._updates.store(local, net, states)
         local.result = pnode_pb2.RoundReply(states=refs, invalid=sorted(outer.invalid))

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import IO, Any
 from unittest.mock import patch
 
 from p2pnet.base.keys import sha256, short
@@ -27,6 +27,7 @@ from p2pnet.log.history import History
 from p2pnet.log.replication.replica import LogReplica, Persist
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.orchestrator.controller import Controller
+from p2pnet.storage.transfers import digest_of_file
 from p2pnet.testing.environment.world import World
 from p2pnet.v1 import log_pb2, pnode_pb2
 
@@ -117,7 +118,7 @@ class Observer:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Instruments log replicas and outer steps, and checks the invariants of orchestrators."""
-        handle, add, finish = LogReplica.handle, OuterStep.add, OuterStep.finish
+        handle, inspect, apply = LogReplica.handle, OuterStep.inspect, OuterStep.apply
         control, events = Controller.handle, itertools.count()
 
         def checked(controller: Controller, event: Any, now: float) -> Any:
@@ -138,19 +139,21 @@ class Observer:
                     self._decided(log, effect.slot)
             return effects
 
-        def added(outer: OuterStep, peer: str, data: bytes) -> None:
-            vars(outer).setdefault("observed", {})[peer] = sha256(data)
-            add(outer, peer, data)
+        def inspected(outer: OuterStep, peer: str, samples: int, file: IO[bytes]) -> None:
+            inspect(outer, peer, samples, file)
+            if peer not in outer.invalid:
+                vars(outer).setdefault("inputs", {})[peer] = digest_of_file(file)
 
-        def finished(outer: OuterStep, step: int) -> dict[str, bytes]:
-            states = finish(outer, step)
-            self._sums[frozenset(map(sha256, states.values()))] = vars(outer)["observed"]
-            return states
+        def applied(outer: OuterStep, vnode: str, state: bytes) -> bytes:
+            new, outputs = apply(outer, vnode, state), vars(outer).setdefault("outputs", set())
+            outputs.add(sha256(new))
+            self._sums[frozenset(outputs)] = vars(outer)["inputs"]
+            return new
 
         with (
             patch.object(Controller, "handle", checked),
             patch.object(LogReplica, "handle", handled),
-            patch.multiple(OuterStep, add=added, finish=finished),
+            patch.multiple(OuterStep, inspect=inspected, apply=applied),
         ):
             yield
 

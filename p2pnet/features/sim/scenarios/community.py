@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import UsageError
 from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.graph.training_rules import RULES
 from p2pnet.testing.environment.world import World
 
 
@@ -21,8 +23,8 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
         raise UsageError("verifiers is 1, 2 or 3")
     if options["sampled"] not in (0, 1):
         raise UsageError("sampled is 0 or 1")
-    if options["version"] not in (1, 2):
-        raise UsageError("version is that of training: 1 or 2")
+    if options["version"] not in RULES:
+        raise UsageError("version is that of training: 1, 2 or 3")
     if options["rounds"] < 1 or not 0 <= options["sybils"] <= 100:
         raise UsageError("rounds is a count from 1 on, and sybils one from 0 to 100")
     if not 1 <= options["first_tactic"] <= options["last_tactic"] <= len(Tactic):
@@ -46,7 +48,7 @@ SCENARIO = Scenario(
         "verifiers": 1.0,
         "sampled": 0.0,  # 1: the charter has `check: auto`
         "sybils": 20.0,  # around each DHT key
-        "version": 2.0,  # of training
+        "version": float(TRAINING_VERSION),  # of training
         "rounds": 20.0,  # before the deaths, between them, and after the revival
     },
 )

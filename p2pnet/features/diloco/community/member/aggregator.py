@@ -1,111 +1,190 @@
-"""The aggregator's outer steps: applies them, and copies their states to other trusted nodes."""
+"""A trusted node's outer steps, and the copies of their states on the other trusted nodes.
+
+States have 8 bytes per value, with the outer momentum. They stay on the disk, and are read one
+VNode at a time. In training version 3 they are not uploaded either: each trusted node that trains
+the network repeats the aggregator's outer step from the mean of the updates, which has one byte.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from p2pnet.base import keys
 from p2pnet.base.driver import TaskSet
-from p2pnet.errors import MalformedError, RefusedError, UsageError
-from p2pnet.features.diloco import outer_step
+from p2pnet.base.tasks import for_each
+from p2pnet.errors import MalformedError, P2PNetError, RefusedError, UsageError
+from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.community.member.weights import RoundWeights
+from p2pnet.features.diloco.outer_step import trained
 from p2pnet.features.diloco.round_trainer import RoundTrainer
 from p2pnet.features.diloco.starting_point import StartingPoint
 from p2pnet.features.diloco.worker_updates import HeldUpdates, WorkerUpdates
-from p2pnet.hops.refusals import FAILED
+from p2pnet.hops.refusals import BUSY, FAILED, clip
 from p2pnet.storage.blob_service import BlobService
-from p2pnet.v1 import pnode_pb2
+from p2pnet.v1.common_pb2 import BlobRef
+from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, RoundStart
+from p2pnet.vnode.state import StateFile
 
 logger = logging.getLogger(__name__)
+
+COPIED_AT_ONCE = 8  # states, each of which waits for its copies
 
 
 class Aggregator:
     """One network's outer steps. Runs on the gRPC thread. Methods raise P2PNetError.
 
-    In training version 2 the next round waits only for the weights. The states, which have the
-    outer momentum too, are stored meanwhile, and copied once the round is verified.
-
-    Attributes:
-        latest: the result of the last outer step with its states, which the next one needs.
+    Their argument `job` is any starting point of the current job.
     """
 
     def __init__(
         self, trainer: RoundTrainer, weights: RoundWeights, blobs: BlobService, tasks: TaskSet
     ) -> None:
-        self._trainer, self._weights, self._tasks = trainer, weights, tasks
+        self._trainer, self._weights, self._blobs = trainer, weights, blobs
         self._updates = WorkerUpdates(blobs, tasks)
-        # By digest: the starting points that were made here, and the tasks that store their states.
-        self._made: dict[bytes, tuple[StartingPoint, asyncio.Task[None]]] = {}
-        self.latest: StartingPoint | None = None
+        self._made: dict[bytes, StartingPoint] = {}  # by digest, the last one last
+        self._unfinished: dict[str, BlobRef] = {}  # the states of the outer step in progress
 
-    def keep_only(self, bases: Container[bytes]) -> None:
-        """Forgets the results of other outer steps."""
-        for base in [base for base in self._made if base not in bases]:
-            self._made.pop(base)[1].cancel()
-        if self.latest is not None and self.latest.digest not in bases:
-            self.latest = None
+    def follow(self, listed: Sequence[RoundStart]) -> None:
+        """Forgets the results that are committed or discarded, except for the last one."""
+        needed = {start.base for start in listed if not start.is_settled or start == listed[-1]}
+        for digest in list(self._made)[:-1]:
+            if digest not in needed:
+                del self._made[digest]
 
     def digests(self) -> Iterator[bytes]:
         """The states that were made here, and may still be needed."""
-        for base, _ in self._made.values():
-            yield from (base.refs[vnode].digest for vnode in outer_step.trained(base.net.graph))
+        for refs in (self._unfinished, *map(_trained_refs, self._made.values())):
+            yield from (ref.digest for ref in refs.values())
 
-    async def result(self, job: StartingPoint, base: bytes) -> StartingPoint | None:
-        """The result of an outer step once its states are stored, if it was made here."""
-        if base not in self._made:
-            return None
-        made, storing = self._made[base]
-        await asyncio.wait([storing])
-        if not all(made.refs[vnode].size_bytes for vnode in outer_step.trained(job.net.graph)):
-            raise RefusedError("this peer cannot store the result of a round", code=FAILED)
-        return replace(made, net=job.net)
+    async def find(self, job: StartingPoint, digest: bytes) -> StartingPoint | None:
+        """The starting point with this digest, if it was made here or is a recent commit."""
+        if digest in self._made:
+            return replace(self._made[digest], net=job.net)
+        history = await self._trainer.log.history()
+        for commit in history.commits.commits:
+            if rounds.base_in(history, commit) == digest:
+                return await self._trainer.load(history, commit)
+        return None
 
-    async def outer_step(
-        self, base: StartingPoint, request: pnode_pb2.RoundRequest
-    ) -> pnode_pb2.RoundReply:
-        """Applies the outer step to the updates that count, which are held here."""
-        held, net = HeldUpdates(), base.net
+    async def outer_step(self, base: StartingPoint, request: RoundRequest) -> RoundReply:
+        """Applies the outer step to the updates that count, which are held here.
+
+        The weights that `base` has in memory only tell their shapes.
+        """
+        held = HeldUpdates()
         counted = [keys.peer_id_of(unit.public_key) for unit in request.units]
         step = request.new_step or base.start.step + request.steps
         try:
             if missing := await self._updates.fetch(held, base, request.units):
-                return pnode_pb2.RoundReply(missing=sorted(missing))
-            states, outer = await self._updates.combine(held, base, counted, step)
+                return RoundReply(missing=sorted(missing))
+            async with self._updates.outer_step(held, base, counted, step) as outer:
+                made = await self._make(base, step, outer.apply)
         except (MalformedError, UsageError) as error:
             logger.warning("the updates of a round cannot be applied: %s", error)
-            return pnode_pb2.RoundReply(missing=counted, invalid=counted)
+            return RoundReply(missing=counted, invalid=counted)
         finally:
             held.cancel()
-        reply = pnode_pb2.RoundReply(invalid=sorted(outer.invalid))
-        if not net.graph.rules.publishes_weights:
-            refs = await self._updates.store(held, net, states, self._copy_to(request.copy_to))
-            reply.MergeFrom(pnode_pb2.RoundReply(states=refs))
-            return reply
-        made = await asyncio.to_thread(base.next_base, step, states)
-        reply.start.CopyFrom(await self._weights.publish(made, base.digest, outer.delta))
-        self.latest, stored = made, dict(made.refs)
+        invalid = sorted(outer.invalid)
+        if not base.net.graph.rules.publishes_weights:
+            return RoundReply(states=await self._upload(made, request), invalid=invalid)
+        start = await self._weights.publish(made, base.digest, outer)
+        return RoundReply(start=start, invalid=invalid)
 
-        async def store() -> None:
-            stored.update(await self._updates.store(held, net, states, ()))
+    async def copy(self, job: StartingPoint, request: RoundRequest) -> RoundReply:
+        """Has the states of a round stored here, and on the trusted nodes that a request names."""
+        if request.commit not in self._made:
+            await self._catch_up(job, request.commit)
+        made = replace(self._made[request.commit], net=job.net)
+        return RoundReply(states=await self._upload(made, request))
 
-        without_states = replace(made.at(step, made.digest, {}), refs=stored)
-        self._made[made.digest] = without_states, self._tasks.spawn(store())
-        return reply
+    async def _make(
+        self, base: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
+    ) -> StartingPoint:
+        """Reads the state of each VNode, changes it by `apply`, and stores the result."""
+        net, blobs = base.net, self._blobs
+        refs = self._unfinished = {}
+        for vnode, ref in _trained_refs(base).items():
+            state = await blobs.fetch(ref, net.network_id, net.state_url, net.guard)
+            state = await asyncio.to_thread(apply, vnode, state)
+            refs[vnode] = await blobs.store(state, net.network_id, (), net.state_url, net.guard)
+        made = base.with_refs(step, refs)
+        self._made.pop(made.digest, None)
+        self._made[made.digest] = made
+        return made
 
-    async def copy(
-        self, job: StartingPoint, digest: bytes, peers: Sequence[str]
-    ) -> pnode_pb2.RoundReply:
-        """Copies the states of a verified round to other trusted nodes."""
-        if (made := await self.result(job, digest)) is None:
+    async def _catch_up(self, job: StartingPoint, digest: bytes) -> None:
+        """Repeats the outer steps from states on this disk, or else from the last commit."""
+        starts, missed = self._weights.starts, list[RoundStart]()
+        route: tuple[StartingPoint, list[RoundStart]] | None = None
+        while digest in starts and starts[digest].HasField("mean"):
+            missed = [starts[digest], *missed]
+            digest = starts[digest].previous
+            if (base := await self.find(job, digest)) is None:
+                continue
+            if digest in self._made or await self._is_on_disk(base):
+                route = base, missed
+                break
+            route = route or (base, missed)
+        if route is None:
             raise RefusedError("this peer has lost the result of a round", code=FAILED)
-        refs = {vnode: made.refs[vnode] for vnode in outer_step.trained(job.net.graph)}
-        if copy_to := self._copy_to(peers):
-            states = (await self._trainer.with_states(made)).start.states
-            refs = await self._updates.store(HeldUpdates(), job.net, states, copy_to)
-        return pnode_pb2.RoundReply(states=refs)
+        base, missed = route
+        for start in missed:
+            base = await self._repeat(base, start)
 
-    def _copy_to(self, peers: Sequence[str]) -> list[str]:
-        return [peer for peer in peers if peer in self._trainer.trusted]
+    async def _is_on_disk(self, base: StartingPoint) -> bool:
+        for ref in _trained_refs(base).values():
+            if not await self._blobs.adopt(ref, base.net.network_id):
+                return False
+        return True
+
+    async def _repeat(self, base: StartingPoint, result: RoundStart) -> StartingPoint:
+        """Repeats the outer step that has led from `base` to `result` on the aggregator."""
+        net, optimizer = base.net, base.outer_optimizer(result.step)
+        await self._blobs.hold(result.mean, net.network_id, net.guard)
+        with await self._blobs.open(result.mean, net.network_id, net.guard) as file:
+            mean = await asyncio.to_thread(StateFile, file)
+
+            def apply(vnode: str, state: bytes) -> bytes:
+                return optimizer.apply(vnode, state, mean.tensor)[0]
+
+            made = await self._make(base, result.step, apply)
+        if made.digest != result.base:
+            why = "its outer step differs from the aggregator's: test both machines' memory"
+            raise RefusedError(why, code=FAILED)
+        return made
+
+    async def _upload(self, made: StartingPoint, request: RoundRequest) -> dict[str, BlobRef]:
+        """Copies states to `request.copy_to`, and returns them with their holders.
+
+        Raises:
+            RefusedError: no other node has them (code BUSY), which a retry may change.
+        """
+        net, blobs, refs = made.net, self._blobs, _trained_refs(made)
+        copy_to = [peer for peer in request.copy_to if peer in self._trainer.trusted]
+
+        async def upload(vnode: str) -> None:
+            state = await blobs.fetch(refs[vnode], net.network_id, net.state_url, net.guard)
+            refs[vnode] = await blobs.store(
+                state, net.network_id, copy_to, net.state_url, net.guard
+            )
+
+        try:
+            await for_each(list(refs) if copy_to else (), upload, COPIED_AT_ONCE)
+        except P2PNetError as error:
+            if not request.held_by:
+                raise RefusedError(clip(str(error)), code=BUSY) from None
+            logger.info("some trusted nodes get no copy of a round: %s", error)
+        others = () if net.state_url else request.held_by
+        return {
+            vnode: BlobRef(
+                digest=ref.digest, size_bytes=ref.size_bytes, holders=[*ref.holders, *others]
+            )
+            for vnode, ref in refs.items()
+        }
+
+
+def _trained_refs(base: StartingPoint) -> dict[str, BlobRef]:
+    return {vnode: base.refs[vnode] for vnode in trained(base.net.graph)}

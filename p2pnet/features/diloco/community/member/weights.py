@@ -1,4 +1,4 @@
-"""The weights that rounds start from in training version 2: publishes, fetches and loads them.
+"""The weights that rounds start from since training version 2: publishes, fetches and loads them.
 
 The aggregator publishes a `RoundStart` after every outer step. A peer that has the weights before
 that step fetches only its delta, and then serves the new weights to those that are further behind.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from itertools import pairwise
 
 from p2pnet.base.keys import sha256
@@ -56,21 +56,48 @@ class RoundWeights:
     def digests(self) -> Iterator[bytes]:
         """The digests of the blobs that `starts` refers to."""
         for start in self.starts.values():
-            yield from (ref.digest for ref in (*start.weights, start.delta) if ref.digest)
+            refs = (*start.weights, start.delta, start.mean)
+            yield from (ref.digest for ref in refs if ref.digest)
 
     async def publish(
-        self, base: StartingPoint, previous: bytes = b"", delta: bytes = b""
+        self, base: StartingPoint, previous: bytes = b"", outer: outer_step.OuterStep | None = None
     ) -> pnode_pb2.RoundStart:
-        """Stores the weights of a starting point, and the delta that leads to them."""
+        """Stores the weights of a starting point, and what leads to them from `previous`.
+
+        It empties the delta and the mean of `outer`, to free their memory.
+        """
         start = pnode_pb2.RoundStart(step=base.start.step, base=base.digest, previous=previous)
         self._published, self.starts[start.base] = [start], start  # so that its blobs stay
-        if delta:
-            start.delta.CopyFrom(await self._store(base.net, delta))
-        for group in _groups(base.start.states):
-            data = await asyncio.to_thread(encode_state, group, start.step)
-            start.weights.append(await self._store(base.net, data))
+
+        async def store(tensors: dict[str, Array]) -> common_pb2.BlobRef:
+            data = await asyncio.to_thread(encode_state, tensors, start.step)
+            tensors.clear()
+            return await self._store(base.net, data)
+
+        if outer is not None:
+            start.delta.CopyFrom(await store(outer.delta))
+            if outer.mean:
+                start.mean.CopyFrom(await store(outer.mean))
+        async for group in self._groups(base):
+            start.weights.append(await store(group))
         self._held.add(start.base)
         return start
+
+    async def _groups(self, base: StartingPoint) -> AsyncIterator[dict[str, Array]]:
+        """Reads the weights of some VNodes at a time from their states."""
+        net, group, size_bytes = base.net, dict[str, Array](), 0
+        for vnode in sorted(outer_step.trained(net.graph)):
+            state = await self._blobs.fetch(
+                base.refs[vnode], net.network_id, net.state_url, net.guard
+            )
+            own = await asyncio.to_thread(_weights_in, vnode, state)
+            own_bytes = sum(array.nbytes for array in own.values())
+            if group and size_bytes + own_bytes > GROUP_BYTES:
+                yield group
+                group, size_bytes = {}, 0
+            group |= own
+            size_bytes += own_bytes
+        yield group
 
     async def hold(self, net: HostedNetwork, base: bytes) -> pnode_pb2.RoundStart:
         """Brings the weights with this digest to this disk, by deltas if it can."""
@@ -137,17 +164,9 @@ class RoundWeights:
         return await self._blobs.store(data, net.network_id, (), "", net.guard)
 
 
-def _groups(states: Mapping[str, bytes]) -> Iterator[dict[str, Array]]:
-    """The weights of some VNodes at a time, named `VNODE/NAME`."""
-    group: dict[str, Array] = {}
-    size_bytes = 0
-    for vnode in sorted(states):
-        tensors = view_state(states[vnode])[0].items()
-        own = {f"{vnode}/{name}": each for name, each in tensors if not name.startswith(OPTIMIZER)}
-        own_bytes = sum(array.nbytes for array in own.values())
-        if group and size_bytes + own_bytes > GROUP_BYTES:
-            yield group
-            group, size_bytes = {}, 0
-        group |= own
-        size_bytes += own_bytes
-    yield group
+def _weights_in(vnode: str, state: bytes) -> dict[str, Array]:
+    """A state's weights, named `VNODE/NAME`. They are copies, which do not keep it in memory."""
+    tensors = view_state(state)[0].items()
+    return {
+        f"{vnode}/{name}": each.copy() for name, each in tensors if not name.startswith(OPTIMIZER)
+    }

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
@@ -95,7 +95,7 @@ class CommunityWorker:
         self._reading = asyncio.Lock()  # the log
         self._loaded: StartingPoint | None = None  # the starting point that was used last
         self._stored: dict[bytes, _Stored] = {}  # by the digest of the starting weights
-        self._copy_to: Sequence[str] = ()  # as of the last request
+        self._last_request = RoundRequest()
         self._spared: set[bytes] = set()  # pinned states, which a commit may rely on
         self._progress, self._after_step = Progress(), 0  # of this host's inner loop
         self._woken = asyncio.Event()
@@ -116,7 +116,6 @@ class CommunityWorker:
         for kind in Kind:
             self._want(kind, None)
         self._comparator.cancel()
-        self._aggregator.keep_only(())
 
     async def tidy(self) -> None:
         """Deletes the weights and updates, after `cancel`. A trusted node keeps its states."""
@@ -154,7 +153,7 @@ class CommunityWorker:
     def _advance(self, request: RoundRequest) -> None:
         """Starts the requested work, unless it is done or in progress."""
         self._wanted_job = request.job
-        self._copy_to = request.copy_to
+        self._last_request = request
         self._follow_starts(request)
 
         # The log is read again periodically, or for each commit if rounds start from those.
@@ -179,25 +178,25 @@ class CommunityWorker:
             self._progress = Progress()
             self._after_step = int(request.after_step)
 
-        # The rest is asked only of the aggregator.
+        # The rest is asked only of trusted nodes.
         outer = (request.new_step, list(request.units)) if request.over else None
         aggregated = digest if request.publish else outer
         self._want(Kind.AGGREGATE, aggregated, partial(self._aggregate, request))
-        self._want(Kind.COPY, request.commit or None, partial(self._copy, request.commit))
+        self._want(Kind.COPY, request.commit or None, self._copy)
         self._comparator.start(request.inspect)
 
     def _follow_starts(self, request: RoundRequest) -> None:
         """Lets go of the weights, states and updates that the orchestrator no longer needs."""
         self._weights.follow(request.starts)
         starts = self._weights.starts
-        self._aggregator.keep_only(starts)
+        self._aggregator.follow(request.starts)
         if request.starts or self._is_published:
             self._stored = {
                 digest: kept for digest, kept in self._stored.items() if digest in starts
             }
-        for digest, kept in self._stored.items():
-            if digest in starts and starts[digest].is_settled:
-                kept.updates.clear()
+        for start in request.starts:
+            if start.is_settled:
+                self._stored.pop(start.base, None)
 
     def _want(
         self, kind: Kind, key: object, run: Callable[[], Awaitable[RoundReply | None]] | None = None
@@ -286,6 +285,8 @@ class CommunityWorker:
             pinned = [*made, *self._weights.digests()]
             for stored in self._stored.values():
                 pinned += stored.states + stored.updates
+                if self._is_published:  # then only trusted nodes have states
+                    made.update(stored.states)
             spared, self._spared = self._spared, made
             await self._blobs.pin(self._network_id, pinned, spared)
 
@@ -314,18 +315,17 @@ class CommunityWorker:
             raise RefusedError("this peer knows no such job of the network yet", code=BUSY)
         return self._job
 
-    async def _load_commit(self, base: bytes) -> StartingPoint:
-        """A commit as a starting point, with its states."""
-        history = await self._trainer.log.history()
-        commits = (
-            each for each in history.commits.commits if rounds.base_in(history, each) == base
-        )
-        if (commit := next(commits, None)) is None:
+    async def _find(self, base: bytes) -> StartingPoint:
+        """A commit, or an outer step's result, as a starting point. Its states stay pinned."""
+        found = await self._aggregator.find(await self._current_job(), base)
+        if found is None:
             raise RefusedError("this peer knows no such round of the network yet", code=BUSY)
-        found = await self._trainer.load(history, commit)
         trained = outer_step.trained(found.net.graph)
-        self._stored_for(base).states.extend(found.refs[vnode].digest for vnode in trained)
-        return await self._trainer.with_states(found)
+        self._stored_for(base).states = [found.refs[vnode].digest for vnode in trained]
+        return found
+
+    async def _load_states(self, base: bytes) -> StartingPoint:
+        return await self._trainer.with_states(await self._find(base))
 
     async def _load(self, base: bytes) -> StartingPoint:
         """A starting point with at least its weights."""
@@ -333,7 +333,7 @@ class CommunityWorker:
         if loaded is None or loaded.digest != base:
             self._loaded = loaded = None  # frees its memory first
             loaded = await (
-                self._weights.load(job, base) if self._is_published else self._load_commit(base)
+                self._weights.load(job, base) if self._is_published else self._load_states(base)
             )
         self._loaded = replace(loaded, net=job.net)
         return self._loaded
@@ -384,19 +384,12 @@ class CommunityWorker:
     async def _aggregate(self, request: RoundRequest) -> RoundReply:
         await self._prepare()  # the log says who may fetch the new weights
         if request.publish:
-            return RoundReply(
-                start=await self._weights.publish(await self._load_commit(request.base))
-            )
-        job, wanted = await self._current_job(), Unit.FromString(request.units[0].payload).base
-        if not self._is_published:
-            base = await self._load(wanted)
-        elif (latest := self._aggregator.latest) is not None and latest.digest == wanted:
-            base = replace(latest, net=job.net)
-        elif (made := await self._aggregator.result(job, wanted)) is not None:
-            base = await self._trainer.with_states(made)
-        else:
-            base = await self._load_commit(wanted)
+            return RoundReply(start=await self._weights.publish(await self._find(request.base)))
+        digest = Unit.FromString(request.units[0].payload).base
+        base, like = await self._find(digest), await self._any_weights(digest)
+        base = base.at(base.start.step, digest, like.start.states)
         return await self._aggregator.outer_step(base, request)
 
-    async def _copy(self, digest: bytes) -> RoundReply:
-        return await self._aggregator.copy(await self._current_job(), digest, self._copy_to)
+    async def _copy(self) -> RoundReply:
+        """Each attempt uses the last request, since trusted nodes come and go."""
+        return await self._aggregator.copy(await self._current_job(), self._last_request)

@@ -31,6 +31,7 @@ from p2pnet.features.diloco.community.orchestrator.requests import Requests, has
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.community.orchestrator.scheduler import Scheduler
+from p2pnet.features.diloco.community.orchestrator.transfer_slack import TransferSlack
 from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.trust import TrustRecords
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
@@ -42,12 +43,9 @@ from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.training.commits import UPLOAD_BYTES_PER_S
 from p2pnet.records.observed_addresses import CHALLENGE_BYTES
 from p2pnet.v1 import orchestrator_pb2
 from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, RoundStart
-
-SLACK_S = 20.0  # allowed for a transfer, besides the time for its bytes
 
 # `_advance` scans all members. With more than `UNBATCHED_MAX` of them, replies that have no result
 # therefore share one call of it.
@@ -74,6 +72,7 @@ class CommunityTraining(RoundStrategy):
         self._notices = Notices(network.graph, roster, self._scheduler.why_idle)
         challenge = self._rng.randbytes(CHALLENGE_BYTES)
         self._polls = Polls(network, roster, challenge, self._notices.notice_for)
+        self._slack = TransferSlack(network)
         self._start_chain()
         self._seen_slot = 0  # the log's length at the last `_advance`
         self._could_commit = False  # the value of `_may_commit` at that time
@@ -333,10 +332,7 @@ class CommunityTraining(RoundStrategy):
 
     @property
     def _slack_s(self) -> float:
-        """The time that is allowed for one transfer of the trained states."""
-        graph, states = self._network.graph, self._network.states
-        sizes = (ref.size_bytes for vnode, ref in states.items() if not graph.is_frozen(vnode))
-        return SLACK_S + sum(sizes) / UPLOAD_BYTES_PER_S
+        return self._slack.seconds(self._chain.aggregator, self._scheduler.prefetching)
 
     def _download_wait_s(self) -> float:
         """How much longer the job's first round waits for volunteers, at most."""
@@ -421,6 +417,7 @@ class CommunityTraining(RoundStrategy):
     def _report(self, current: PendingRound, why: str = "") -> None:
         self._ended(current.trainers, current.after, why)
         self._scheduler.round_ended(has_rejection=current.has_rejection)
+        self._slack.round_ended(was_too_short=current.needed_more_slack)
         current.note_rejections()
 
     # Replies
@@ -491,6 +488,10 @@ class CommunityTraining(RoundStrategy):
             self._waits_for = clip(reply.waits_for)
             self._take_inspections(request, reply)
             self._take_aggregation(request, reply)
+        elif request.commit and reply.states:
+            for each in self._chain.rounds:
+                if each.result_digest == request.commit:
+                    each.outer_step_repeated(peer)
         if reply.HasField("unit") and self._trials.is_asked_by(peer, request):
             self._trials.reported(peer, reply.unit)
         for each in self._chain.rounds:

@@ -68,6 +68,7 @@ class PendingRound:
     Attributes:
         new_step: the job's step that it reaches; known once the outer step is requested.
         result: the weights after its outer step, once the aggregator has published them.
+        held_by: the other trusted nodes that have repeated that outer step.
         has_rejection: whether a ruling has rejected one of its updates.
         has_wrapped_up: whether its stragglers have been told to end their inner loops.
     """
@@ -91,6 +92,7 @@ class PendingRound:
         self.clock, self.trainers = self._start_clock(slack_s)
         self.new_step = 0
         self.result: RoundStart | None = None
+        self.held_by: set[str] = set()
         self.has_rejection = False
         self.has_wrapped_up = False
         self._phase = Phase.COLLECTING
@@ -100,6 +102,7 @@ class PendingRound:
         self._sketches: dict[str, Sketch] = {}  # by author
         self._verified: list[str] = []  # the authors whose updates a ruling has accepted
         self._failed: list[str] = []  # see `failed_on_provisional_weights`
+        self._interrupted_transfers = 0
         self._last_report_at = 0.0
         self._fetching_s = 0.0  # from the last report until all updates were held
         self._outer_step_began = 0.0
@@ -160,6 +163,12 @@ class PendingRound:
             return bool(self.trainers.unfetched)
         return self._verification.queue.is_awaiting_ruling(self._remaining_updates())
 
+    @property
+    def needed_more_slack(self) -> bool:
+        """Whether a deadline has interrupted the transfers of most of its volunteers."""
+        volunteers = sum(peer not in self._roster.trust.exempt for peer in self.plan)
+        return 2 * self._interrupted_transfers > volunteers
+
     def deadline(self) -> float:
         """When `collect` must be called next.
 
@@ -196,7 +205,7 @@ class PendingRound:
             clock,
             roster.trust.timekeepers,
             timekeeper_s=usual_samples / (roster.timekeeper_speed or math.inf),
-            slow_s=mode_of(graph).slow_pass_s(),
+            slow_s=mode_of(graph).slow_pass_s() + slack_s,
         )
 
     # COLLECTING
@@ -293,6 +302,8 @@ class PendingRound:
             if peer not in roster.by_peer:
                 trainers.leave_out(peer, "has left or failed")
         for peer in filter(self.was_asked, trainers.tick(now)):
+            if roster.lacks_weights(peer, self.start.base) or peer in self._updates:
+                self._interrupted_transfers += 1
             roster.missed(roster.trust.group_of(peer))
             if peer not in self._updates:
                 samples = self.plan[peer].samples_in(max(1, trainers.parts[peer].steps))
@@ -368,12 +379,17 @@ class PendingRound:
         self._enter(Phase.VERIFYING)
         self.trainers.counted = ()
         self.result = None
+        self.held_by.clear()
 
     def outer_step_published(self, result: RoundStart) -> float:
         """Takes the new weights. Returns how long trainers have had to wait for the aggregator."""
         self._enter(Phase.PROVISIONAL)
         self.result = result
         return self._fetching_s + self._network.now - self._outer_step_began
+
+    def outer_step_repeated(self, peer: str) -> None:
+        """Notes that another trusted node has stored the states of `result`."""
+        self.held_by.add(peer)
 
     # The end
 

@@ -6,12 +6,13 @@ import random
 from dataclasses import dataclass
 
 from p2pnet.features.diloco.assignments import assignment_in
-from p2pnet.features.diloco.community.orchestrator.pending_round import Phase
+from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.community.orchestrator.scheduler import Scheduler
 from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
+from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.commits import trusted_holders
 from p2pnet.v1.pnode_pb2 import Inspection, RoundRequest
@@ -60,6 +61,8 @@ class Requests:
             self._ask_trainer(peer, request, is_replaying=is_replaying)
         if peer == chain.aggregator:
             self._ask_aggregator(request, may_commit=may_commit)
+        elif (uncommitted := chain.first_provisional) and peer in self._repeating(uncommitted):
+            request.commit = uncommitted.result_digest
         return request
 
     @property
@@ -90,10 +93,31 @@ class Requests:
                 request.MergeFrom(each.planner.request(None, None))
                 request.over = True
                 request.units.extend(each.units)
-            elif may_commit and chain.awaits_copies(each):
+            elif may_commit and chain.awaits_copies(each) and not self._repeating(each):
                 request.commit = each.result_digest
-        if request.commit or (request.over and not self._publishes_weights):
-            request.copy_to.extend(trusted_holders(self._network, chain.aggregator))
+                request.held_by.extend(peer for peer in self._holders if peer in each.held_by)
+        if request.held_by:
+            # A node that is only interrupted will catch up by itself, with far less traffic.
+            lacking = (peer for peer in self._holders if peer not in request.held_by)
+            request.copy_to.extend(filter(self._only_stores, lacking))
+        elif request.commit or (request.over and not self._publishes_weights):
+            request.copy_to.extend(self._holders)
+
+    @property
+    def _holders(self) -> list[str]:
+        """The trusted nodes that should have a commit's states, besides the aggregator."""
+        return trusted_holders(self._network, self._chain.aggregator)
+
+    def _repeating(self, current: PendingRound) -> list[str]:
+        """The holders that can repeat a round's outer step, and have not done so yet."""
+        if current.result is None or not current.result.HasField("mean"):
+            return []
+        return [peer for peer in self._roster.ready(self._holders) if peer not in current.held_by]
+
+    def _only_stores(self, peer: str) -> bool:
+        """Whether a trusted node cannot train the network, as a light install cannot."""
+        worker = self._roster.by_peer.get(peer)
+        return worker is None or worker.code == NO_MEMORY
 
     def _inspections(self) -> list[Inspection]:
         """The updates that the aggregator should fetch, and those that it should compare."""
@@ -111,7 +135,7 @@ class Requests:
     def add_starts(self, peer: str, request: RoundRequest) -> None:
         """Lists the starting weights, and for a peer that is far behind, others that have them."""
         request.starts.extend(self._chain.starts())
-        if peer == self._chain.aggregator:  # others have too few updates for this to matter
+        if peer in self._roster.trust.aggregators:  # others store too little for this to matter
             in_use = self.weights_in_use()
             for start in request.starts:
                 start.is_settled = start.base not in in_use

@@ -139,6 +139,10 @@ class Roster(Participants):
         peers = self.by_peer if among is None else among
         return {peer: self.by_peer[peer].fingerprint for peer in peers if self.is_ready(peer)}
 
+    def lacks_weights(self, peer: str, digest: bytes) -> bool:
+        """Whether a peer says that it is still fetching these starting weights."""
+        return self._network.graph.rules.publishes_weights and self.weights_held.get(peer) != digest
+
     def sits_out(self, peer: str) -> bool:
         """Whether a peer neither trains nor verifies in this round, whatever its status."""
         if peer in self.trust.exempt:

@@ -11,13 +11,10 @@ from itertools import pairwise
 
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
 from p2pnet.features.diloco.planners import RoundPlanner
+from p2pnet.graph.round_needs import DELTAS_MAX, UNCOMMITTED_MAX
 from p2pnet.graph.training_rules import TrainingRules
 from p2pnet.log.jobs import Job
 from p2pnet.v1.pnode_pb2 import RoundStart
-
-# Enough to replace a verifier that leaves near the end of its replay, without holding up training.
-UNCOMMITTED_MAX = 4
-DELTAS_MAX = 3  # a peer that is further behind fetches the weights, which are no larger
 
 
 class RoundChain:
@@ -93,6 +90,11 @@ class RoundChain:
     def committing(self) -> PendingRound | None:
         """The round whose commit is being appended to the log, if any."""
         return next((each for each in self.rounds if each.phase is Phase.COMMITTING), None)
+
+    @property
+    def first_provisional(self) -> PendingRound | None:
+        """The earliest round that has a result, but no commit."""
+        return next((each for each in self.rounds if each.phase is Phase.PROVISIONAL), None)
 
     def later_than(self, current: PendingRound) -> list[PendingRound]:
         """The rounds that build on a round's result."""

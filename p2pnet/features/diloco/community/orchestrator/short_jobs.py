@@ -12,12 +12,13 @@ from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.trainer_slots import average_trainers
 from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.round_sizes import (
-    DELTA_COPIES,
     UP_BYTES_PER_S,
     Conditions,
     Workload,
     choose,
 )
+from p2pnet.features.diloco.round_times import slowest
+from p2pnet.graph.round_needs import DELTA_COPIES
 from p2pnet.orchestrator.controller_state import ControllerState
 
 SHORT_JOB_STEPS = 200  # about four times what a machine trains while a home link uploads the model
@@ -42,7 +43,9 @@ def wait_s(
     if job.begin.steps > SHORT_JOB_STEPS or network.committed_step > job.begin.after_step:
         return 0.0
     frozen = sum(ref.size_bytes for vnode, ref in network.states.items() if graph.is_frozen(vnode))
-    left_s = since + min(GATHER_MAX_S, DELTA_COPIES * frozen / UP_BYTES_PER_S) - network.now
+    me = network.hosts.members.get(network.key.peer_id)
+    up_bytes_per_s = slowest((round(UP_BYTES_PER_S), 0 if me is None else me.up_bytes_per_s))
+    left_s = since + min(GATHER_MAX_S, DELTA_COPIES * frozen / up_bytes_per_s) - network.now
     if left_s <= 0:
         return 0.0
     coming = {peer for peer in roster.by_peer if peer not in trust.exempt and is_coming(peer)}

@@ -23,17 +23,21 @@ from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 TRIAL_STEPS = 2  # of one sample each
+# No round waits for a trial, so its download may take this many times what a round allows.
+FETCH_PATIENCE = 8
+TRIAL_STARTS_MAX = 2
 PER_REFEREE = 16  # in one round, so that a flood of newcomers cannot keep the referees busy
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """A newcomer's inner loop, which must be reported within `patience_s`, by `due`."""
+    """A newcomer's inner loop, which is `due` `patience_s` after it has fetched its weights."""
 
     start: pnode_pb2.RoundStart
     assignment: Assignment
     patience_s: float
     due: float
+    is_fetching: bool = True
 
 
 class Trials:
@@ -90,6 +94,8 @@ class Trials:
             if now >= trial.due or peer not in roster.by_peer:
                 del self.running[peer]
                 roster.missed(roster.trust.group_of(peer))
+            elif trial.is_fetching and not roster.lacks_weights(peer, trial.start.base):
+                self.running[peer] = replace(trial, is_fetching=False, due=now + trial.patience_s)
         if roster.round != self._round:
             self._round, self._begun = roster.round, len(self.running)
         while start and self._waiting and self._begun < self._begun_max:
@@ -97,8 +103,15 @@ class Trials:
             del self._waiting[peer]
             if self._is_due(peer):
                 assignment = planner.trial(min(TRIAL_STEPS, self._network.graph.rounds), self._rng)
-                self.running[peer] = Trial(start, assignment, patience_s, now + patience_s)
+                due = now + FETCH_PATIENCE * patience_s
+                self.running[peer] = Trial(self._start_for_new(start), assignment, patience_s, due)
                 self._begun += 1
+
+    def _start_for_new(self, newest: pnode_pb2.RoundStart) -> pnode_pb2.RoundStart:
+        """Slow newcomers share their starting weights, each of which the aggregator must keep."""
+        if len(set(self.starting_weights())) < TRIAL_STARTS_MAX:
+            return newest
+        return max((trial.start for trial in self.running.values()), key=lambda start: start.step)
 
     def ask(self, peer: str, request: pnode_pb2.RoundRequest) -> None:
         """Adds a peer's trial to a request."""

@@ -1,0 +1,99 @@
+"""The memory, disk and traffic that a community's machines need for a job in rounds. Sans-I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.memory import host_bytes
+
+# Bytes per trained value.
+WEIGHT_BYTES = 4
+STATE_BYTES = 8  # with the outer momentum
+DELTA_BYTES = 1  # also of the mean of a round's updates, and of an update on the disk
+UPDATE_BYTES = 0.5  # on a link, where it is compressed
+
+DELTA_COPIES = 2  # that the aggregator uploads; other members serve the rest
+DELTAS_MAX = 3  # a peer that is further behind fetches the weights, which are no larger
+# Enough to replace a verifier that leaves near the end of its replay, without holding up training.
+UNCOMMITTED_MAX = 4
+
+
+_STARTS_KEPT = DELTAS_MAX + 2  # the recent starting weights, and those that are being made
+_MERGED_INT4 = 1.5  # a release has int8 where an adapter is merged into int4
+
+
+@dataclass(frozen=True, slots=True)
+class Needs:
+    """What one machine needs at most.
+
+    Attributes:
+        memory_bytes: what `--memory` must allow. That includes an outer step.
+        download_bytes: before its first round.
+        round_bytes: its downloads and uploads in each round.
+    """
+
+    memory_bytes: int
+    disk_bytes: int
+    download_bytes: int
+    round_bytes: int
+
+
+def trained_values(graph: CompiledGraph) -> int:
+    """The number of values that training changes."""
+    return sum(map(graph.gradient_values, graph.vnodes()))
+
+
+def frozen_bytes(graph: CompiledGraph) -> int:
+    """The size of the states that training does not change, such as an adapter's base model."""
+    return sum(graph.node(vnode).state_bytes for vnode in graph.vnodes() if graph.is_frozen(vnode))
+
+
+def copy_bytes(graph: CompiledGraph, training: int, storing: int) -> int:
+    """What the aggregator uploads per value and round to the other trusted nodes.
+
+    Args:
+        training, storing: how many of those train the network, and how many cannot.
+    """
+    if not graph.rules.quantizes_mean:
+        training, storing = 0, training + storing
+    return DELTA_BYTES * min(DELTA_COPIES, training) + STATE_BYTES * min(1, storing)
+
+
+def volunteer_needs(graph: CompiledGraph) -> Needs:
+    """The needs of a member that trains and verifies."""
+    values, frozen = trained_values(graph), frozen_bytes(graph)
+    start_bytes = WEIGHT_BYTES if graph.rules.publishes_weights else STATE_BYTES
+    return Needs(
+        memory_bytes=host_bytes(graph),
+        disk_bytes=frozen + _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES) * values,
+        download_bytes=frozen + start_bytes * values,
+        round_bytes=graph.rules.round_bytes * values if graph.rounds else 0,
+    )
+
+
+def trusted_needs(graph: CompiledGraph, trainers: int, copies: int = 0, kept: int = 1) -> Needs:
+    """The needs of a trusted node, including the disk for one release.
+
+    Args:
+        trainers: of a round that it aggregates; 0 if it only stores commits.
+        copies: the result of `copy_bytes`.
+        kept: the commits that the job keeps besides the last ones, such as its best.
+    """
+    values, frozen = trained_values(graph), frozen_bytes(graph)
+    lasting = frozen + (graph.keep + kept) * STATE_BYTES * values
+    release = (
+        round(frozen * (_MERGED_INT4 if graph.weights == "int4" else 1)) + WEIGHT_BYTES * values
+    )
+    if trainers:
+        pinned = UNCOMMITTED_MAX * (STATE_BYTES + trainers * DELTA_BYTES)
+        pinned += _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES)
+        moved = DELTA_COPIES * DELTA_BYTES + copies + (trainers - 1) * UPDATE_BYTES
+    else:
+        moved = pinned = STATE_BYTES
+    return Needs(
+        memory_bytes=host_bytes(graph) if trainers else 0,
+        disk_bytes=lasting + max(pinned * values, release),
+        download_bytes=frozen + WEIGHT_BYTES * values,
+        round_bytes=round(moved * values),
+    )
