@@ -43,16 +43,16 @@ def test_other_work_delays_training_by_its_share_of_the_cores(
 
 @pytest.mark.more
 def test_simulated_volunteers_shorten_a_job() -> None:
-    from benchmarks.community.costs import Costs
+    from benchmarks.community.costs import Costs, graph_of
     from benchmarks.community.simulated import simulate
-    from benchmarks.community.swarm import Setup
+    from benchmarks.community.swarm import Computer, Setup
     from benchmarks.community.workload import llama
 
     costs = Costs(0.0, 0.1, defaultdict(float), 0.0)
-    setup = Setup(5, llama(16, 16, 1, 1), 3000, 2, costs, 1, has_standing=True)
-    span = simulate(setup, rounds=4)
+    setup = Setup(graph_of(llama(16, 16, 1, 1)), [Computer()] * 5, 2, costs, 1, has_standing=True)
+    span = simulate(setup, 3000, rounds=4)
     speedup = span.steps * setup.batch * costs.sample_s / span.seconds
-    assert 2 < speedup <= (setup.machines + 1) / 2
+    assert 2 < speedup <= (len(setup.computers) + 1) / 2
 
 
 @pytest.mark.parametrize(
@@ -60,14 +60,15 @@ def test_simulated_volunteers_shorten_a_job() -> None:
     [pytest.param(12, marks=pytest.mark.more), pytest.param(60, marks=pytest.mark.release)],
 )
 def test_twenty_cpus_do_not_slow_three_gpus_down(rounds: int) -> None:
-    from benchmarks.community.costs import Costs
+    from benchmarks.community.costs import Costs, graph_of
     from benchmarks.community.simulated import simulate
-    from benchmarks.community.swarm import Setup
+    from benchmarks.community.swarm import Computer, Setup
     from benchmarks.community.workload import llama
 
     def speed(machines: int) -> float:
-        given = llama(16, 16, 1, 1), 8000, 4, Costs(0.0, 3.0, defaultdict(float), 0.0), 1
-        span = simulate(Setup(machines, *given, has_standing=True, speedups=[30] * 3), rounds, 6)
+        computers = [Computer(speedup=30)] * 3 + [Computer()] * (machines - 3)
+        graph, costs = graph_of(llama(16, 16, 1, 1)), Costs(0.0, 3.0, defaultdict(float), 0.0)
+        span = simulate(Setup(graph, computers, 4, costs, 1, has_standing=True), 8000, rounds, 6)
         return span.steps / span.seconds
 
     # Verifiers are drawn at random, so each run may be a round ahead or behind.

@@ -1,20 +1,16 @@
-"""The CPU time of a community's work: measured here, and charged in the simulator.
-
-Simulated inner loops skip their arithmetic, and add noise to the weights. All other work is really
-done, on a tiny model, and takes the virtual time that it would take on the large one.
-"""
+"""The CPU time of a community's work: measured here, and charged in the simulator."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import io
 import statistics
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
@@ -25,22 +21,22 @@ import torch
 import zstandard
 
 from benchmarks.community.workload import LENGTH, VOCABULARY, write_model
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco.outer_step import OuterStep
+from p2pnet.features.diloco.outer_step import OuterOptimizer, OuterStep
 from p2pnet.features.language.checkpoints.random_weights import RandomWeights
 from p2pnet.features.language.import_export import network_of
 from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer
 from p2pnet.features.sim.community.members import FINGERPRINT
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.packed import POSITIONS
+from p2pnet.graph.round_needs import trained_values
 from p2pnet.testing.environment.bandwidth import SharedLink
 from p2pnet.testing.environment.event_loop import ProcessLoop, running
 from p2pnet.testing.environment.world import World
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import PARAM, encode_state, view_state
 from p2pnet.vnode.training import local_trainer
-from p2pnet.vnode.training.step_events import Metrics
 
 T = TypeVar("T")
 
@@ -52,10 +48,9 @@ _PER_PARAMETER = {
     "is_near": outer_step,
     "apply_delta": outer_step,
     "inspect": OuterStep,
-    "add": OuterStep,
-    "finish": OuterStep,
 }
 _NS = 1e9
+_HEADER_BYTES = 64  # a state without tensors has no more
 
 
 @dataclass(frozen=True)
@@ -81,14 +76,16 @@ def graph_of(config: Mapping[str, Any]) -> CompiledGraph:
     model = RandomWeights(pretraining_files(config, files), 0)
     optimizer = pretraining_optimizer(model.config, None)
     graph, _ = network_of(
-        model, "model", 0, "", ["*"], optimizer, rounds={"steps": "auto"}, training_version=2
+        model,
+        "model",
+        0,
+        "",
+        ["*"],
+        optimizer,
+        rounds={"steps": "auto"},
+        training_version=TRAINING_VERSION,
     )
     return graph
-
-
-def parameters_of(graph: CompiledGraph) -> int:
-    """The number of its float32 parameters."""
-    return sum(node.param_bytes for node in graph.nodes) // 4
 
 
 def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:
@@ -117,18 +114,19 @@ def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:
         update = timed(encode.__name__, encode, inner, before, after, 0)
         timed("check_update", outer_step.check_update, graph, before, update)
         timed("is_near", outer_step.is_near, graph, before, update, update)
-        outer = OuterStep(graph, before, 0)
-        timed("inspect", outer.inspect, "", 1, update)
-        timed("add", outer.add, "", update)
-        timed("finish", outer.finish, 1)
-        timed("apply_delta", outer_step.apply_delta, weights, outer.delta)
+        optimizer = OuterOptimizer(graph, 0, 1)
+        outer = OuterStep(optimizer, before)
+        timed("inspect", outer.inspect, "", 1, io.BytesIO(update))
+        vnodes = outer_step.trained(graph)
+        timed("outer step", list, map(outer.apply, vnodes, map(before.__getitem__, vnodes)))
+        timed("apply_delta", outer_step.apply_delta, weights, encode_state(outer.delta, 1))
         timed("hash", hashlib.sha256, update)
         timed("compress", zstandard.compress, update, 1)
     took = {name: statistics.median(each) for name, each in times.items()}
     sample_s = (took.pop("batch") - took["sample"]) / (batch - 1)
     step_s = max(0.0, took.pop("sample") - sample_s)
     byte_s = (took.pop("hash") + took.pop("compress")) / 2 / len(update)
-    return Costs(step_s, sample_s, {k: s / parameters_of(graph) for k, s in took.items()}, byte_s)
+    return Costs(step_s, sample_s, {k: s / trained_values(graph) for k, s in took.items()}, byte_s)
 
 
 class Cpu:
@@ -162,7 +160,7 @@ class Meter:
     """Charges work to the CPU of the simulated machine that does it.
 
     Args:
-        parameters: of the large model. Each byte of a blob stands for `scale` of that model's.
+        parameters: the trained ones. Each byte of a blob stands for `scale` real ones.
 
     Attributes:
         cpus: by peer; other machines are infinitely fast.
@@ -180,12 +178,17 @@ class Meter:
         def in_thread(loop: ProcessLoop, executor: object, call: Any) -> Any:
             return self.run(loop, call)
 
+        def outer_step_of_vnode(*args: Any) -> Any:
+            state, delta = apply(*args)
+            if values := self._scale * sum(each.size for each in delta.values()):
+                self.owe(UPDATES, self.costs.per_parameter["outer step"] * values)
+            return state, delta
+
+        apply = OuterOptimizer.apply
         with ExitStack() as stack:
             for name, owner in _PER_PARAMETER.items():
                 stack.enter_context(patch.object(owner, name, self._metered(owner, name)))
-            stack.enter_context(
-                patch.object(local_trainer, "LocalTrainer", partial(_SkippedTrainer, self))
-            )
+            stack.enter_context(patch.object(OuterOptimizer, "apply", outer_step_of_vnode))
             stack.enter_context(patch.object(ProcessLoop, "run_in_executor", in_thread))
             yield
 
@@ -206,15 +209,19 @@ class Meter:
         except Exception as error:
             future.set_exception(error)
             return future
-        if not self._owed and (size_bytes := _bytes_processed(call, result)):
+        if not self._owed and (size_bytes := _bytes_processed(call, result)) > _HEADER_BYTES:
             self.owe(BYTES, size_bytes * self._scale * self.costs.byte_s)
         cpu, owed = self.cpus.get(loop.machine.peer_id), self._owed
+
+        def deliver() -> None:
+            if not future.done():
+                future.set_result(result)
 
         def go_on() -> None:
             if cpu is not None and owed:
                 cpu.work(*owed.pop(), go_on)
-            elif not future.done():
-                loop.enter(future.set_result, result)
+            else:
+                loop.machine.dispatch(loop.machine.boots, loop.enter, deliver)
 
         go_on()
         return future
@@ -224,6 +231,8 @@ class Meter:
 
         def metered(*args: Any, **more: Any) -> Any:
             self.owe_per_parameter(name)
+            if name == "inspect":  # adding that update to the mean takes no longer
+                self.owe_per_parameter(name)
             return function(*args, **more)
 
         return metered
@@ -245,35 +254,8 @@ class MeteredCompute(ComputePool):
         super().__init__()
         self.fingerprint, self._meter = FINGERPRINT, meter
 
+    async def warm(self) -> None:
+        """Does nothing, since torch is not used."""
+
     async def run(self, fn: Callable[..., T], *args: Any) -> T:
         return await self._meter.run(running(), lambda: fn(*args))
-
-
-class _SkippedTrainer:
-    """Stands for `LocalTrainer`. Like the real one's, its result follows from seed and steps."""
-
-    runner = None
-
-    def __init__(
-        self, meter: Meter, graph: CompiledGraph, states: Mapping[str, bytes], step: int, *_: Any
-    ) -> None:
-        self._meter, self._seed, self._states, self._step = meter, graph.seed, states, step
-        meter.owe_per_parameter("load")
-
-    def passes(self, micro_batches: Sequence[Mapping[str, Any]], *_: object) -> Iterator[int]:
-        costs, positions = self._meter.costs, [each[POSITIONS] for each in micro_batches]
-        samples = sum(each.size - np.count_nonzero(each) for each in positions)
-        self._meter.owe(TRAINING, costs.step_s + samples * costs.sample_s)
-        self._step, self.metrics = self._step + 1, Metrics(1.0, 0, int(samples))
-        yield from ()
-
-    def states(self, vnodes: Sequence[str]) -> dict[str, bytes]:
-        self._meter.owe_per_parameter("save")
-        rng, after = np.random.default_rng((self._seed, self._step)), {}
-        for vnode in vnodes:
-            tensors = {
-                name: array + rng.standard_normal(array.shape, np.float32) / 1024
-                for name, array in view_state(self._states[vnode])[0].items()
-            }
-            after[vnode] = encode_state(tensors, self._step)
-        return after

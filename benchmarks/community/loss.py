@@ -34,6 +34,7 @@ import numpy as np
 from benchmarks.community.workload import BATCH, LENGTH, SMALL, llama, write_corpus, write_model
 from benchmarks.processes import Skipped
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
@@ -115,7 +116,7 @@ def _network(experiment: Experiment, folder: Path) -> tuple[CompiledGraph, dict[
         settings["rounds"] = {"steps": "auto", **experiment.rounds}
     optimizer = pretraining_optimizer(model.config, experiment.optimizer)
     graph, plan = network_of(model, "model", train=["*"], optimizer=optimizer, **settings)
-    graph = replace(graph, training_version=2)
+    graph = replace(graph, training_version=TRAINING_VERSION)
     return graph, LocalTrainer(graph, States(graph, model, plan), 0).states()
 
 

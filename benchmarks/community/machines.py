@@ -24,7 +24,7 @@ COMMAND_S, JOB_S = 300.0, 3600.0
 _P2PNET = shlex.split(os.environ.get("BENCH_P2PNET", "")) or [sys.executable, "-m", "p2pnet"]
 _JOIN = (
     *("--until-eof", "--listen", "/ip4/0.0.0.0/tcp/0", "--no-lan", "--no-port-mapping"),
-    *("--device", "cpu", "--dedicated", "--cpus", "1", "--memory", "2GiB"),
+    *("--device", "cpu", "--dedicated", "--cpus", "1"),
 )
 
 
@@ -33,15 +33,25 @@ class Machine:
 
     Args:
         link: of the community that it joins.
+        is_slow: it has a home link, instead of an unlimited one.
     """
 
     def __init__(
-        self, processes: Processes, internet: HomeLinks, shares: CpuShares, path: Path, *link: str
+        self,
+        processes: Processes,
+        internet: HomeLinks,
+        shares: CpuShares,
+        path: Path,
+        *link: str,
+        memory: str = "2GiB",
+        is_slow: bool = True,
     ) -> None:
         self._processes, self._internet, self._shares = processes, internet, shares
         self._path, self._group = path, shares.add()
-        self._host = internet.at_line(Speed())
-        self.node = self._start(shares.command(self._group, *_P2PNET), "join", *link, *_JOIN)
+        self._host = internet.at_line(Speed()) if is_slow else internet.public()
+        self.node = self._start(
+            shares.command(self._group, *_P2PNET), "join", *link, *_JOIN, "--memory", memory
+        )
 
     def wait_for(self, event: str) -> Event:
         """Waits until `join` prints an event."""
@@ -64,11 +74,28 @@ class Machine:
         """What it has sent so far."""
         return self._internet.sent_bytes([self._host])
 
+    def traffic_bytes(self) -> int:
+        """What it has sent and received so far."""
+        return self._internet.traffic_bytes(self._host)
+
+    def disk_bytes(self) -> int:
+        """The size of the weights and data that it stores."""
+        return blob_bytes(self._path)
+
     def _start(self, program: list[str], *words: object) -> Process:
         command = [*program, *map(str, words), "--json", "--data-dir", str(self._path)]
         return self._processes.start(
             self._internet.command(self._host, *command), self._path.parent
         )
+
+
+def blob_bytes(data_dir: Path) -> int:
+    """The size of a running node's blobs."""
+    total = 0
+    for file in (data_dir / "blobs").glob("*"):
+        with suppress(FileNotFoundError):
+            total += file.stat().st_size
+    return total
 
 
 def read_until(

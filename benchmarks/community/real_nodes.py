@@ -27,7 +27,7 @@ from benchmarks.community.costs import Costs
 from benchmarks.community.cpu_shares import CpuShares
 from benchmarks.community.machines import JOB_S, Event, EventLog, Machine, read_until
 from benchmarks.community.simulated import COMMUNITY, ONE
-from benchmarks.community.swarm import Setup
+from benchmarks.community.swarm import Computer, Setup
 from benchmarks.community.workload import LENGTH
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.home_links import HomeLinks
@@ -166,7 +166,8 @@ def measure(directory: Path, run: Run) -> Results:
     lines = _lines(size, sorted(commits.items()), step_s, curve[-1], [*curves.values()])
     remarks = _remarks(size, share, rates, log.events, before, after)
     cores = (rates.step_s + BATCH * rates.sample_s) / step_s
-    predicted = simulated.simulate(Setup(size.nodes, MODEL, size.steps, BATCH, rates, cores))
+    setup = Setup(graph, [Computer()] * size.nodes, BATCH, rates, cores)
+    predicted = simulated.simulate(setup, size.steps)
     times = {COMMUNITY: summarize([curve[-1][0]]), SIMULATED: summarize([predicted.seconds])}
     name, goal = "the simulator's time for that job", Goal(ratio_min=0.8, ratio_max=1.2)
     lines.append(Line(name, "s", times, ours=SIMULATED, rival=COMMUNITY, goal=goal))

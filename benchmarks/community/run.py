@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.community import loss, plot, real_nodes, simulated
+from benchmarks.community import loss, needs, plot, real_nodes, simulated
 from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
@@ -23,6 +23,7 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     NODES: ("A community of real nodes on 20 Mbit/s uplinks", real_nodes.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),
+    "community-needs": ("What a trusted node and a volunteer need", needs.measure),
     LOSS: ("Loss per step, without transfers", loss.measure),
 }
 

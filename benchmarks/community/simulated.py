@@ -1,9 +1,8 @@
 """Communities in the simulator: too large or too slow for real nodes. Times are virtual.
 
 For the 100M model, each machine trains 404 tokens per second on 8 cores, in a job of 2 billion
-tokens. The figure is that of three rounds (`--quick`: two) after the first ones, and the first
-volunteers have standing from the start. A tiny model's bytes count 2,000 times on a link, and
-chunks and polls are up to eight times coarser than on real nodes.
+tokens. The figure is that of 40 rounds (`--quick`: 4) after the first ones. There are three trusted
+nodes, and the first volunteers have standing from the start.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.community import costs
-from benchmarks.community.swarm import Setup, Swarm
+from benchmarks.community.swarm import Computer, Setup, Swarm
 from benchmarks.community.workload import BATCH, llama
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from p2pnet.features.sim.scenarios.distribution import BLOCKS
@@ -43,7 +42,7 @@ class Span:
     events: Sequence[dict[str, Any]]
 
 
-def simulate(setup: Setup, rounds: int | None = None, warmup: int = 0) -> Span:
+def simulate(setup: Setup, job_steps: int, rounds: int | None = None, warmup: int = 0) -> Span:
     """Measures the whole job, or some rounds after the first commit of volunteers' updates.
 
     From then on, commits lag equally far behind their rounds. At least `warmup` rounds are skipped.
@@ -60,14 +59,15 @@ def simulate(setup: Setup, rounds: int | None = None, warmup: int = 0) -> Span:
         return [len(counted) for counted in ended if counted][: max(0, len(commits()) - 1)]
 
     def is_warm() -> bool:
-        has_volunteers = rounds is None or max(updates(), default=0) > 1
+        has_volunteers = rounds is None or max(updates(), default=0) > setup.trusted
         return has_volunteers and len(commits()) > warmup
 
     def is_over() -> bool:
         found = commits()
-        return found[-1][1] >= setup.steps if rounds is None else len(found) > skipped + rounds
+        return found[-1][1] >= job_steps if rounds is None else len(found) > skipped + rounds
 
-    with swarm.training():
+    with swarm.running():
+        swarm.do(swarm.begin_job(swarm.do(swarm.submit()), job_steps))
         swarm.run(is_warm, _DAYS_S, "no volunteer's update is committed")
         skipped, before = len(commits()) - 1, _usage(swarm)
         swarm.run(is_over, _DAYS_S, "rounds do not end")
@@ -79,19 +79,19 @@ def simulate(setup: Setup, rounds: int | None = None, warmup: int = 0) -> Span:
         f"{len(ends)} rounds of {seconds / len(ends):.0f} s, from {start_s:.0f} s on, with "
         f"{statistics.mean(updates()[skipped:]):.1f} updates each; {left_out} "
         f"were left out; simulated in {time.process_time() - began:.0f} CPU seconds",
-        f"the trusted node: {_shares(used[0], seconds)}",
-        f"a volunteer: {_shares(used[1], seconds * (setup.machines - 1))}",
+        f"the aggregator: {_shares(used[0], seconds)}",
+        f"any other node: {_shares(used[1], seconds * (len(setup.computers) - 1))}",
     ]
     return Span(seconds, steps, remarks, swarm.events)
 
 
 def _usage(swarm: Swarm) -> list[Counter[str]]:
-    """The seconds for which CPUs and links were busy: the trusted node's, and all volunteers'."""
+    """The seconds for which CPUs and links were busy: the aggregator's, and all others'."""
     found = [Counter[str](), Counter[str]()]
     for node in swarm.nodes.values():
         links = {"uplink": node.machine.uplink, "downlink": node.machine.downlink}
         busy_s = {name: link.carried_bytes / link.bytes_per_s for name, link in links.items()}
-        found[node is not swarm.trusted].update({**node.cpu.busy_s, **busy_s})
+        found[node is not swarm.trusted[0]].update({**node.cpu.busy_s, **busy_s})
     return found
 
 
@@ -104,22 +104,28 @@ def measure(directory: Path, run: Run) -> Results:
     measured = costs.measure(costs.graph_of(run.size(_MEASURED, llama(80, 224, 1, 5))), 2)
     rates = replace(measured, step_s=0.0, sample_s=TOKENS / TOKENS_PER_S)
     few = Setup(
-        run.size(64, 4),
-        LARGE,
-        run.size(STEPS, 8000),
+        costs.graph_of(LARGE),
+        [Computer()] * run.size(64, 6),
         BATCH,
         rates,
         CORES,
-        is_scaled=True,
+        trusted=3,
+        scale=8192,
+        coarseness=(16, 16),
         has_standing=True,
     )
-    many = replace(few, machines=run.size(1000, 8), leaving=0.1)
-    rounds = run.size(2 if run.quick else 3, 1)
+    many = replace(few, computers=[Computer()] * run.size(1000, 8), leaving=0.1)
+    rounds = run.size(4 if run.quick else 40, 1)
     with ProcessPoolExecutor(2, get_context("spawn")) as pool:
-        started = [pool.submit(simulate, each, rounds) for each in (few, many)]
+        started = [
+            pool.submit(simulate, each, run.size(STEPS, 8000), rounds) for each in (few, many)
+        ]
         spans = [each.result() for each in started]
     speeds = [span.steps * BATCH * TOKENS / span.seconds for span in spans]
-    names = [f"{few.machines} machines", f"{many.machines:,} machines, a tenth leaving every hour"]
+    names = [
+        f"{len(few.computers)} machines",
+        f"{len(many.computers):,} machines, a tenth leaving every hour",
+    ]
     goals = Goal(ratio_min=24), Goal(ratio_min=speeds[0] / TOKENS_PER_S)
     lines = [
         Line(

@@ -1,7 +1,7 @@
 """An honest community in the simulator: the shipped coordinator, workers, log and transfers.
 
-Membership and the DHT are models in which everybody knows everything. A tiny model stands for the
-large one: its blobs count as larger on links, and the planner is given the large one's graph.
+Graphs, log entries and transfers have their real sizes, but `stand_ins` replace the arithmetic.
+Membership and the DHT are models in which everybody knows everything, and nobody is behind NAT.
 """
 
 from __future__ import annotations
@@ -9,33 +9,27 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from types import ModuleType
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 from unittest.mock import patch
 
 import numpy as np
 
-from benchmarks.community import costs, workload
+from benchmarks.community import stand_ins, workload
+from benchmarks.community.coarse_time import coarse_time
 from benchmarks.community.costs import CALL_S, CALLS, Costs, Cpu, Meter, MeteredCompute
 from benchmarks.processes import Failed
 from benchmarks.runtime.home_links import Speed
+from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.versions import TRAINING_VERSION
+from p2pnet.client import auto_settings, submission
 from p2pnet.client.training.job_feeder import Feeding
-from p2pnet.data import token_shards
 from p2pnet.data.token_samples import write_samples
-from p2pnet.features.diloco import round_samples
-from p2pnet.features.diloco.assignments import Positions
-from p2pnet.features.diloco.community.member import worker
-from p2pnet.features.diloco.community.orchestrator import coordinator, polls
-from p2pnet.features.diloco.planners import RoundPlanner
-from p2pnet.features.diloco.round_samples import locate
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.sim.community.members import DETECTION_S, FINGERPRINT
 from p2pnet.features.sim.community.users import MemberSession, User
@@ -44,92 +38,87 @@ from p2pnet.features.sim.training_swarm import ErrorCollector
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.round_needs import trained_values
 from p2pnet.hops.peers import MemberView
 from p2pnet.net.origins import observed_group
 from p2pnet.net.rpc.connection_gate import UNSCANNED_MAX as _GRPC_MAX
 from p2pnet.net.rpc.methods import Caller
-from p2pnet.orchestrator import leader_takeover_shell
+from p2pnet.orchestrator.placement.cost_model import Samples, packed_work
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.service import open_service, service_id_of
 from p2pnet.records.validators import open_record
-from p2pnet.storage import blob_server, chunk_download, chunk_picker, tracker, transfers
 from p2pnet.storage.peers_role import view_of
 from p2pnet.testing.environment import dialing
 from p2pnet.testing.environment.event_loop import ProcessLoop
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.machine import WALL_MS
 from p2pnet.testing.environment.world import Machine, World
-from p2pnet.testing.nodes.pnode import MEMORY_BYTES, SimulatedPNode
+from p2pnet.testing.nodes.pnode import SimulatedPNode
 from p2pnet.testing.nodes.rpc import Server, clocks_of, scaled_blobs
 from p2pnet.v1 import common_pb2
 
+T = TypeVar("T")
+
 _NAME = "bench"
-_TINY = workload.llama(32, 384, 1, 2)  # 49,000 parameters in few tensors, so headers are small
-_SELDOM_S = 3600.0  # no orchestrator fails, and looking for that would cost most of the CPU time
-# Rounds of a large model last minutes. With larger chunks and longer timers they need far fewer
-# events, and take a little longer. These are the factors.
-_COARSER: dict[ModuleType, dict[str, float]] = {
-    transfers: {"CHUNK_BYTES": 8, "TRANSFER_TIMEOUT_S": 8},
-    blob_server: {"LONG_POLL_S": 8},
-    chunk_download: {"TICK_S": 8, "USELESS_S": 8, "BATCH_S": 8},
-    chunk_picker: {"PATIENCE_FIRST_S": 8, "PATIENCE_MIN_S": 8},
-    tracker: dict.fromkeys(
-        ("GRANT_WINDOW_S", "QUEUED_S", "SPREAD_S", "SPREAD_S_MAX", "CROWDED_S"), 8
-    ),
-    polls: {"RESERVE_POLL_S": 2.5},
-    coordinator: {"UNBATCHED_MAX": 0, "BATCH_EVERY_S": 8},
-    worker: {"POLL_WAIT_S": 3},
-}
-_LINK = Speed()
-_UP, _DOWN = (round(mbit * 1e6 / 8) for mbit in (_LINK.up_mbit, _LINK.down_mbit))
+_PLENTY_BYTES = 1 << 42
+_DAYS_S = 30 * 86400.0
+_DATASET_BATCHES, _SAMPLE_TOKENS = 10, 4  # the dataset is scaled like all blobs, so it is tiny
+_HOME = Speed()
+
+
+@dataclass(frozen=True)
+class Computer:
+    """A member's machine. `speedup` is that of its inner steps, for example by a GPU."""
+
+    up_mbit: float = _HOME.up_mbit
+    down_mbit: float = _HOME.down_mbit
+    disk_bytes: int = _PLENTY_BYTES
+    speedup: float = 1.0
 
 
 @dataclass(frozen=True)
 class Setup:
-    """A community with one trusted node, and its job of `steps` batches of `batch` samples.
+    """A community, and the network that it trains in batches of `batch` full-length samples.
 
     Attributes:
+        computers: of the first members, of which the first `trusted` ones are the trusted nodes.
         cores: of each machine, or its share of one.
-        is_scaled: a tiny model stands for that of `config`.
+        scale: each byte of a blob stands for this many.
+        coarseness: the arguments of `coarse_time`.
+        round_trips_ms: between the nearest machines, and the farthest.
         has_standing: the first volunteers need not earn it.
         leaving: the share of the volunteers that are killed and replaced each hour.
-        speedups: of the first machines, which have GPUs. The very first is the trusted node.
     """
 
-    machines: int
-    config: Mapping[str, Any]
-    steps: int
+    graph: CompiledGraph
+    computers: Sequence[Computer]
     batch: int
     costs: Costs
     cores: float
-    is_scaled: bool = False
+    trusted: int = 1
+    scale: int = 1
+    coarseness: tuple[int, int] = 1, 1
+    round_trips_ms: tuple[float, float] = _HOME.round_trip_ms, _HOME.round_trip_ms
     has_standing: bool = False
     leaving: float = 0.0
-    training_version: int | None = None
-    speedups: Sequence[float] = ()
+    seed: int = 0
 
 
 class Swarm:
     """The nodes of a `Setup`. Implements `View` and `Records`.
 
     Attributes:
-        events: the trusted node's, with their virtual time as `at`.
+        events: the trusted nodes', with their virtual time as `at`.
+        user: the governor's client, on the computer of the first trusted node.
     """
 
     def __init__(self, setup: Setup) -> None:
-        one_way_s = _LINK.round_trip_ms / 2e3
-        self.world = World(0, Links(one_way_s, one_way_s))
-        self.setup, self._graph = setup, costs.graph_of(setup.config)
-        self._config = setup.config
-        if setup.is_scaled:
-            self._config = {**_TINY, "max_position_embeddings": self._graph.max_length}
-        parameters = costs.parameters_of(self._graph)
-        self._scale = round(parameters / costs.parameters_of(costs.graph_of(self._config)))
-        # A sample of the dataset stands for this many of the job, so shards have their size.
-        self._repeats = max(1, self._scale * workload.LENGTH // self._graph.max_length)
-        self.meter = Meter(setup.costs, parameters, self._scale)
+        near_ms, far_ms = setup.round_trips_ms
+        self.world = World(setup.seed, Links(near_ms / 2e3, far_ms / 2e3))
+        self.setup, graph = setup, setup.graph
+        self.meter = Meter(setup.costs, trained_values(graph), setup.scale)
         self.nodes: dict[str, Any] = {}
         self.members: dict[str, Member] = {}
         self.watchers: list[Callable[[str, bool], None]] = []
@@ -139,48 +128,39 @@ class Swarm:
         self._sorted: Sequence[MemberView] = ()
         self._records: dict[bytes, dict[str, OpenRecord]] = {}
         self._rng = self.world.rng_of("churn")
+        tokens, kind = setup.batch * graph.max_length, Samples(graph.max_length)
+        self._step_flops = sum(packed_work(graph, v, tokens, kind, 0.0) for v in graph.vnodes())
 
     @contextmanager
-    def training(self) -> Iterator[None]:
-        """Starts the nodes and the job, which ends with the `with` block."""
-        world, log = self.world, logging.getLogger("p2pnet")
+    def running(self) -> Iterator[None]:
+        """Starts the nodes, which end with the `with` block."""
+        world, setup, log = self.world, self.setup, logging.getLogger("p2pnet")
         with ExitStack() as stack:
             directory = Path(stack.enter_context(TemporaryDirectory()))
             for context in (
                 patch.multiple(log, handlers=[ErrorCollector(self.errors)], propagate=False),
                 patch.object(os, "urandom", world.rng_of("os").randbytes),
                 clocks_of(world),
-                scaled_blobs(world, self._scale),
-                patch.object(leader_takeover_shell, "SCAN_EVERY_S", _SELDOM_S),
-                patch.object(token_shards, "SHARD_BYTES", token_shards.SHARD_BYTES // self._scale),
-                patch.object(round_samples, "locate", self._locate),
+                coarse_time(*setup.coarseness),
+                scaled_blobs(world, setup.scale),
                 patch.multiple(
                     dialing, CONNECTIONS_MAX=_GRPC_MAX, INBOUND_CONNECTIONS_MAX=_GRPC_MAX
                 ),
-                self._planning(),
-                *self._scaled_deadlines(),
+                stand_ins.without_arithmetic(self.meter, setup.graph, setup.scale),
                 self.meter.charging(),
             ):
                 stack.enter_context(context)
-            if self.setup.is_scaled:
-                for module, factors in _COARSER.items():
-                    larger = {name: factor * vars(module)[name] for name, factor in factors.items()}
-                    stack.enter_context(patch.multiple(module, **larger))
             stack.callback(gc.set_threshold, *gc.get_threshold())
             gc.set_threshold(200_000)  # or collections take a quarter of the time
             stack.callback(world.power_off)
             self._found()
-            machine = world.machine(key=OWNER_KEY)
-            Server(machine)  # knows the sizes of its calls
-            user = User(machine, cast(Any, self.trusted), directory / "user")
-            task = ProcessLoop(machine, self.errors).create_task(self._begin(user, directory))
-            self.run(task.done, 3600.0, "the job does not begin")
-            task.result()
+            self._start_user(directory)
             yield
 
     def run(self, is_done: Callable[[], bool], limit_s: float, failure: str) -> None:
         """Advances the virtual time. Raises `processes.Failed`."""
-        took_s = self.world.run(lambda: bool(self.errors) or is_done(), limit_s, every_s=1.0)
+        every_s = 5.0 * self.setup.coarseness[0]
+        took_s = self.world.run(lambda: bool(self.errors) or is_done(), limit_s, every_s=every_s)
         errors = [*self.errors, *(error for node in self.nodes.values() for error in node.errors)]
         if errors or took_s is None:
             raise Failed(f"{failure}: {errors[:3] or self.events[-5:]}")
@@ -189,58 +169,69 @@ class Swarm:
         """The time and the step of each event of a kind."""
         return [(each["at"], each["step"]) for each in self.events if each["event"] == event]
 
-    def _planning(self) -> Any:
-        begin, large = RoundPlanner.__init__, self._graph
-
-        def plan_large(
-            planner: RoundPlanner, graph: CompiledGraph, *args: Any, **more: Any
-        ) -> None:
-            graph = replace(graph, nodes=large.nodes)
-            begin(planner, graph, *args, **more)
-
-        return patch.object(RoundPlanner, "__init__", plan_large)
-
-    def _locate(self, sizes: Any, job: Any, positions: Positions) -> Iterator[tuple[int, Any]]:
-        """Like `locate`, but a sample's repetitions follow each other."""
-        for each in positions:
-            rows, counts = np.unique(np.array(each) // self._repeats, return_counts=True)
-            for shard, found in locate(sizes, job, (range(rows[0], rows[-1] + 1),)):
-                yield shard, np.repeat(found, counts[: len(found)])
-                counts = counts[len(found) :]
-
-    def _scaled_deadlines(self) -> list[Any]:
-        """Deadlines allow for a blob's size at this rate."""
-        name = "UPLOAD_BYTES_PER_S"
-        modules = [m for key, m in sys.modules.items() if key.startswith("p2pnet.")]
-        return [
-            patch.object(m, name, vars(m)[name] / self._scale) for m in modules if name in vars(m)
-        ]
-
     def _found(self) -> None:
-        machine, governors = self.world.machine(), [OWNER_KEY.public_key]
+        setup, governors = self.setup, [OWNER_KEY.public_key]
+        machines = [self.world.machine() for _ in range(setup.trusted)]
         community_id = service_id_of(_NAME, 1, governors, WALL_MS)
-        changes = Changes(
-            community=community_id, trust=(machine.peer_id,), access={"train": "owner"}
-        )
+        trust = tuple(machine.peer_id for machine in machines)
+        changes = Changes(community=community_id, trust=trust, access={"train": "owner"})
         charter = charter_actions.begin(_NAME, governors, 1, OWNER_KEY, WALL_MS, changes=changes)
         self.community = Community(community_id, open_service(charter))
-        self.trusted = self._add(machine)
-        for _ in range(1, self.setup.machines):
-            volunteer = self._add(self.world.machine())
-            if self.setup.has_standing:
-                self.trusted.loop.enter(self.trusted.grant_standing, volunteer.peer_id)
-        if self.setup.leaving:
+        self.trusted = list(map(self._add, machines, setup.computers))
+        for computer in setup.computers[setup.trusted :]:
+            volunteer = self._add(self.world.machine(), computer)
+            if setup.has_standing:
+                self.trusted[0].loop.enter(self.trusted[0].grant_standing, volunteer.peer_id)
+        if setup.leaving:
             self._replace_later()
 
-    async def _begin(self, user: User, directory: Path) -> None:
-        setup, model = self.setup, workload.write_model(directory / "model", self._config)
-        network = await user.import_model(
-            model, name="model", from_scratch=True, training_version=setup.training_version
+    # The governor
+
+    def _start_user(self, directory: Path) -> None:
+        machine, host = self.world.machine(key=OWNER_KEY), self.trusted[0].machine
+        machine.uplink, machine.downlink, machine.place = host.uplink, host.downlink, host.place
+        Server(machine)  # knows the sizes of its calls
+        self.user = User(machine, cast(Any, self.trusted[0]), directory)
+        self.user_loop = ProcessLoop(machine, self.errors)
+
+    def do(self, command: Coroutine[Any, Any, T], limit_s: float = _DAYS_S) -> T:
+        """Runs a command of `user`. Raises its error, or `processes.Failed`."""
+        task = self.user_loop.create_task(command)
+        self.run(task.done, limit_s, f"{command.__name__} does not end")
+        result: T = task.result()
+        return result
+
+    async def plan(self, steps: int) -> dict[str, Any]:
+        """What `p2pnet plan` says about a job."""
+        graph, batch = self.setup.graph, self.setup.batch
+        return await auto_settings.plan(
+            self.user.session,
+            graph,
+            batch,
+            sample_tokens=graph.max_length,
+            job_samples=steps * batch,
         )
-        shape = setup.steps * setup.batch // self._repeats, workload.LENGTH + 1
-        tokens = np.random.default_rng(0).integers(workload.VOCABULARY, size=shape)
-        data = write_samples(((each, None) for each in tokens), workload.VOCABULARY)
-        await network.begin_job((data.x, data.y), epochs=self._repeats, batch_size=setup.batch)
+
+    async def submit(self) -> AsyncNetwork:
+        """Uploads the network's initial states, as an import does."""
+        graph = self.setup.graph
+        states = stand_ins.initial_states(graph, self.setup.scale)
+        info = await submission.submit(self.user.session, graph, OWNER_KEY, states)
+        return AsyncNetwork(self.user, info)
+
+    async def begin_job(self, network: AsyncNetwork, steps: int, validate_every: int = 0) -> None:
+        """Starts a detached job, whose steps must be a multiple of 10."""
+
+        def samples(count: int) -> Any:
+            tokens = np.arange(_SAMPLE_TOKENS)
+            data = write_samples([(tokens, None)] * count, workload.VOCABULARY)
+            return data.x, data.y
+
+        batch, options = self.setup.batch, dict[str, Any]()
+        if validate_every:
+            options = {"validate": samples(batch), "validate_every": validate_every}
+        data, epochs = samples(_DATASET_BATCHES * batch), steps // _DATASET_BATCHES
+        await network.begin_job(data, epochs=epochs, batch_size=batch, **options)
 
     # Membership
 
@@ -253,21 +244,54 @@ class Swarm:
         """See `View`."""
         return [view.peer_id for view in self.views()]
 
-    def _add(self, machine: Machine) -> _Node:
-        machine.limit_bandwidth(_UP, _DOWN)
-        speedup = next(iter(self.setup.speedups[len(self.nodes) :]), 1.0)
-        cpu = self.meter.cpus[machine.peer_id] = Cpu(self.world, self.setup.cores, speedup)
+    def join(self, computer: Computer) -> str:
+        """Adds a volunteer, and returns its id."""
+        peer_id = self._add(self.world.machine(), computer).peer_id
+        self._tell_trusted(peer_id, is_alive=True)
+        return peer_id
+
+    def stall(self, machine: Machine, seconds: float) -> None:
+        """Suspends a node or the client. A node soon counts as failed, until it is back."""
+        machine.pause()
+        self.world.after(seconds, machine.resume)
+        if machine.peer_id in self.nodes:
+            self.world.after(DETECTION_S, self._detect, machine)
+            self.world.after(seconds + 1.0, self._detect, machine)
+
+    def _detect(self, machine: Machine) -> None:
+        peer_id = machine.peer_id
+        if machine.running == (peer_id in self._views):
+            return
+        if machine.running:
+            self._views[peer_id] = view_of(self.members[peer_id])
+        else:
+            del self._views[peer_id]
+        self._sorted = ()
+        self._tell_trusted(peer_id, is_alive=machine.running)
+
+    def _tell_trusted(self, peer_id: str, *, is_alive: bool) -> None:
+        """Only the trusted nodes, which are the first watchers, act on changes of membership."""
+        for node, watcher in zip(self.trusted, self.watchers, strict=False):
+            if node.peer_id != peer_id:
+                node.machine.after(0.0, watcher, peer_id, is_alive)
+
+    def _add(self, machine: Machine, computer: Computer) -> _Node:
+        setup = self.setup
+        up, down = (round(mbit * 1e6 / 8) for mbit in (computer.up_mbit, computer.down_mbit))
+        machine.limit_bandwidth(up, down)
+        cpu = self.meter.cpus[machine.peer_id] = Cpu(self.world, setup.cores, computer.speedup)
         node = _Node(machine, self, cpu)
-        flops = speedup * 6 * costs.parameters_of(self._graph) * self._graph.max_length
+        node.store.bytes_max = computer.disk_bytes // setup.scale
+        samples_per_s = computer.speedup * min(1.0, setup.cores) / setup.costs.sample_s
+        features = "hosting", "copies", "guards", "packs", "exempts", "trims_logs", "inherits_jobs"
         capabilities = Capabilities(
             cpus=1.0,
-            memory_bytes=MEMORY_BYTES,
-            matmul_gflops=flops / self.setup.costs.sample_s * min(1.0, self.setup.cores) / 1e9,
-            up_bytes_per_s=_UP,
-            down_bytes_per_s=_DOWN,
-            **dict.fromkeys(
-                ("hosting", "copies", "guards", "packs", "exempts", "trims_logs"), True
-            ),
+            memory_bytes=_PLENTY_BYTES,
+            disk_bytes=computer.disk_bytes,
+            matmul_gflops=self._step_flops / setup.batch * samples_per_s / 1e9,
+            up_bytes_per_s=up,
+            down_bytes_per_s=down,
+            **dict.fromkeys(features, True),
             training_version=TRAINING_VERSION,
             fingerprint=FINGERPRINT,
             community=self.community.community_id,
@@ -287,32 +311,28 @@ class Swarm:
         return node
 
     def _replace_later(self) -> None:
-        per_s = self.setup.leaving * (self.setup.machines - 1) / 3600
-        self.world.after(self._rng.expovariate(per_s), self._replace)
+        volunteers = len(self.setup.computers) - self.setup.trusted
+        self.world.after(
+            self._rng.expovariate(self.setup.leaving * volunteers / 3600), self._replace
+        )
 
     def _replace(self) -> None:
-        peers = [peer for peer in self._views if self.nodes[peer].machine.alive]
-        leaving = self._rng.choice(peers[1:])
-        self.nodes[leaving].machine.kill()
-        self.world.after(DETECTION_S, self._noticed, leaving)
-        self.watchers[0](self._add(self.world.machine()).peer_id, True)
+        machines = [node.machine for node in self.nodes.values() if node.machine.alive]
+        leaving = self._rng.choice(machines[self.setup.trusted :])
+        leaving.kill()
+        self.world.after(DETECTION_S, self._detect, leaving)
+        self.join(Computer())
         self._replace_later()
-
-    def _noticed(self, peer_id: str) -> None:
-        """Only the trusted node, the first watcher, acts on a member's failure."""
-        del self._views[peer_id]
-        self._sorted = ()
-        self.watchers[0](peer_id, False)
 
     # The DHT
 
     async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
         """See `Records`."""
-        return tuple(self._records.get(key, {}).values())
+        return sorted(self._records.get(key, {}).values(), key=lambda record: -record.term)
 
     async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
         """See `Records`."""
-        record = open_record(make(), key, self.trusted.machine.wall_ms)
+        record = open_record(make(), key, self.trusted[0].machine.wall_ms)
         self._records.setdefault(key, {})[record.author] = record
         return 1
 
@@ -325,7 +345,12 @@ class _Node(SimulatedPNode):
         self.roster, self.joined, self.cpu = swarm, swarm.community, cpu
         self._feeding: Feeding | None = None
         super().__init__(
-            machine, swarm, swarm, swarm.nodes, compute=partial(MeteredCompute, swarm.meter)
+            machine,
+            swarm,
+            swarm,
+            swarm.nodes,
+            compute=partial(MeteredCompute, swarm.meter),
+            memory_bytes=_PLENTY_BYTES,
         )
         self.server.caller = self._called
 
@@ -343,9 +368,13 @@ class _Node(SimulatedPNode):
             feeding = self._feeding = Feeding(connect, self.keypair)
             self.orchestrator.feeds(lambda jobs: self.begin(feeding.feed_only(jobs)))
 
-    def grant_standing(self, peer_id: str) -> None:
+    @property
+    def standings(self) -> Any:
         verifier: Any = self.orchestrator._node_verifier()
-        verifier.standings.table.grant(peer_id, observed_group(self.seen_at(peer_id)))
+        return verifier.standings.table
+
+    def grant_standing(self, peer_id: str) -> None:
+        self.standings.grant(peer_id, observed_group(self.seen_at(peer_id)))
 
     def _called(self, peer_id: str, timeout_s: float) -> Caller:
         for cpu in filter(None, (self.cpu, self.roster.meter.cpus.get(peer_id))):

@@ -68,7 +68,19 @@ class HomeLinks(Internet):
 
     def at_line(self, speed: Speed) -> str:
         """Adds a publicly reachable host behind a slow link."""
-        host, speed = self.public(), _FAST if self._fast else speed
+        host = self.public()
+        self._shape(host, speed)
+        return host
+
+    def behind_nat(self, speed: Speed) -> str:
+        """Adds a host behind its own NAT router, which has a slow link."""
+        host = self.home()
+        self._shape(self._homes[host][0], speed)
+        return host
+
+    def _shape(self, host: str, speed: Speed) -> None:
+        """Slows down the link of the public host or the router that was added last."""
+        speed = _FAST if self._fast else speed
         here = f"p{self._count}"  # the link's end in the core network
         one_way_ms = speed.round_trip_ms / 4  # each packet crosses two links
         if self._netem:
@@ -78,11 +90,11 @@ class HomeLinks(Internet):
         self.change(host, speed)
         if not self._netem:
             self._delay(here, one_way_ms)
-        return host
 
     def change(self, host: str, speed: Speed) -> None:
         """Changes the bandwidth of a host's link."""
-        here, speed = f"p{host.removeprefix('pub')}", _FAST if self._fast else speed
+        number = host.removeprefix("pub").removeprefix("nat")
+        here, speed = f"p{number}", _FAST if self._fast else speed
         for where, device, mbit in ((host, "out", speed.up_mbit), ("core", here, speed.down_mbit)):
             self.limit(where, device, mbit, *(("parent", "1:1") if self._netem else ()))
 
@@ -92,12 +104,17 @@ class HomeLinks(Internet):
 
     def sent_bytes(self, hosts: Sequence[str]) -> int:
         """The bytes that these hosts have sent so far."""
-        total = 0
-        for host in hosts:
-            show = self.command(host, "ip", "-s", "-j", "link", "show", "dev", "out")
-            (link,) = json.loads(subprocess.run(show, capture_output=True, check=True).stdout)
-            total += link["stats64"]["tx"]["bytes"]
-        return total
+        return sum(self._counters(host)["tx"]["bytes"] for host in hosts)
+
+    def traffic_bytes(self, host: str) -> int:
+        """The bytes that a host has sent and received so far."""
+        return sum(self._counters(host)[direction]["bytes"] for direction in ("tx", "rx"))
+
+    def _counters(self, host: str) -> dict[str, dict[str, int]]:
+        device = "eth" if self.is_home(host) else "out"
+        show = self.command(host, "ip", "-s", "-j", "link", "show", "dev", device)
+        (link,) = json.loads(subprocess.run(show, capture_output=True, check=True).stdout)
+        return dict(link["stats64"])
 
     def _delay(self, device: str, one_way_ms: float) -> None:
         """Inserts bridge - tap - wirefilter - tap between the device and the core network."""

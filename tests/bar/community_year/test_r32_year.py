@@ -1,7 +1,8 @@
 """R32: honest volunteers are never penalized, however slow, paused, different or outdated.
 
 The shipped controller runs among modelled workers: see `year_community` and `year_workers`.
-That leaves out arithmetic, transfers, Paxos, gossip, the DHT, datasets and releases.
+That leaves out arithmetic, transfers, Paxos, gossip, the DHT, datasets and releases. A year of
+those would take days to simulate, so one job runs in the simulator of R33.
 
 Short form: 9 volunteers for 6 days with four jobs; one machine joins 4 others. Full form: 50
 volunteers for a year; machines of each kind join 1, 4 and 16 others.
@@ -14,9 +15,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from real_size_jobs import MODELS, Job, setup_of
 from scale import SCALE
 from year_story import SLOWER_MAX, Calendar, Year, job_seconds
 
+from benchmarks.community.swarm import Computer
 from p2pnet.features.diloco.community.orchestrator import (
     verification,
 )
@@ -60,6 +63,15 @@ def test_r32(check: str, monkeypatch: pytest.MonkeyPatch, figure: Figure) -> Non
     )
     figure("\n".join(f"{name}: {value}" for name, value in report.figures.items()))
     assert not report.failures, "\n".join(report.failures)
+
+
+@pytest.mark.release
+def test_r32_with_transfers_paxos_and_a_release() -> None:
+    """Speeds differ tenfold, and some machine stalls about every fourth round."""
+    speeds = (1.0, 1.0, 1.0, 2.0, 1.0, 1.0, 0.5, 0.2)
+    computers = [Computer(speedup=speed) for speed in speeds]
+    job = Job(setup_of(MODELS["135M-adapter"], computers, trusted=3), [Computer()], stalls=12)
+    assert job.play().failures == []
 
 
 def joining_s(others: int, *joining: float, pauses: bool = False) -> float:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm import (
+    CLI_S,
     COMMAND,
     Process,
     Result,
@@ -50,9 +51,14 @@ class Homes:
         self.peer_ids[host] = ready["peer_id"]
         return ready
 
-    def cli(self, host: str, *args: str) -> Result:
+    def cli(self, host: str, *args: str, timeout_s: float = CLI_S) -> Result:
         command = [*COMMAND, *args, "--json", "--data-dir", str(self.directory / host)]
-        return run(self.internet.command(host, *command), self.env, server=preloaded_fork_server())
+        return run(
+            self.internet.command(host, *command),
+            self.env,
+            timeout_s,
+            server=preloaded_fork_server(),
+        )
 
     def reach(self, seen_from: str) -> dict[str, Any]:
         """Each node's reachability, by host."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -105,7 +106,10 @@ def wait_until_all_work(homes: Homes, founder: str, hosts: list[str]) -> None:
 
 
 @pytest.mark.release
-def test_a_lab_trains_a_private_model(homes: Homes, tmp_path: Path) -> None:
+@pytest.mark.alone
+def test_a_lab_trains_a_private_model(
+    homes: Homes, tmp_path: Path, figure: Callable[[str], None]
+) -> None:
     founder, outsider = homes.internet.public(), homes.internet.public()
     lab = office(homes, 12 if SCALE.as_written else 3)
     model, texts = tmp_path / "model", tmp_path / "sums.jsonl"
@@ -124,6 +128,7 @@ def test_a_lab_trains_a_private_model(homes: Homes, tmp_path: Path) -> None:
     assert started.rc == 0, started.err
     wait_until_all_work(homes, founder, lab)
     copies = downloaded_bytes(homes, lab[0]) / base_bytes
+    figure(f"{copies:.2f} copies of the base have crossed the uplink")
 
     homes.end()  # for the night
     for host in (*lab, founder):
