@@ -121,9 +121,15 @@ async def test_small_blobs_and_updates_take_one_get_and_are_never_listed(tmp_pat
         await fetch(
             swarm, "y", BlobRef(digest=DIGEST, size_bytes=len(DATA), holders=ref.holders[1:])
         )
-        await fetch(swarm, "b", ref)
-        assert calls(swarm) == {"Blob/Get": 4}
+        assert calls(swarm) == {"Blob/Get": 3}
         assert await named(swarm) == []
+
+
+async def test_a_trusted_node_fetches_and_serves_like_other_members(tmp_path: Path) -> None:
+    async with community(tmp_path, "a") as (swarm, ref):
+        await fetch(swarm, "b", ref)
+        assert calls(swarm)["Blob/Get"] == 0
+        assert await named(swarm) == ["b"]
 
 
 async def test_local_blob_opens_no_partial_file(

@@ -182,13 +182,16 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
     assert bob.node.peer_id in json.dumps(ann.ask("credits", "tuned"))
 
 
-def test_outdated_volunteer_is_told_to_update_and_still_uses_releases(swarm: Swarm) -> None:
+@pytest.mark.parametrize("release", WITH_COMMUNITIES)
+def test_outdated_volunteer_is_told_to_update_and_still_uses_releases(
+    release: str, swarm: Swarm
+) -> None:
     folder, ann = swarm.directory, Machine(swarm, "ann", WORKING_TREE)
-    bob = Machine(swarm, "bob", VERSION_0_2, ann.ask("community", "create", "club")["link"])
+    bob = Machine(swarm, "bob", release, ann.ask("community", "create", "club")["link"])
     add_model_and_data(folder, ann, bob)
     trained = ann.attempt("train", folder / "model", "--adapter", "r=4", "--name", "tuned")
     assert trained.rc == 0, trained
-    assert "1 of 2 machines run a version before 0.3.0, and cannot train tuned" in trained.err
+    assert "1 of 2 machines run a version before 0.4.0, and cannot train tuned" in trained.err
     assert "update this one" in bob.attempt("status", "tuned").err
     assert not ann.ask("quarantine", "list", "tuned")
     ann.ask("propose", "--release", "latest", "--of", "tuned")

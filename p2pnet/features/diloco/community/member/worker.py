@@ -229,6 +229,9 @@ class CommunityWorker:
 
     def _should_retry(self, kind: Kind, error: RemoteError, failures: int) -> bool:
         """Whether to wait for other peers, since a refusal would cost this host all of its work."""
+        if kind is Kind.COPY and not self._last_request.copy_to:
+            # It repeats an outer step, for which the commit should not wait for ever.
+            return isinstance(error, UnreachableError) and failures <= RETRIES_MAX
         if kind is Kind.COPY and isinstance(error, RefusedError):
             return error.code == BUSY  # no other trusted node has taken a copy
         if not isinstance(error, UnreachableError) or not self._has_job:

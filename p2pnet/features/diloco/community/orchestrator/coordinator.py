@@ -39,6 +39,7 @@ from p2pnet.features.diloco.participants import Participant
 from p2pnet.features.diloco.round_status import report_end, round_detail, round_status
 from p2pnet.features.diloco.round_strategy import RoundStrategy
 from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
+from p2pnet.graph.round_needs import UNCOMMITTED_MAX
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
 from p2pnet.orchestrator import controller_events as m
@@ -132,6 +133,9 @@ class CommunityTraining(RoundStrategy):
         if self._waits_for and self._chain.aggregator:
             node = short(self._chain.aggregator)
             return f"the trusted node {node} keeps trying to store a round: {self._waits_for}"
+        is_full, first = len(self._chain.rounds) >= UNCOMMITTED_MAX, self._chain.first_provisional
+        if is_full and first is not None and (behind := self._requests.repeating(first)):
+            return f"the trusted node {short(behind[0])} is still fetching and storing a round"
         if self._chain.rounds:
             newest = self._chain.rounds[-1]
             is_verifying = newest.has_unverified_updates

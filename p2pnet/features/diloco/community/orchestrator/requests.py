@@ -61,7 +61,7 @@ class Requests:
             self._ask_trainer(peer, request, is_replaying=is_replaying)
         if peer == chain.aggregator:
             self._ask_aggregator(request, may_commit=may_commit)
-        elif (uncommitted := chain.first_provisional) and peer in self._repeating(uncommitted):
+        elif (uncommitted := chain.first_provisional) and peer in self.repeating(uncommitted):
             request.commit = uncommitted.result_digest
         return request
 
@@ -93,7 +93,7 @@ class Requests:
                 request.MergeFrom(each.planner.request(None, None))
                 request.over = True
                 request.units.extend(each.units)
-            elif may_commit and chain.awaits_copies(each) and not self._repeating(each):
+            elif may_commit and chain.awaits_copies(each) and not self.repeating(each):
                 request.commit = each.result_digest
                 request.held_by.extend(peer for peer in self._holders if peer in each.held_by)
         if request.held_by:
@@ -108,7 +108,7 @@ class Requests:
         """The trusted nodes that should have a commit's states, besides the aggregator."""
         return trusted_holders(self._network, self._chain.aggregator)
 
-    def _repeating(self, current: PendingRound) -> list[str]:
+    def repeating(self, current: PendingRound) -> list[str]:
         """The holders that can repeat a round's outer step, and have not done so yet."""
         if current.result is None or not current.result.HasField("mean"):
             return []
