@@ -362,6 +362,8 @@ class CompiledGraph(Settings):
         for setting in dataclasses.fields(Settings):
             if setting.name not in FIRST_SETTINGS and top[setting.name] == setting.default:
                 del top[setting.name]
+        if self.training_version > 2:
+            top[NEEDED_RELEASE] = self.rules.first_release
         for node in (*top["nodes"], top["loss"]):
             for key in _LATER_KEYS:
                 if not node[key]:
@@ -372,6 +374,8 @@ class CompiledGraph(Settings):
         return json.dumps(top, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 
+# For an unknown key, 0.3.0 tells its user to update. An unknown training version it calls invalid.
+NEEDED_RELEASE = "needs"
 FIRST_SETTINGS = ("learning", "seed", "micro_batches", "cut_every")
 _LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen")
 _LATER_CONFIG = {

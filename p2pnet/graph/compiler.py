@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from p2pnet.base.core import keep_latest
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import MalformedError, NewerError, SpecError
 from p2pnet.graph.catalogue.components import (
     ADAPTER,
@@ -27,7 +28,14 @@ from p2pnet.graph.catalogue.functions import CONSTANTS_MAX
 from p2pnet.graph.catalogue.kinds import Component
 from p2pnet.graph.catalogue.losses_and_optimizers import find_loss, find_optimizer
 from p2pnet.graph.catalogue.shapes import ShapeError, as_shape, show
-from p2pnet.graph.compiled import FIRST_SETTINGS, FORMAT_VERSION, CompiledGraph, Node, Optimizer
+from p2pnet.graph.compiled import (
+    FIRST_SETTINGS,
+    FORMAT_VERSION,
+    NEEDED_RELEASE,
+    CompiledGraph,
+    Node,
+    Optimizer,
+)
 from p2pnet.graph.draft import (
     DTYPE,
     DTYPE_BYTES,
@@ -168,9 +176,12 @@ def _is_newer(top: object) -> bool:
         return False
     nodes = top.get("nodes")
     rows = [node for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
+    known_keys = {NEEDED_RELEASE, *(field.name for field in dataclasses.fields(CompiledGraph))}
+    training_version = top.get("training_version")
     return (
         version > FORMAT_VERSION
-        or not top.keys() <= {field.name for field in dataclasses.fields(CompiledGraph)}
+        or (isinstance(training_version, int) and training_version > TRAINING_VERSION)
+        or not top.keys() <= known_keys
         or any(not row.keys() <= {field.name for field in dataclasses.fields(Node)} for row in rows)
         or any(isinstance(kind := row.get("type"), str) and kind not in COMPONENTS for row in rows)
     )

@@ -15,9 +15,10 @@ from scripted_model import published
 from small_network import SMALL
 
 from p2pnet import AsyncNetwork
-from p2pnet.errors import SpecError, UsageError
+from p2pnet.errors import NewerError, SpecError, UsageError
 from p2pnet.features.language.export.frozen_network import frozen, merged_graph
 from p2pnet.graph.adapters import parse_adaptation
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -59,6 +60,13 @@ async def rules(network: AsyncNetwork) -> tuple[int, int | str]:
 def test_contradictory_specs_are_refused(keys: dict[str, Any], message: str) -> None:
     with pytest.raises(SpecError, match=message):
         load_spec({**SMALL, "cut_every": 20, **keys})
+
+
+def test_a_later_version_asks_for_an_update() -> None:
+    graph = load_spec({**IN_ROUNDS, "training_version": 3})
+    assert from_json(graph.to_json()) == graph
+    with pytest.raises(NewerError):
+        from_json(graph.to_json().replace(b'"training_version":3', b'"training_version":99'))
 
 
 async def test_open_swarm_upgrades_only_packed_networks(model: Path, tmp_path: Path) -> None:
