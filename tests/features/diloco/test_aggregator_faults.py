@@ -70,7 +70,7 @@ async def test_rounds_wait_for_other_trusted_nodes_and_say_so(
         raise error
 
     async with community(tmp_path, "ab", "xy") as swarm:
-        network = await start(swarm, 2)
+        network = await start(swarm, 2, version=2)  # in which the aggregator always uploads
         await swarm.until(lambda: swarm.emitted("round_begun"))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(owner, method, fail)

@@ -61,12 +61,14 @@ EPOCHS, BATCH = 4, 4
 SAMPLES = EPOCHS * len(tokens()[1])
 
 
-async def start(swarm: FedSwarm, epochs: int = EPOCHS, **options: Any) -> AsyncNetwork:
+async def start(
+    swarm: FedSwarm, epochs: int = EPOCHS, version: int = TRAINING_VERSION, **options: Any
+) -> AsyncNetwork:
     """Starts a language model's job on machines that need a second for a step."""
     await emulate_rounding(swarm)
     for node in swarm.nodes.values():
         slow_down(node, 1.0)
-    network = await packed(swarm, training_version=TRAINING_VERSION)
+    network = await packed(swarm, training_version=version)
     await network.begin_job(tokens(), epochs=epochs, batch_size=BATCH, **options)
     return network
 

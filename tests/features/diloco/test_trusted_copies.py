@@ -13,7 +13,7 @@ from test_community_rounds import BATCH, EPOCHS, Reply, Request, community, tamp
 
 from p2pnet import AsyncNetwork
 from p2pnet.client import auto_settings
-from p2pnet.errors import RefusedError, UsageError
+from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.features.diloco.community.member.aggregator import Aggregator
 from p2pnet.graph.round_needs import trusted_needs
 from p2pnet.hops.refusals import DRAINING, NO_MEMORY
@@ -77,6 +77,19 @@ async def test_only_a_node_that_cannot_train_gets_uploads(
         network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=3)
         assert await holders_after_a_job(swarm, network) == holders
         assert swarm.names(list(uploads)) == receivers
+
+
+@pytest.mark.more
+async def test_commits_go_on_without_a_node_that_cannot_fetch_the_mean(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*args: object) -> None:
+        raise UnreachableError("the transfer has stalled")
+
+    async with community(tmp_path, "abc", "") as swarm:
+        monkeypatch.setattr(swarm["c"].blobs, "open", fail)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=3)
+        assert await holders_after_a_job(swarm, network) == "ab"
 
 
 async def test_a_job_that_cannot_fit_on_a_disk_is_refused(tmp_path: Path) -> None:
