@@ -227,7 +227,7 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
             f"A {role} node needs {sizes['memory_bytes']} of memory and {sizes['disk_bytes']} of "
             f"disk, and transfers about {sizes['round_bytes']} per round."
         )
-    if rounds.get("download_s"):
+    if rounds.get("download_s", 0) >= 1:
         yield f"The model takes about {format_duration(rounds['download_s'])} to reach all members."
     if rounds["trainers"] > 1:
         yield (

@@ -239,6 +239,7 @@ class Orchestrator:
                 raise RefusedError("the graph does not match the manifest", code=BAD_REQUEST)
             network = self._networks.get(network_id)  # a retry may have overtaken this request
         if network is None:
+            self._check_name(manifest)
             history = History(network_id)
             network = self._start_controller(request.manifest, manifest, graph, history, request)
             network.feed(m.Begin("submitted"))
@@ -252,6 +253,16 @@ class Orchestrator:
         if network.over is not None:
             raise RefusedError(network.over.reason, code=network.over.code)
         return network.state
+
+    def _check_name(self, new: records_pb2.Manifest) -> None:
+        """Refuses the second of two simultaneous commands, which both found a name to be free."""
+        if not new.community or new.predecessors:
+            return
+        for network in self._networks.values():
+            known = network.state.parsed_manifest
+            if network.over is None and (known.community, known.name) == (new.community, new.name):
+                why = "another command has just created it: wait for that one, or use another name"
+                raise RefusedError(why, code=BAD_REQUEST)
 
     async def _take_over(
         self, target: KnownNetwork, reason: str, handed_by: str = ""

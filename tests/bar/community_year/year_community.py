@@ -22,6 +22,7 @@ from year_workers import CPUS, Software, Worker, stored
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import ACCEPTANCE
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.submission import new_manifest
 from p2pnet.features.diloco import participants
 from p2pnet.features.diloco.assignments import samples_of
@@ -72,6 +73,7 @@ def _graph() -> CompiledGraph:
     return load_spec(
         {
             "name": "model",
+            "training_version": TRAINING_VERSION,
             "inputs": {"tokens": {"shape": [_LENGTH], "dtype": "int64"}},
             "nodes": [
                 {"id": "embed", "type": "Embedding", "config": embed},

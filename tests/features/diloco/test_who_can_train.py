@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -40,3 +41,11 @@ async def test_small_volunteers_are_counted_but_routers_are_not(tmp_path: Path) 
         found = await participation(MemorySession(swarm, "a"), 2048)
         assert found["left_out"] == {"memory": 1}
         assert "join --memory" in found["warnings"][0]
+
+
+async def test_two_commands_at_once_create_one_network(tmp_path: Path) -> None:
+    async with community(tmp_path, "a", "") as swarm:
+        both = (submitted(swarm, hosts_min=1) for _ in range(2))
+        results = await asyncio.gather(*both, return_exceptions=True)
+        (error,) = (each for each in results if isinstance(each, UsageError))
+        assert "another command has just created it" in str(error)
