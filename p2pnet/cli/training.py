@@ -156,12 +156,13 @@ _SECTIONS = {
     help="The learning rate for this run and later ones.",
 )  # fmt: skip
 @click.option(
-    "--schedule", default="constant", show_default=True, metavar="constant|cosine|step:N:FACTOR",
-    help="The learning rate schedule; `cosine` decays to 0.",
+    "--schedule", metavar="constant|cosine|wsd|step:N:FACTOR",
+    help="The learning rate schedule. `cosine` decays to 0; `wsd` holds the rate for half of the "
+    "job, and then lowers it linearly. Default: wsd for a language model in rounds, else constant.",
 )  # fmt: skip
 @click.option(
-    "--warmup", type=Integer(0), default=0, show_default=True, metavar="STEPS",
-    help="Learning rate warm-up steps.",
+    "--warmup", type=Integer(0), metavar="STEPS",
+    help="Learning rate warm-up steps. Default: 0; with the default wsd 5 % of the job, up to 100.",
 )  # fmt: skip
 @click.option(
     "--validate", "validation_refs", multiple=True, metavar="REF", callback=apply_table_options,

@@ -6,6 +6,8 @@ a step gets the same packs. `PACK_TOKENS` and the order are therefore part of th
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import numpy as np
 
 from p2pnet.data.arrays import Array
@@ -47,6 +49,28 @@ def pack(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Array]]:
     dealt = [rows for shard in range(graph.lanes) for rows in bins[shard :: graph.lanes]]
     names = next(iter(graph.inputs)), POSITIONS, TARGET
     return [dict(zip(names, _concatenate(x, y, rows, lengths), strict=True)) for rows in dealt]
+
+
+def with_shared_prefixes(graph: CompiledGraph, packed: dict[str, Array]) -> dict[str, Array]:
+    """A pack in which samples with the same untrained start, as a system prompt, have it once.
+
+    Each sample leaves out what it shares with the one before; see `SharedPrefixes`.
+    """
+    tokens, targets = packed[next(iter(graph.inputs))][0], packed[TARGET][0]
+    starts = np.flatnonzero(packed[POSITIONS][0] == 0)
+    samples = np.split(np.arange(len(tokens)), starts[1:])
+    samples.sort(key=lambda sample: tokens[sample].tolist())
+    kept = samples[:1]
+    for before, sample in pairwise(samples):
+        ours, theirs = sample[: len(before)], before[: len(sample)]
+        is_trained = (targets[ours] != IGNORED) | (targets[theirs] != IGNORED)
+        # The shorter one's last token is trained, so some token is not shared.
+        shared = np.argmax(is_trained | (tokens[ours] != tokens[theirs]))
+        kept.append(sample[shared:])
+    columns = np.concatenate(kept)
+    if len(columns) == len(tokens):
+        return packed
+    return {name: array[:, columns] for name, array in packed.items()}
 
 
 def _first_fit_decreasing(lengths: list[int], capacity: int) -> list[list[int]]:

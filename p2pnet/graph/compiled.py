@@ -119,6 +119,17 @@ class CompiledGraph(Settings):
         return last.inputs[0] if by_token and last.inputs[0] in self._by_id else ""
 
     @property
+    def has_gradient_rounds(self) -> bool:
+        """Whether its rounds may have one step, in which the peers only compute gradients."""
+        if not (self.rules.has_gradient_rounds and self.is_packed):
+            return False
+        if self.optimizer.type != "AdamW":
+            return False
+        if self.plans_steps:  # only an adapter's gradient is small enough for every step
+            return any(node.frozen for node in self.nodes)
+        return self.rounds == 1
+
+    @property
     def kept_optimizer(self) -> Optimizer:
         """The optimizer whose state is committed: with `rounds`, DiLoCo's outer optimizer."""
         if not self.rounds:

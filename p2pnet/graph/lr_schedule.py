@@ -7,8 +7,9 @@ from dataclasses import dataclass
 
 from p2pnet.errors import SpecError
 
-KINDS = CONSTANT, COSINE, STEP = ("constant", "cosine", "step")
+KINDS = CONSTANT, COSINE, STEP, WSD = ("constant", "cosine", "step", "wsd")
 STEPS_MAX = 2**53
+WARMUP_SHARE, WARMUP_STEPS_MAX = 0.05, 100  # of a job with the default schedule
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,7 +17,8 @@ class Schedule:
     """The factor by which the optimizer's learning rate is multiplied.
 
     It rises linearly during the first `warmup` steps. Then it stays constant, decays to 0 along a
-    cosine until the job's last step, or is multiplied by `factor` every `every` steps.
+    cosine until the job's last step, or is multiplied by `factor` every `every` steps. With `wsd`
+    (warm-up, stable, decay) it stays for half of the remaining steps, and then falls linearly to 0.
     """
 
     kind: str = CONSTANT
@@ -41,6 +43,8 @@ class Schedule:
         done = number - 1 - self.warmup
         if done < 0:
             return number / (self.warmup + 1)
+        if self.kind == WSD:
+            return min(1.0, 2 * (1 - done / max(1, steps - self.warmup)))
         if self.kind == COSINE:
             # Rounded, as machines may differ in a cosine's last bits.
             share = done / max(1, steps - self.warmup)
@@ -48,8 +52,15 @@ class Schedule:
         return float(self.factor ** (done // self.every)) if self.kind == STEP else 1.0
 
 
+def usual_schedule(steps: int, warmup: int | None) -> Schedule:
+    """The default of a language model's job of so many steps, if its rules have `wsd`."""
+    if warmup is None:
+        warmup = min(WARMUP_STEPS_MAX, int(WARMUP_SHARE * steps))
+    return Schedule(WSD, warmup)
+
+
 def parse_schedule(text: str, warmup: int = 0) -> Schedule:
-    """Parses `constant`, `cosine` or `step:EVERY:FACTOR`; raises SpecError."""
+    """Parses `constant`, `cosine`, `wsd` or `step:EVERY:FACTOR`; raises SpecError."""
     if not isinstance(text, str):
         raise SpecError(
             f"a schedule is constant, cosine or step:STEPS:FACTOR, not a {type(text).__name__}: "

@@ -9,7 +9,6 @@ from p2pnet.graph.memory import host_bytes
 
 # Bytes per trained value.
 WEIGHT_BYTES = 4
-STATE_BYTES = 8  # with the outer momentum
 DELTA_BYTES = 1  # also of the mean of a round's updates, and of an update on the disk
 UPDATE_BYTES = 0.5  # on a link, where it is compressed
 
@@ -44,6 +43,11 @@ def trained_values(graph: CompiledGraph) -> int:
     return sum(map(graph.gradient_values, graph.vnodes()))
 
 
+def state_bytes(graph: CompiledGraph) -> int:
+    """The bytes per trained value in a commit: with the outer momentum, or AdamW's two moments."""
+    return WEIGHT_BYTES * (3 if graph.has_gradient_rounds else 2)
+
+
 def frozen_bytes(graph: CompiledGraph) -> int:
     """The size of the states that training does not change, such as an adapter's base model."""
     return sum(graph.node(vnode).state_bytes for vnode in graph.vnodes() if graph.is_frozen(vnode))
@@ -57,13 +61,13 @@ def copy_bytes(graph: CompiledGraph, training: int, storing: int) -> int:
     """
     if not graph.rules.quantizes_mean:
         training, storing = 0, training + storing
-    return DELTA_BYTES * min(DELTA_COPIES, training) + STATE_BYTES * min(1, storing)
+    return DELTA_BYTES * min(DELTA_COPIES, training) + state_bytes(graph) * min(1, storing)
 
 
 def volunteer_needs(graph: CompiledGraph) -> Needs:
     """The needs of a member that trains and verifies."""
     values, frozen = trained_values(graph), frozen_bytes(graph)
-    start_bytes = WEIGHT_BYTES if graph.rules.publishes_weights else STATE_BYTES
+    start_bytes = WEIGHT_BYTES if graph.rules.publishes_weights else state_bytes(graph)
     return Needs(
         memory_bytes=host_bytes(graph),
         disk_bytes=frozen + _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES) * values,
@@ -81,16 +85,16 @@ def trusted_needs(graph: CompiledGraph, trainers: int, copies: int = 0, kept: in
         kept: the commits that the job keeps besides the last ones, such as its best.
     """
     values, frozen = trained_values(graph), frozen_bytes(graph)
-    lasting = frozen + (graph.keep + kept) * STATE_BYTES * values
+    lasting = frozen + (graph.keep + kept) * state_bytes(graph) * values
     release = (
         round(frozen * (_MERGED_INT4 if graph.weights == "int4" else 1)) + WEIGHT_BYTES * values
     )
     if trainers:
-        pinned = UNCOMMITTED_MAX * (STATE_BYTES + trainers * DELTA_BYTES)
+        pinned = UNCOMMITTED_MAX * (state_bytes(graph) + trainers * DELTA_BYTES)
         pinned += _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES)
         moved = DELTA_COPIES * DELTA_BYTES + copies + (trainers - 1) * UPDATE_BYTES
     else:
-        moved = pinned = STATE_BYTES
+        moved = pinned = state_bytes(graph)
     return Needs(
         memory_bytes=host_bytes(graph) if trainers else 0,
         disk_bytes=lasting + max(pinned * values, release),

@@ -17,6 +17,10 @@ class TrainingRules:
         first_release: the version of p2pnet that introduced them.
         has_muon: the optimizer may be Muon.
         has_planned_steps: the planner may choose the inner steps of each round.
+        has_gradient_rounds: in a round of one step, peers may return their gradients, to which the
+            outer step applies the network's AdamW.
+        has_wsd: a job may have the schedule `wsd`, which is the default of a packed network.
+        shares_prefixes: in rounds, the samples of a pack compute a common prompt once.
         has_objectives: a job may train by DPO or GRPO.
         has_tiles: a packed network computes in the tiles of `p2pnet.graph.tiles`.
         records_untrained: a commit lists the samples that are left, so that a new orchestrator
@@ -37,6 +41,9 @@ class TrainingRules:
     first_release: str
     has_muon: bool
     has_planned_steps: bool
+    has_gradient_rounds: bool
+    has_wsd: bool
+    shares_prefixes: bool
     has_objectives: bool
     has_tiles: bool
     records_untrained: bool
@@ -54,6 +61,9 @@ RULES = {
         first_release="0.1.0",
         has_muon=False,
         has_planned_steps=False,
+        has_gradient_rounds=False,
+        has_wsd=False,
+        shares_prefixes=False,
         has_objectives=False,
         has_tiles=False,
         records_untrained=False,
@@ -68,6 +78,9 @@ RULES = {
         first_release="0.3.0",
         has_muon=True,
         has_planned_steps=True,
+        has_gradient_rounds=False,
+        has_wsd=False,
+        shares_prefixes=False,
         has_objectives=True,
         has_tiles=True,
         records_untrained=True,
@@ -79,4 +92,12 @@ RULES = {
         round_bytes=2,
     ),
 }
-RULES[3] = replace(RULES[2], first_release="0.4.0", quantizes_mean=True, resets_momentum=True)
+RULES[3] = replace(
+    RULES[2],
+    first_release="0.4.0",
+    has_gradient_rounds=True,
+    has_wsd=True,
+    shares_prefixes=True,
+    quantizes_mean=True,
+    resets_momentum=True,
+)

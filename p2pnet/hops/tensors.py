@@ -98,7 +98,7 @@ def through(array: Array, codec: str, noise: Array | None = None, grain: int = 1
     if chosen not in (FP16, INT8_CODEC) or array.dtype != _FLOAT32:
         return array
     payload = (
-        _quantize_int8(flat(array), noise, grain)
+        quantize_int8(flat(array), noise, grain)
         if chosen == INT8_CODEC
         else pack(flat(array), chosen)
     )
@@ -124,7 +124,7 @@ def pack(values: Array, codec: pb.Codec) -> Buffer:
     if codec == FP16:
         return _to_half(values)
     if codec == INT8_CODEC:
-        return _quantize_int8(values)
+        return quantize_int8(values)
     raise ValueError(f"no codec {codec}")
 
 
@@ -178,7 +178,8 @@ def _to_half(values: Array) -> Buffer:
     return _bytes_of(halves)
 
 
-def _quantize_int8(values: Array, noise: Array | None = None, grain: int = 1) -> Buffer:
+def quantize_int8(values: Array, noise: Array | None = None, grain: int = 1) -> Buffer:
+    """The int8 payload of a flat array; see `through`."""
     blocks, tail = divmod(values.size, INT8_BLOCK)
     padded = np.zeros((blocks + bool(tail), INT8_BLOCK), _FLOAT32)
     padded.reshape(-1)[: values.size] = values
@@ -199,8 +200,8 @@ def _quantize_int8(values: Array, noise: Array | None = None, grain: int = 1) ->
         inner = padded.reshape(-1)[: values.size]
         others = np.abs(inner) < _LARGEST
         if grain > 1:
-            np.rint(inner / np.float32(grain) + noise, out=inner, where=others)
-            np.multiply(inner, np.float32(grain), out=inner, where=others)
+            coarse = np.rint(inner / np.float32(grain) + noise) * np.float32(grain)
+            np.copyto(inner, coarse, where=others)
         else:
             np.add(inner, noise, out=inner, where=others)
     out["values"] = np.clip(np.rint(padded, out=padded), -127, 127, out=padded)

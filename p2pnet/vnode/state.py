@@ -154,6 +154,11 @@ def check_state(tensors: Mapping[str, Array], expected: Mapping[str, Expected]) 
             raise MalformedError(f"a state has an unknown tensor {name[:80]!r}")
 
 
+def without_optimizer(tensors: Mapping[str, Array]) -> dict[str, Array]:
+    """The parameters and buffers of a state."""
+    return {name: array for name, array in tensors.items() if not name.startswith(OPTIMIZER)}
+
+
 def weights_of(vnode: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
     """Returns the parameters and buffers of a VNode's state by their export names, `VNODE.NAME`."""
     tensors = plain(tensors)

@@ -35,7 +35,7 @@ from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageErro
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
-from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
+from p2pnet.graph.lr_schedule import CONSTANT, WSD, parse_schedule, usual_schedule
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.jobs import (
@@ -94,8 +94,8 @@ class TrainingOptions(ObjectiveOptions, total=False):
 
     batch_size: int | None
     seed: int | None
-    schedule: str
-    warmup: int
+    schedule: str | None
+    warmup: int | None
     validation: Any
     validate_every: int | None
     keep: str
@@ -116,7 +116,8 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
         if name not in JobOptions.__annotations__:
             known = ", ".join(["epochs", "lr", *TrainingOptions.__annotations__])
             raise UsageError(f"training has no option {name!r}: it has {known}")
-    rates = parse_schedule(options.get("schedule", CONSTANT), options.get("warmup", 0))
+    schedule = options.get("schedule")
+    rates = parse_schedule(CONSTANT if schedule is None else schedule, options.get("warmup") or 0)
     has_validation = options.get("validation") is not None or options.get("validate") is not None
     batch_size, lr, keep = options.get("batch_size"), options.get("lr"), options.get("keep", "")
     try:
@@ -153,6 +154,26 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
     if given := {name: value for name, value in given.items() if value not in (None, ())}:
         terms.objective.CopyFrom(wiring.load("objective terms")(given))
     return terms
+
+
+def check_schedule(graph: CompiledGraph, terms: log_pb2.JobBegin) -> None:
+    """Raises UsageError if some peers that can train a network might not know a schedule."""
+    if terms.schedule.kind == WSD and not graph.rules.has_wsd:
+        raise UsageError(
+            f"the schedule wsd needs training version 3, but {graph.name} has version "
+            f"{graph.training_version}: use --schedule cosine"
+        )
+
+
+def preset_schedule(
+    graph: CompiledGraph, terms: log_pb2.JobBegin, samples: int, options: TrainingOptions
+) -> None:
+    """Gives a language model's job in rounds its default schedule, unless it names one."""
+    has_default = graph.rounds and graph.is_packed and graph.rules.has_wsd
+    if has_default and options.get("schedule") is None:
+        steps = terms.epochs * steps_in_epoch(graph, samples, terms.batch_size)
+        usual = usual_schedule(steps, options.get("warmup"))
+        terms.schedule.CopyFrom(log_pb2.Schedule(**dataclasses.asdict(usual)))
 
 
 def reward_terms(reward: str | Sequence[str] | None, length: int | None) -> log_pb2.Objective:

@@ -127,6 +127,7 @@ class NetworkTrainer(NetworkBase):
         terms = jobs.terms_of(epochs=epochs, lr=lr, **options)  # reports invalid options first
         callbacks = [FunctionCallback(on_step, on_epoch), *callbacks]
         graph = await self.graph()
+        jobs.check_schedule(graph, terms)
         if batches is None:
             batches = await mix_references(self._network.session)
         needs_job = strategy_of(graph).hosts_read_data or terms.HasField("objective")
@@ -173,7 +174,7 @@ class NetworkTrainer(NetworkBase):
         if resume:
             terms, samples = await self._upload_to_resume(terms, data, validation, options)
         else:
-            samples = await self._upload(terms, data, validation, options.get("batch_size"))
+            samples = await self._upload(terms, data, validation, options)
             file.delete()
         advice = how_to_resume(await network.graph(), terms, resume=resume)
         tokens = await tokens_per_sample(network.session, terms.dataset)
@@ -232,9 +233,8 @@ class NetworkTrainer(NetworkBase):
 
         The version decides which rows become samples, so the data is read before it is compared.
         """
-        batch_size = options.get("batch_size")
         if earlier := await with_earlier_reward(self._network, terms, options.get("reward")):
-            samples = await self._upload(earlier, data, validation, batch_size)
+            samples = await self._upload(earlier, data, validation, options)
             if await is_interrupted_run(self._network, earlier):
                 notify = self._steps.on_notice or logger.warning
                 notify(
@@ -242,21 +242,22 @@ class NetworkTrainer(NetworkBase):
                     "latest one, start a new run with --again"
                 )
                 return earlier, samples
-        return terms, await self._upload(terms, data, validation, batch_size)
+        return terms, await self._upload(terms, data, validation, options)
 
     async def _upload(
-        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, batch_size: int | None
+        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, options: TrainingOptions
     ) -> int:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
         await self._steps.finish()
         if terms.HasField("objective"):
             wiring.load("objective check")(await self.graph(), terms.objective)
             await check_trusted_nodes(self._network.session, await self.graph())
-        if batch_size is None:
+        if options.get("batch_size") is None:
             terms.batch_size = mode_of(await self.graph()).default_batch_size
         data = await self._data.open(data)
         data.read_for(terms.objective)
         terms.dataset, samples = await self._data.upload(data)
+        jobs.preset_schedule(await self.graph(), terms, samples, options)
         if validation is not None:
             validation = await self._data.open(validation, held_out=True)
             validation.read_for(terms.objective)
@@ -284,8 +285,8 @@ class NetworkTrainer(NetworkBase):
             epochs, batch_size: by default 1 and 32, or the network's largest batch if smaller.
                 For a language model with a `max_length`, the default batch size is 8.
             seed: for shuffling the samples; by default 0.
-            schedule: the learning rate schedule: `constant`, `cosine`, which decays to 0, or
-                `step:EVERY:FACTOR`.
+            schedule: the learning rate schedule: `constant`, `cosine` and `wsd`, which decay to 0,
+                or `step:EVERY:FACTOR`. The default is as for `p2pnet train`.
             warmup: the number of learning rate warm-up steps.
             lr: the learning rate from now on, also for later runs. By default it is unchanged.
             validation: the validation data. `validate` is an alias.
@@ -304,12 +305,13 @@ class NetworkTrainer(NetworkBase):
                 permission.
         """
         network, terms = self._network, jobs.terms_of(**options)
+        jobs.check_schedule(await self.graph(), terms)
         if after and (earlier := await with_timeout(job_to_wait_for(network, after))):
             terms.after.CopyFrom(earlier)
         validation = options.get("validation", options.get("validate"))
         if data is None:
             data = await mix_references(network.session)
-        samples = await self._upload(terms, data, validation, options.get("batch_size"))
+        samples = await self._upload(terms, data, validation, options)
         ResumeFile(network).delete()
         begin = jobs.begin(network.session, network.info, network.owner(), terms, samples)
         return await with_timeout(begin, jobs.begin_timeout_s(terms))

@@ -3,12 +3,13 @@
 In a *round*, several peers start from the same weights, and each trains alone for some steps: its
 *inner loop*. The change of its weights is its *update*, or pseudo-gradient. The *outer step*
 combines the updates into new weights, which a *commit* in the network's log makes final. An inner
-loop is deterministic, so another peer can verify an update by a *replay*.
+loop is deterministic, so another peer can verify an update by a *replay*. In a round of one step,
+the update may be a plain gradient instead.
 
 Read what all rounds share first, which is in this folder:
 
-1. `assignments`, `inner_loop` and `outer_step`: the arithmetic.
-2. `planners` and `round_sizes`: who trains which samples, and for how long.
+1. `assignments`, `inner_loop`, `outer_step` and `outer_optimizer`: the arithmetic.
+2. `planners`, `round_sizes` and `gradient_shares`: who trains which samples, and for how long.
 3. `round_strategy` and `worker`: the orchestrator's polls, and the host that answers them.
 
 For a community, where strangers train and may cheat, continue in `community.orchestrator`:

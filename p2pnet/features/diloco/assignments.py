@@ -7,7 +7,7 @@ job's shuffled epochs. Step n of the job stands for the n-th `batch_size` positi
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from p2pnet.errors import MalformedError
@@ -49,6 +49,15 @@ def without(positions: Positions, others: Iterable[range]) -> Positions:
     return positions
 
 
+def ranges_of(numbers: Iterable[int]) -> Positions:
+    """Single positions as ranges, in the same order."""
+    found: list[range] = []
+    for number in numbers:
+        start = found.pop().start if found and found[-1].stop == number else number
+        found.append(range(start, number + 1))
+    return tuple(found)
+
+
 def merged(positions: Positions, most: int) -> Positions:
     """Sorted positions as at most `most` ranges, by filling the smallest gaps between them."""
     gaps = [range(before.stop, after.start) for before, after in pairwise(positions)]
@@ -65,6 +74,8 @@ class Assignment:
         positions: in a packed network, its samples. The last steps may have one fewer.
         span: in a packed network, the job's steps that the whole round is expected to train.
         peers: in a packed network, how many train in the round.
+        is_gradient: it has one step, and its update is that step's gradient.
+        length: the mean length of its samples, relative to the round's. It is not sent.
     """
 
     steps: int
@@ -72,6 +83,8 @@ class Assignment:
     positions: Positions = ()
     span: int = 0
     peers: int = 1
+    is_gradient: bool = False
+    length: float = field(default=1.0, compare=False)
 
     @classmethod
     def of(cls, positions: Positions, steps: int, span: int, peers: int = 1) -> Assignment:
@@ -90,10 +103,12 @@ class Assignment:
             and count(positions) <= given.steps * ASSIGNED_MAX
             and given.span > 0
             and 0 < given.peers <= TRAINERS_MAX
+            and (given.steps == 1 or not given.is_gradient)
         )
         if not is_valid:
             raise MalformedError("an assignment has invalid steps or samples")
-        return cls.of(positions, given.steps, given.span, given.peers)
+        parsed = cls.of(positions, given.steps, given.span, given.peers)
+        return replace(parsed, is_gradient=given.is_gradient)
 
     def to_proto(self) -> pnode_pb2.Assignment | None:
         """The wire format; None unless the network is packed."""
@@ -101,7 +116,11 @@ class Assignment:
             return None
         bounds = [bound for each in self.positions for bound in (each.start, each.stop)]
         return pnode_pb2.Assignment(
-            steps=self.steps, positions=bounds, span=self.span, peers=self.peers
+            steps=self.steps,
+            positions=bounds,
+            span=self.span,
+            peers=self.peers,
+            is_gradient=self.is_gradient,
         )
 
     def samples_in(self, steps: int) -> int:

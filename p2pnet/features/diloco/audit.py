@@ -94,7 +94,13 @@ class RoundReplayer(Replayer):
             return None
         job_after = 0 if self._job is None else self._job.begin.after_step
         ours, _ = outer_step.apply_outer_step(
-            self.graph, states, updates, commit.step, before.step, job_after
+            self.graph,
+            states,
+            updates,
+            commit.step,
+            before.step,
+            job_after,
+            terms if assignment.is_gradient else None,
         )
         unequal = [vnode for vnode in ours if sha256(ours[vnode]) != commit.states[vnode].digest]
         if unequal:

@@ -11,6 +11,7 @@ import math
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -18,6 +19,7 @@ import numpy as np
 from p2pnet.base import clock
 from p2pnet.base.driver import loop_time
 from p2pnet.data.batching import batching_of
+from p2pnet.data.packing import with_shared_prefixes
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import Assignment
@@ -31,7 +33,7 @@ from p2pnet.log.jobs import NO_TERMS, TrainingTerms, add_rollouts
 from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
-from p2pnet.vnode.state import OPTIMIZER, decode_state, encode_state
+from p2pnet.vnode.state import encode_state, view_state, without_optimizer
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
@@ -104,6 +106,7 @@ class InnerLoop:
         self.device = compute.device
         self._make_runner = make_runner or StageRunner
         self._frozen: StageRunner | None = None
+        self._idle: LocalTrainer | None = None  # has computed a gradient, and can be used again
         self._loading = asyncio.Lock()
 
     @property
@@ -119,6 +122,7 @@ class InnerLoop:
 
     def release(self) -> None:
         """Frees the activations that an interrupted step has left."""
+        self._idle = None
         if self._spare is not None:
             self._spare.release()
 
@@ -160,7 +164,13 @@ class InnerLoop:
         began = loop_time()
         sizes = len(data[0]), assignment.steps, assignment.samples
         batches = await asyncio.to_thread(batching_of(graph).inner_batches, *sizes)
-        trainer = fixed = await self._trainer(graph, start.states, start.step)
+        # Building a trainer takes about as long as the gradient of a short sample.
+        trainer, self._idle = self._idle if assignment.is_gradient else None, None
+        if trainer is None:
+            trainer = await self._trainer(graph, start.states, start.step)
+        else:
+            await self._compute.run(trainer.runner.do_load_weights, start.states, start.step)
+        fixed = trainer
         if objective is not None:
             states = objective.reference or start.unperturbed or start.states
             fixed = await self._trainer(graph, states, start.step)
@@ -173,23 +183,33 @@ class InnerLoop:
             with _refusing(), lent:
                 if objective is None:
                     batch = WeightedBatch(await run_for(self, _micro_batches, graph, data, rows))
+                    trainer.runner.shares_prefixes = graph.rules.shares_prefixes
                 else:
                     fixed.runner.recomputation.use_workers_of(trainer.runner.recomputation)
                     making = objective.batch(fixed, data, rows, f"{graph.seed} {number}")
                     if (made := await self._make_batch(making, progress)) is None:
                         break
                     batch = made
-                passes = trainer.passes(batch.micro_batches, terms, batch.token_weights)
+                passes = trainer.passes(
+                    batch.micro_batches,
+                    terms,
+                    batch.token_weights,
+                    applies=not assignment.is_gradient,
+                )
                 if not await self._step(passes, len(batch.micro_batches), progress):
                     break
             done.append(batch.metrics() if batch.metrics else trainer.metrics)
             add_rollouts(rollouts, batch.rollouts)
             progress.steps, progress.seconds = len(done), loop_time() - began
-        after = await run_for(self, trainer.states, outer_step.trained(graph))
+        if assignment.is_gradient:  # of the summed loss, so that the peers' gradients add up
+            gradients = await run_for(self, trainer.gradients, done[0].samples)
+            self._idle = None if trainer.runner.draws else trainer  # the next one has another seed
+            encode = partial(outer_step.encode_gradient, graph, start.states, gradients)
+        else:
+            after = await run_for(self, trainer.states, outer_step.trained(graph))
+            encode = partial(outer_step.encode_pseudo_gradient, graph, start.states, after)
         try:
-            update = await asyncio.to_thread(
-                outer_step.encode_pseudo_gradient, graph, start.states, after, start.step
-            )
+            update = await asyncio.to_thread(encode, start.step)
         except UsageError:
             why = "the weights are not finite any more: a lower learning rate may help"
             raise RefusedError(why, code=BAD_REQUEST) from None
@@ -283,7 +303,10 @@ def _terms(start: RoundStart, assignment: Assignment, number: int) -> TrainingTe
 
 def _micro_batches(graph: CompiledGraph, data: Data, rows: Array) -> list[dict[str, Array]]:
     batch = {next(iter(graph.inputs)): data[0][rows], TARGET: data[1][rows]}
-    return batching_of(graph).split(batch)
+    micro_batches = batching_of(graph).split(batch)
+    if graph.is_packed and graph.rules.shares_prefixes:
+        return [with_shared_prefixes(graph, each) for each in micro_batches]
+    return micro_batches
 
 
 @contextmanager
@@ -316,7 +339,7 @@ def _without_optimizer(graph: CompiledGraph, states: Mapping[str, bytes]) -> dic
     """Strips the optimizer state, because the inner optimizer is reset every round."""
     found = dict(states)
     for vnode in outer_step.trained(graph):
-        tensors = decode_state(states[vnode])[0]
-        kept = {name: tensor for name, tensor in tensors.items() if not name.startswith(OPTIMIZER)}
-        found[vnode] = encode_state(kept, 0)
+        tensors, step = view_state(states[vnode])
+        if len(weights := without_optimizer(tensors)) < len(tensors) or step:
+            found[vnode] = encode_state(weights, 0)
     return found

@@ -2,8 +2,8 @@
 
 A peer's pseudo-gradient (`update` in the protocol) is the change of its weights in the inner loop.
 It is quantized with stochastic rounding, so that errors cancel out without error feedback. The
-outer step is SGD with Nesterov momentum on the weighted mean of all pseudo-gradients. It uses only
-elementwise operations in a fixed order, so all machines get the same bits.
+outer step passes the weighted mean of all pseudo-gradients to the `OuterOptimizer`. In a round of
+one step the updates may be gradients instead, and their sum then takes the mean's place.
 
 From training version 2 on, the outer step's change of the weights, the *delta*, is quantized to
 int8 before it is applied. So a peer with the old weights needs only the delta for the new ones.
@@ -17,18 +17,20 @@ import hashlib
 import io
 import math
 import statistics
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import cached_property
 from typing import IO
 
 import numpy as np
 
 from p2pnet.errors import MalformedError
+from p2pnet.features.diloco.outer_optimizer import OuterOptimizer, dequantize, quantize
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, per_graph
 from p2pnet.graph.draft import OFF
-from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, Array, flat, pack, packed_bytes, unpack
+from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, Array, flat, packed_bytes, quantize_int8
+from p2pnet.log.jobs import TrainingTerms
 from p2pnet.vnode.state import (
     BUFFER,
     OPTIMIZER,
@@ -40,7 +42,7 @@ from p2pnet.vnode.state import (
     encode_state,
     view_state,
 )
-from p2pnet.vnode.training.all_reduce import rounded
+from p2pnet.vnode.training.all_reduce import rounded, rounding_noise
 
 GRAIN = 18  # int8 step size: a block has 17 distinct values, under 4 bits each when compressed
 NORM_MAX = 2.0  # a pseudo-gradient's norm is clipped to this multiple of the others' median
@@ -125,69 +127,26 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
     for vnode in trained(graph):
         old, new = view_state(before[vnode])[0], view_state(after[vnode])[0]
         for name, array in new.items():
+            key = f"{vnode}/{name}"
             if name.startswith(BUFFER):
-                found[f"{vnode}/{name}"] = array
+                found[key] = array
             elif name.startswith(PARAM):
-                change = flat(old[name] - array)
-                change = rounded(change, coarse, f"{vnode}/{name}", step, (0, 1), grain=GRAIN)
-                found[f"{vnode}/{name}"] = _quantize(change)
+                change = rounded(flat(old[name] - array), coarse, key, step, (0, 1), grain=GRAIN)
+                found[key] = quantize(change)
     return encode_state(found, step)
 
 
-@dataclass(frozen=True, slots=True)
-class OuterOptimizer:
-    """Applies the mean of a round's pseudo-gradients.
-
-    Attributes:
-        after, step: the steps of the states before and after the round.
-        job_after: the step after which the round's job began.
-    """
-
-    graph: CompiledGraph
-    after: int
-    step: int
-    job_after: int = 0
-
-    def apply(
-        self, vnode: str, state: bytes, mean_of: Callable[[str], Array]
-    ) -> tuple[bytes, dict[str, Array]]:
-        """Returns a VNode's new state, and its part of the delta.
-
-        Args:
-            mean_of: returns the mean of a tensor `VNODE/NAME`, quantized if the rules say so.
-        """
-        graph, old = self.graph, view_state(state)[0]
-        rate, momentum = np.float32(graph.round_rate), np.float32(self._momentum)
-        new: dict[str, Array] = {}
-        delta: dict[str, Array] = {}
-        for name, array in old.items():
-            if name.startswith(OPTIMIZER):
-                continue
-            key = f"{vnode}/{name}"
-            change = mean_of(key)
+def encode_gradient(graph: CompiledGraph, states: States, gradients: _Tensors, step: int) -> bytes:
+    """Like `encode_pseudo_gradient`, for the gradients of these states by `VNODE/NAME`."""
+    random, found = np.random.Philox(key=graph.seed), {}
+    for key, gradient in sorted(gradients.items()):
+        noise = rounding_noise(random, gradient.size)
+        found[key] = np.frombuffer(quantize_int8(flat(gradient), noise, GRAIN), np.uint8)
+    for vnode in trained(graph):
+        for name, array in view_state(states[vnode])[0].items():
             if name.startswith(BUFFER):
-                new[name] = delta[key] = change
-                continue
-            if graph.rules.quantizes_mean:
-                change = _dequantize(change, array)
-            if graph.round_momentum:
-                kept = f"{OPTIMIZER}{name.removeprefix(PARAM)}.momentum_buffer"
-                new[kept] = change if kept not in old else old[kept] * momentum + change
-                change = change + new[kept] * momentum
-            change = change * rate
-            if graph.rules.quantizes_outer_step:
-                delta[key] = _quantize(change)
-                change = _dequantize(delta[key], array)
-            new[name] = array - change
-        return encode_state(new, self.step), delta
-
-    @property
-    def _momentum(self) -> float:
-        """It is 0 in the first round of its warm-up, which discards any earlier velocity."""
-        graph = self.graph
-        steps = self.step - self.after if graph.is_packed else graph.rounds
-        warmup_after = self.job_after if graph.rules.resets_momentum else 0
-        return outer_momentum(graph.round_momentum, steps, self.step - warmup_after)
+                found[f"{vnode}/{name}"] = array
+    return encode_state(found, step)
 
 
 class OuterStep:
@@ -207,7 +166,7 @@ class OuterStep:
         self.invalid: dict[str, str] = {}
         self.delta: dict[str, Array] = {}
         self.mean: dict[str, Array] = {}
-        self._optimizer = optimizer
+        self.optimizer = optimizer
         self._like = {vnode: view_state(like[vnode])[0] for vnode in trained(optimizer.graph)}
         self._samples: dict[str, int] = {}
         self._norms: dict[str, float] = {}
@@ -228,7 +187,7 @@ class OuterStep:
         if not self._samples:
             why = next(iter(self.invalid.values()), "none")
             raise MalformedError(f"a round has no valid update: {why}")
-        new, delta = self._optimizer.apply(vnode, state, self._mean_of)
+        new, delta = self.optimizer.apply(vnode, state, self._mean_of)
         self.delta |= delta
         return new
 
@@ -237,14 +196,14 @@ class OuterStep:
         like = self._like[vnode][name]
         is_buffer = name.startswith(BUFFER)
         mean = self._buffer_mean(key, like) if is_buffer else self._parameter_mean(key, like)
-        if self._optimizer.graph.rules.quantizes_mean:
-            mean = self.mean[key] = mean if is_buffer else _quantize(mean)
+        if self.optimizer.graph.rules.quantizes_mean:
+            mean = self.mean[key] = mean if is_buffer else quantize(mean)
         return mean
 
     def _parameter_mean(self, key: str, like: Array) -> Array:
         total = np.zeros_like(like)
         for peer, tensor in self._read(key):
-            total += _dequantize(tensor, like) * np.float32(self._weights[peer])
+            total += dequantize(tensor, like) * np.float32(self._weights[peer])
         return total
 
     def _buffer_mean(self, key: str, like: Array) -> Array:
@@ -263,7 +222,11 @@ class OuterStep:
 
     @cached_property
     def _weights(self) -> dict[str, float]:
-        return weights_of(self._samples, self._norms)
+        if not self.optimizer.takes_gradients:
+            return weights_of(self._samples, self._norms)
+        # Each gradient is already a sum over its samples.
+        shares = weights_of(dict.fromkeys(self._samples, 1), self._norms)
+        return {peer: share * len(shares) for peer, share in shares.items()}
 
 
 def apply_delta(weights: _Tensors, delta: bytes) -> dict[str, Array]:
@@ -276,7 +239,7 @@ def apply_delta(weights: _Tensors, delta: bytes) -> dict[str, Array]:
     if not weights.keys() <= changes.keys():
         raise MalformedError("a delta is for other weights")
     return {
-        key: array - _dequantize(changes[key], array) if f"/{PARAM}" in key else changes[key]
+        key: array - dequantize(changes[key], array) if f"/{PARAM}" in key else changes[key]
         for key, array in weights.items()
     }
 
@@ -288,26 +251,24 @@ def apply_outer_step(
     step: int,
     after: int = 0,
     job_after: int = 0,
+    terms: TrainingTerms | None = None,
 ) -> tuple[dict[str, bytes], dict[str, str]]:
-    """Runs `OuterStep` on each peer's samples and pseudo-gradient; returns states and `invalid`."""
-    outer = OuterStep(OuterOptimizer(graph, after, step, job_after), states)
+    """Runs `OuterStep` on each peer's samples and pseudo-gradient; returns states and `invalid`.
+
+    With `terms`, the updates are gradients.
+    """
+    outer = OuterStep(OuterOptimizer(graph, after, step, job_after, terms), states)
     for peer, (samples, update) in sorted(updates.items()):
         outer.inspect(peer, samples, io.BytesIO(update))
     return {vnode: outer.apply(vnode, states[vnode]) for vnode in trained(graph)}, outer.invalid
 
 
-def outer_momentum(most: float, steps: int, step: int) -> float:
-    """Returns the outer momentum for the round of `steps` steps that ends with `step`.
-
-    It warms up to `most`, because the first pseudo-gradients differ most from each other.
-    """
-    return max(0.0, min(most, 1 - steps / step))
-
-
 def check_update(graph: CompiledGraph, states: States, data: bytes) -> None:
     """Raises MalformedError unless the outer step can use a pseudo-gradient."""
     before = {vnode: view_state(states[vnode])[0] for vnode in trained(graph)}
-    _norm(before, _open_update(before, data))
+    _open_update(before, data)
+    for _ in parameter_changes(graph, states, data):  # decoding checks the scales
+        pass
 
 
 def parameter_changes(graph: CompiledGraph, states: States, data: bytes) -> Iterator[Array]:
@@ -316,7 +277,7 @@ def parameter_changes(graph: CompiledGraph, states: States, data: bytes) -> Iter
     for vnode in trained(graph):
         for name, like in sorted(view_state(states[vnode])[0].items()):
             if name.startswith(PARAM):
-                yield _dequantize(update[f"{vnode}/{name}"], like)
+                yield dequantize(update[f"{vnode}/{name}"], like)
 
 
 def is_near(
@@ -337,7 +298,7 @@ def is_near(
 
     def tensors(update: _Tensors, kind: str) -> list[Array]:
         return [
-            _dequantize(update[f"{vnode}/{name}"], like)
+            dequantize(update[f"{vnode}/{name}"], like)
             if kind == PARAM
             else update[f"{vnode}/{name}"]
             for vnode, state in before.items()
@@ -391,14 +352,6 @@ def _open_update(before: Mapping[str, _Tensors], data: bytes) -> _Tensors:
     return found
 
 
-def _quantize(values: Array) -> Array:
-    return np.frombuffer(pack(flat(values), INT8_CODEC), np.uint8)
-
-
-def _dequantize(packed: Array, like: Array) -> Array:
-    return unpack(packed.data, INT8_CODEC, _FLOAT32, like.nbytes).reshape(like.shape)
-
-
 def _norm(before: Mapping[str, _Tensors], update: _Tensors) -> float:
     """Returns a pseudo-gradient's norm. It sums the int8 codes, so all machines get the same bits.
 
@@ -409,7 +362,7 @@ def _norm(before: Mapping[str, _Tensors], update: _Tensors) -> float:
         for name, like in tensors.items():
             if not name.startswith(PARAM):
                 continue
-            values = _dequantize(update[f"{vnode}/{name}"], like).reshape(-1)
+            values = dequantize(update[f"{vnode}/{name}"], like).reshape(-1)
             if len(values) % INT8_BLOCK:
                 values = np.pad(values, (0, -len(values) % INT8_BLOCK))
             blocks = np.abs(values, out=values).reshape(-1, INT8_BLOCK)

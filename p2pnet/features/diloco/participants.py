@@ -92,7 +92,7 @@ class Participants:
             worker.at = worker.heard_at = self._network.now
             worker.why, worker.code, worker.has_failed = "", 0, False
 
-    def trained(self, peer: str, samples: int, claimed_s: float, elapsed_s: float) -> float:
+    def trained(self, peer: str, samples: float, claimed_s: float, elapsed_s: float) -> float:
         """Records a finished inner loop; returns its estimated duration in seconds."""
         self.by_peer[peer].has_failed = False
         # Otherwise a peer that claims to be very fast would get the others' work, too.
@@ -101,7 +101,7 @@ class Participants:
         keep_latest(self.speeds, peer, samples / seconds, SPEEDS_MAX)
         return seconds
 
-    def too_slow(self, peer: str, samples: int, elapsed_s: float) -> None:
+    def too_slow(self, peer: str, samples: float, elapsed_s: float) -> None:
         """Records that a peer has not even trained one step of these samples in a round."""
         if peer in self.by_peer and self.by_peer[peer].ready:
             keep_latest(self.speeds, peer, samples / max(1e-3, elapsed_s), SPEEDS_MAX)

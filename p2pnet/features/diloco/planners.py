@@ -23,11 +23,12 @@ from p2pnet.features.diloco.assignments import (
     samples_of,
     without,
 )
+from p2pnet.features.diloco.gradient_shares import divide_by_tokens
 from p2pnet.features.diloco.round_sizes import LIMITS, Choice, Conditions, Workload, choose
 from p2pnet.features.diloco.rounds import divide_batch
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import UNTRAINED_MAX
-from p2pnet.log.jobs import Job
+from p2pnet.log.jobs import GRPO, Job
 from p2pnet.v1 import log_pb2, pnode_pb2
 
 BATCH_FACTOR_MAX = 2  # a fast peer's batch, relative to the job's batch size
@@ -61,6 +62,8 @@ class RoundPlanner(ABC):
         self._after, self._conditions = -1, Conditions()
         self._work = Workload.of(graph, self._batch_size, int(job.begin.steps) * self._batch_size)
         self._measured_batch = 0.0  # of the last round that has ended
+        self._was_gradient: bool | None = None  # likewise
+        self._lengths: Mapping[int, int] = {}  # the tokens of the `upcoming` samples, by position
         self.seconds_left, self.outlook = 0.0, ""
         self.steps = 0
         self.patience: float | None = None
@@ -86,6 +89,15 @@ class RoundPlanner(ABC):
     def waits_for_all_steps(self) -> bool:
         """Whether the current round lets stragglers finish, instead of ending their loops early."""
         return self.patience != 0
+
+    @property
+    def upcoming(self) -> list[int]:
+        """After `conclude`: the positions of the samples whose lengths the next plan needs."""
+        return []
+
+    def measured(self, lengths: Sequence[int]) -> None:
+        """Takes the tokens of the `upcoming` samples."""
+        self._lengths = dict(zip(self.upcoming, lengths, strict=False))
 
     def adapt(self, conditions: Conditions) -> None:
         """Takes the conditions of the next round, before `slots` and `begin`."""
@@ -121,11 +133,13 @@ class RoundPlanner(ABC):
 
     def _choice(self, trainers: float = 0.0) -> Choice:
         """The best rounds under the current conditions, or with this many trainers at most."""
-        given = self._conditions
+        work, given = self._work, self._conditions
         if trainers:
             machines = round(trainers * max(1.0, given.machines / max(1.0, given.trainers)))
             given = replace(given, machines=machines, trainers=trainers)
-        return choose(self._work, given, self._measured_batch)
+            if work.has_gradients:  # the kind of round does not depend on who is free
+                work = replace(work, has_gradients=self._choice().is_gradient)
+        return choose(work, given, self._measured_batch, was_gradient=self._was_gradient)
 
     def _look_ahead(self) -> None:
         """Sets `seconds_left` and `outlook`, once a speed is known."""
@@ -213,6 +227,20 @@ class WholeBatches(RoundPlanner):
         is_recorded = self._graph.rules.records_untrained and step < self._job.last_step
         return merged(left, UNTRAINED_MAX) if is_recorded else ()
 
+    @property
+    def upcoming(self) -> list[int]:
+        step, left, _ = self._next
+        if not self._was_gradient or step >= self._job.last_step:
+            return []
+        if self._job.begin.objective.kind == GRPO:
+            return []  # its time depends on replies that are yet to be sampled
+        return self._next_batch(step, left)
+
+    def _next_batch(self, after: int, untrained: Positions) -> list[int]:
+        """The samples of one step. What stragglers have left is spread over the remaining ones."""
+        size = math.ceil(count(untrained) / max(1, self._job.last_step - after))
+        return list(chain.from_iterable(first(untrained, size)))
+
     def begin(self, after: int, speeds: Speeds) -> Plan:
         """See `RoundPlanner`. Peers keep the inner loops that they may have started."""
         is_first = self._after < 0 or (self._adopts and after == self._after)
@@ -230,7 +258,9 @@ class WholeBatches(RoundPlanner):
         assigned = sum(count(each.positions) for each in self._plan.values())
         # What the last round leaves would need a round of its own, so it waits for stragglers.
         self.is_last = assigned == count(self._untrained)
-        self.patience = float(self.is_last)
+        # So does a round of gradients, which cannot end early.
+        is_gradient = any(each.is_gradient for each in self._plan.values())
+        self.patience = float(self.is_last or is_gradient)
         self.note = self.note_for(len(speeds))
         self._look_ahead()
         return self._plan
@@ -240,6 +270,7 @@ class WholeBatches(RoundPlanner):
         stated = assignment_of(unit)
         is_possible = (
             0 < max((each.stop for each in stated.positions), default=0) <= self._end
+            and stated.is_gradient == assigned.is_gradient
             and stated.steps <= (self._work.steps or LOOP_STEPS_MAX)
             and stated.samples <= BATCH_FACTOR_MAX * self._batch_size + 1  # rounded up
         )
@@ -258,6 +289,7 @@ class WholeBatches(RoundPlanner):
         left = without(self._untrained, chain.from_iterable(trained))
         step = max(self._after + 1, self._job.last_step - math.ceil(count(left) / self._batch_size))
         self._measured_batch = _usual_batch(units)
+        self._was_gradient = any(unit.assignment.is_gradient for unit in units)
         has_next = step < self._job.last_step and speeds
         self._next = step, left, self._planned(step, left, speeds, {}) if has_next else {}
         return step
@@ -279,6 +311,8 @@ class WholeBatches(RoundPlanner):
 
     def _planned(self, after: int, untrained: Positions, speeds: Speeds, started: Plan) -> Plan:
         """Assigns the next samples to the peers that have not `started`."""
+        if self._work.has_gradients and self._choice().is_gradient:
+            return self._planned_gradients(after, untrained, speeds, started)
         steps, shares = self._shares(count(untrained), speeds)
         # Beyond the job's last step, its schedule would not apply.
         span = min(math.ceil(sum(shares.values()) / self._batch_size), self._job.last_step - after)
@@ -299,6 +333,17 @@ class WholeBatches(RoundPlanner):
                     positions, min(steps, count(positions)), span, len(shares)
                 )
         return plan
+
+    def _planned_gradients(
+        self, after: int, untrained: Positions, speeds: Speeds, started: Plan
+    ) -> Plan:
+        """Like `_planned`, for a round in which the peers share the job's next batch."""
+        if started:
+            return started
+        lengths = {at: self._lengths.get(at) or 1 for at in self._next_batch(after, untrained)}
+        shares = batch_sizes(1, speeds, self.slots)
+        samples_max = min(RANGES_MAX, BATCH_FACTOR_MAX * self._batch_size)
+        return divide_by_tokens(lengths, shares, samples_max)
 
     def note_for(self, peers: int) -> str:
         if self._graph.plans_steps:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from p2pnet.features.diloco.assignments import TRAINERS_MAX
+from p2pnet.features.diloco.assignments import RANGES_MAX, TRAINERS_MAX
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import DELTA_BYTES, DELTA_COPIES, UPDATE_BYTES, trained_values
 from p2pnet.orchestrator.placement.cost_model import (
@@ -29,6 +29,8 @@ ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round 
 # rounds), and the work of a trainer that leaves is lost.
 DRIFT_STEPS, JOB_SHARE, UPTIME_S = 2000, 1 / 8, 4 * 3600.0
 GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
+# Changing between gradients and inner loops discards the outer optimizer's state.
+SWITCH_GAIN_MIN = 1.5
 TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
 USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
@@ -85,6 +87,7 @@ class Workload:
         step_cost: the part of a step's time that does not depend on its batch, in samples.
         usual_speed: samples per second at `batch_size`, until a speed is measured.
         is_divided: the trainers share one batch, however long the job is.
+        has_gradients: rounds of one step are possible, in which they share one batch too.
     """
 
     samples: int
@@ -96,6 +99,7 @@ class Workload:
     step_cost: float = 0.0
     usual_speed: float = 1.0
     is_divided: bool = False
+    has_gradients: bool = False
 
     @classmethod
     def of(
@@ -115,9 +119,21 @@ class Workload:
         each_ns = max(1.0, one_ns - fixed_ns)
         speed = 1e9 * batch_size / (fixed_ns + batch_size * each_ns)
         in_step_max = max(batch_size, samples / SEQUENTIAL_STEPS_MIN)
+        # A single trainer must be able to take the whole batch.
+        has_gradients = graph.has_gradient_rounds and batch_size <= RANGES_MAX
+        if has_gradients and steps:
+            in_step_max = batch_size
         slots = min(TRAINERS_MAX, int(in_step_max))
         return cls(
-            samples, batch_size, in_step_max, slots, steps, values, fixed_ns / each_ns, speed
+            samples,
+            batch_size,
+            in_step_max,
+            slots,
+            steps,
+            values,
+            fixed_ns / each_ns,
+            speed,
+            has_gradients=has_gradients,
         )
 
 
@@ -132,6 +148,7 @@ class Choice:
         speedup: over one trainer without rounds.
         machines: how many of them help, as trainers or verifiers.
         limit: what keeps the job from ending sooner; a key of `LIMITS`.
+        is_gradient: see `Assignment`.
     """
 
     trainers: float
@@ -144,6 +161,7 @@ class Choice:
     speedup: float
     machines: int = 1
     limit: str = "machines"
+    is_gradient: bool = False
 
     def outlook(self, machines: int) -> str:
         """A sentence on how many of that many machines help, and why not more."""
@@ -156,16 +174,39 @@ class Choice:
         return f"{some} machines help; the limit is {limit}"
 
 
-def choose(work: Workload, given: Conditions, measured_batch: float = 0.0) -> Choice:
+def choose(
+    work: Workload,
+    given: Conditions,
+    measured_batch: float = 0.0,
+    *,
+    was_gradient: bool | None = None,
+) -> Choice:
     """The rounds with which a job ends soonest. With fixed steps, all peers train that can.
 
     Args:
         measured_batch: the batch at which `given.speed` was measured; 0: the job's.
+        was_gradient: the kind of the job's last round, if it has had one.
     """
+    is_fixed = bool(work.steps)
+    loops = _best(work, given, measured_batch, uses_all=is_fixed)
+    if is_fixed:
+        return replace(loops, is_gradient=work.has_gradients)
+    if not (work.has_gradients and given.has_aggregator):
+        return loops
+
+    slots = min(work.slots, work.batch_size)
+    one_batch = replace(work, steps=1, in_step_max=work.batch_size, slots=slots, is_divided=True)
+    gradients = replace(_best(one_batch, given, measured_batch, uses_all=False), is_gradient=True)
+    gain_min = {None: 1.0, False: SWITCH_GAIN_MIN, True: 1 / SWITCH_GAIN_MIN}[was_gradient]
+    return gradients if _cost(work, loops) > gain_min * _cost(work, gradients) else loops
+
+
+def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all: bool) -> Choice:
+    """Chooses the number of trainers, and finds what limits it."""
     batch = (given.speed and measured_batch) or work.batch_size
     sample_s = batch / (batch + work.step_cost) / (given.speed or work.usual_speed)
     most = max(1.0, min(given.trainers, work.slots))
-    counts = [most] if work.steps else [*range(1, math.ceil(most)), most]
+    counts = [most] if uses_all else [*range(1, math.ceil(most)), most]
     options = [_option(work, given, sample_s, trainers) for trainers in counts]
     best = min(options, key=lambda each: _cost(work, each) * each.trainers**GAIN_MIN)
     fullest, each_needs = options[-1], max(1.0, given.machines / max(1.0, given.trainers))
@@ -174,7 +215,9 @@ def choose(work: Workload, given: Conditions, measured_batch: float = 0.0) -> Ch
     is_shared |= work.in_step_max / most == fullest.batch < work.batch_size
     if fullest.transfer_s > max(transfer_s_max, fullest.overhead_s / 2):
         limit = "bandwidth"
-    elif work.is_divided and work.slots < min(given.trainers, TRAINERS_MAX):
+    elif (work.is_divided and work.slots < min(given.trainers, TRAINERS_MAX)) or (
+        work.is_divided and best is not fullest
+    ):
         limit = "batch"
     elif not work.is_divided and (is_shared or best is not fullest):
         limit = "length"
@@ -226,7 +269,8 @@ def _overhead(work: Workload, given: Conditions, trainers: float) -> tuple[float
     """A round's overhead and the transfers in it, fitted to the overhead that was observed."""
     transfer_s = _transfer_s(work, given, trainers)
     if not given.overhead_s:
-        return transfer_s + (0.0 if work.steps else OVERHEAD_S), transfer_s
+        is_long = work.steps and not work.has_gradients
+        return transfer_s + (0.0 if is_long else OVERHEAD_S), transfer_s
     expected_s = _transfer_s(work, given, given.overhead_trainers or trainers)
     if expected_s > given.overhead_s:  # the links are faster than assumed
         return (transfer_s * given.overhead_s / expected_s,) * 2

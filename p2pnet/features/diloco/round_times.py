@@ -30,7 +30,7 @@ class RoundTimes:
         self._reports: list[tuple[float, float]] = []  # speed, and the time besides training
         self._rounds: deque[_Round] = deque(maxlen=ROUNDS_TIMED)
 
-    def reported(self, samples: int, seconds: float, elapsed_s: float) -> None:
+    def reported(self, samples: float, seconds: float, elapsed_s: float) -> None:
         """Takes a peer's inner loop, which took `seconds` of the `elapsed_s` until its report."""
         seconds = min(seconds, elapsed_s) if seconds > 0 else elapsed_s
         self._reports.append((samples / max(1e-6, seconds), elapsed_s - seconds))

@@ -13,7 +13,7 @@ from p2pnet.base import keys, source_code
 from p2pnet.base.units import CPU
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step, rounds
-from p2pnet.features.diloco.assignments import Assignment
+from p2pnet.features.diloco.assignments import Assignment, ranges_of
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
 from p2pnet.features.diloco.starting_point import StartingPoint
 from p2pnet.features.diloco.worker_data import WorkerData
@@ -198,6 +198,12 @@ class RoundTrainer:
         unit.network_id, unit.base = base.net.network_id, base.digest
         unit.software = self.software
         return update, unit
+
+    async def sample_lengths(self, base: StartingPoint, positions: Sequence[int]) -> list[int]:
+        """The tokens of the job's samples at these positions."""
+        if not positions:
+            return []
+        return await self._data.lengths(base.net.graph, base.job, ranges_of(positions))
 
     async def publish(
         self, base: StartingPoint, unit: pnode_pb2.Unit, update: bytes, stored: list[bytes]

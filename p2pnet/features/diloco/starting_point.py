@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from p2pnet.base import keys
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.inner_loop import RoundStart
-from p2pnet.features.diloco.outer_step import OuterOptimizer
+from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 
@@ -42,9 +42,11 @@ class StartingPoint:
         digest = rounds.base_of(step, refs, self.statements)
         return replace(self.at(step, digest, {}), refs=refs)
 
-    def outer_optimizer(self, step: int) -> OuterOptimizer:
-        """The optimizer of the round from here to a step."""
-        return OuterOptimizer(self.start.graph, self.start.step, step, int(self.job.after_step))
+    def outer_optimizer(self, step: int, *, is_gradient: bool) -> OuterOptimizer:
+        """The optimizer of the round from here to a step; for `is_gradient` see `Assignment`."""
+        start = self.start
+        terms = start.terms if is_gradient else None
+        return OuterOptimizer(start.graph, start.step, step, int(self.job.after_step), terms)
 
     def at(self, step: int, digest: bytes, states: Mapping[str, bytes]) -> StartingPoint:
         """Another starting point of the same job."""

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+import numpy as np
+
+from p2pnet.data.packing import sample_lengths
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UnreachableError
-from p2pnet.features.diloco.assignments import Assignment
+from p2pnet.features.diloco.assignments import Assignment, Positions
 from p2pnet.features.diloco.round_samples import Data, RoundSamples, round_samples
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
@@ -44,12 +47,23 @@ class WorkerData:
         """Returns the data of a peer's inner loop, for `InnerLoop.train`. Raises P2PNetError."""
         if bool(assignment.positions) != graph.is_packed:
             raise MalformedError("an assignment is for another kind of network")
+        if assignment.is_gradient and not graph.has_gradient_rounds:
+            raise MalformedError("an assignment asks for a gradient, which this network cannot use")
         dataset = await self._open(job.dataset)
         is_long = assignment.steps > graph.rounds and not graph.plans_steps
         if assignment.positions and (is_long or assignment.samples > _BATCHES_MAX * job.batch_size):
             raise MalformedError("an assignment has more steps or samples than the job allows")
         fetch = partial(self._fetch, dataset)
         return await self._samples_in(graph, dataset).load(job, peer, assignment.positions, fetch)
+
+    async def lengths(
+        self, graph: CompiledGraph, job: log_pb2.JobBegin, positions: Positions
+    ) -> list[int]:
+        """The tokens of some samples of a packed network. Raises P2PNetError."""
+        dataset = await self._open(job.dataset)
+        fetch = partial(self._fetch, dataset)
+        _, targets = await self._samples_in(graph, dataset).load(job, "", positions, fetch)
+        return [*map(int, sample_lengths(targets[np.arange(len(targets))]))]
 
     async def content(self, dataset_id: str, bytes_max: int) -> bytes:
         """Downloads a dataset of bytes, such as a tokenizer. Raises P2PNetError."""

@@ -93,7 +93,9 @@ class WorkerUpdates:
         self, held: HeldUpdates, base: StartingPoint, peers: Sequence[str], step: int
     ) -> AsyncIterator[OuterStep]:
         """Opens and inspects these peers' pseudo-gradients, which have been fetched."""
-        outer = await asyncio.to_thread(OuterStep, base.outer_optimizer(step), base.start.states)
+        is_gradient = any(held.updates[peer].assignment.is_gradient for peer in peers)
+        optimizer = base.outer_optimizer(step, is_gradient=is_gradient)
+        outer = await asyncio.to_thread(OuterStep, optimizer, base.start.states)
         with ExitStack() as files:
             for peer in sorted(peers):
                 unit = held.updates[peer]

@@ -91,11 +91,17 @@ def rounded(
     about = f"{graph.seed}\0{vnode}\0{step}\0{span[0]}\0{span[1]}"
     key = int.from_bytes(hashlib.sha256(about.encode()).digest()[:16], "little")
     # Each Philox counter value gives 256 bits, enough for 16 values.
-    random = np.random.Philox(counter=begin // 16, key=key).random_raw(-(-len(values) // 4))
-    noise = random.astype("<u8", copy=False).view("<u2")[: len(values)].astype(np.float32)
+    noise = rounding_noise(np.random.Philox(counter=begin // 16, key=key), len(values))
+    return through(values, graph.exchange, noise, grain)
+
+
+def rounding_noise(random: np.random.Philox, count: int) -> Array:
+    """Uniform numbers between -0.5 and 0.5, which are the same in all versions of numpy."""
+    bits = random.random_raw(-(-count // 4))
+    noise = bits.astype("<u8", copy=False).view("<u2")[:count].astype(np.float32)
     noise -= np.float32(32767.5)
     noise *= np.float32(2**-16)
-    return through(values, graph.exchange, noise, grain)
+    return noise
 
 
 class AllReduce:

@@ -155,6 +155,7 @@ class Component(InferenceComponent):
         extra: str = "",
         soft_cap: float = 0.0,
         weights: TokenWeights | None = None,
+        shares_prefixes: bool = False,
     ) -> tuple[Tensor, Metrics | None]:
         """Computes the output in training mode, and the metrics if this is a loss.
 
@@ -168,6 +169,7 @@ class Component(InferenceComponent):
             age: use the weights from this many steps ago, at most `stash`.
             extra, soft_cap: for a pack; see `Operation`.
             weights: for a pack; see `head_loss`.
+            shares_prefixes: for a pack; see `forward_packed`.
 
         Raises:
             MalformedError: inputs that the component does not support.
@@ -207,7 +209,8 @@ class Component(InferenceComponent):
             if self.is_loss:
                 output, metrics = _mean_loss(*leaves) if extra else self._loss(*leaves)
             elif extra == POSITIONS:
-                is_local = weights is not None  # an objective's packs never cross the network
+                # An objective's packs never cross the network either.
+                is_local = shares_prefixes or weights is not None
                 output = forward_packed(self.module, leaves[:-1], leaves[-1], may_share=is_local)
                 metrics = None
             elif extra:

@@ -109,10 +109,13 @@ class LocalTrainer:
         micro_batches: Sequence[Mapping[str, Array]],
         terms: TrainingTerms = NO_TERMS,
         token_weights: Sequence[TokenWeights] = (),
+        *,
+        applies: bool = True,
     ) -> Iterator[int]:
         """Like `step`, but yields how many micro-batches are done, after one for each worker.
 
-        Weights change only after the last micro-batch, which yields nothing.
+        Weights change only after the last micro-batch, which yields nothing. Without `applies`
+        they stay, and only `gradients` may follow.
         """
         runner, number = self.runner, self.runner.step + 1
         runner.terms, runner.token_weights = terms, token_weights
@@ -139,7 +142,20 @@ class LocalTrainer:
             self._all_reduce.applied(number)
         self._record_numbers(number, shards)
         self.metrics = shards[0] if len(shards) == 1 else combined(shards)
-        runner.do_apply(number, math.sqrt(math.fsum(runner.do_squared_norms(number))))
+        if applies:
+            runner.do_apply(number, self._gradient_norm(number))
+
+    def gradients(self, scale: float) -> dict[str, Array]:
+        """The gradients of the step that was not applied: clipped, and then multiplied."""
+        from p2pnet.vnode.training.optimizers import clip_scale  # torch
+
+        number = self.runner.step + 1
+        if self._graph.clip_norm:
+            scale *= clip_scale(self._gradient_norm(number), self._graph.clip_norm)
+        return {key: each * scale for key, each in self.runner.held_gradients(number).items()}
+
+    def _gradient_norm(self, step: int) -> float:
+        return math.sqrt(math.fsum(self.runner.do_squared_norms(step)))
 
     def logprobs(self, packs: Sequence[Mapping[str, Array]]) -> Generator[None, None, list[Array]]:
         """Returns the log probabilities of each pack's targets, and yields after every few packs.

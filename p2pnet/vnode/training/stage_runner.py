@@ -34,6 +34,7 @@ from p2pnet.vnode.parallel import in_parallel, tiling
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, StagePlan, StagePlanner
 from p2pnet.vnode.state import (
+    PARAM,
     HeldGradients,
     encode_state,
     flat,
@@ -41,6 +42,7 @@ from p2pnet.vnode.state import (
     to_array,
     to_tensor,
     view_state,
+    without_optimizer,
 )
 from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.all_reduce import rounded
@@ -93,6 +95,7 @@ class StageRunner(InferenceRunner):
         self.shards_separately = False  # pass `on_sums` a separate sum for each shard
         self.terms = NO_TERMS  # the learning rate and schedule
         self.token_weights: Sequence[TokenWeights] = ()  # by pack, if an objective is trained
+        self.shares_prefixes = False  # its packs are made here, and may have `SharedPrefixes`
         self.stopped = False  # the term has ended: a pass in progress gives up
         self.recomputation = Recomputation(graph)
         self._summing = {vnode: threading.Lock() for vnode in self.vnodes}  # guards held gradients
@@ -118,6 +121,11 @@ class StageRunner(InferenceRunner):
     def needs_order(self) -> bool:
         """Whether its passes must run one at a time."""
         return any(component.needs_order for component in self._components.values())
+
+    @property
+    def draws(self) -> bool:
+        """Whether its passes draw random numbers from the network's seed, as dropout does."""
+        return any(component.draws for component in self._components.values())
 
     def beside(self, vnode: str, step: int) -> Self:
         """Returns a runner that shares a VNode's component, to recompute a step without effects."""
@@ -160,11 +168,23 @@ class StageRunner(InferenceRunner):
             tensors, step = view_state(state)
             if frozen and not self._mode.keeps_quantized:
                 tensors = plain(tensors)
-            made.load(tensors, step, may_rest=self.graph.experts == TRAIN)
+            is_served_only = self.graph.has_gradient_rounds
+            if is_served_only:  # its state may be that of either outer optimizer
+                tensors = without_optimizer(tensors)
+            made.load(tensors, step, may_rest=is_served_only or self.graph.experts == TRAIN)
         self._add(vnode, made)
         if not frozen:
             self.step = self._base_step = step
         return step
+
+    def do_load_weights(self, states: Mapping[str, bytes], step: int) -> None:
+        """Drops the held gradients, and loads other trained weights. Raises MalformedError."""
+        self._held.clear()
+        self._micro_batches.clear()
+        for vnode, component in self._components.items():
+            if component.params:
+                component.load(without_optimizer(view_state(states[vnode])[0]), 0)
+        self.step = step
 
     def do_make_like(self, vnode: str, other: Component) -> None:
         """Creates a frozen component that has the same weights as another, not a copy."""
@@ -289,6 +309,7 @@ class StageRunner(InferenceRunner):
             extra=op.extra,
             soft_cap=op.soft_cap,
             weights=self.token_weights[micro_batch] if self.token_weights else None,
+            shares_prefixes=self.shares_prefixes,
         )
         if not (keep and op.is_reached):
             component.discard(key)
@@ -466,6 +487,16 @@ class StageRunner(InferenceRunner):
             for square in held[vnode].squares
             or gradient_squares(held[vnode].total[: len(self._components[vnode].params)])
         ]
+
+    def held_gradients(self, step: int) -> dict[str, Array]:
+        """The gradients of a step that is not applied, named `VNODE/NAME` as in the states."""
+        found = {}
+        for vnode, component in self._components.items():
+            held = self._held.get(step, {}).get(vnode) or HeldGradients()
+            for index, (name, param) in enumerate(component.params.items()):
+                gradient = held.total[index] if held.total else param.new_zeros(param.shape)
+                found[f"{vnode}/{PARAM}{name}"] = gradient.cpu().numpy()
+        return found
 
     def do_apply(self, step: int, norm: float) -> None:
         """Runs the optimizer on the held gradients of `step`. `norm` is the global gradient norm.

@@ -40,7 +40,7 @@ pytestmark = [
 
 LINK = Speed(up_mbit=5, down_mbit=25, round_trip_ms=80)
 MACHINE = ("--cpus", "1", "--memory", "2GiB")
-ROUNDS, BATCH = 56, 4
+ROUNDS, BATCH = 76, 4
 FOUNDER_STALL_S = 120.0
 COMMAND_S = 3600.0
 ROUND_S_MAX = 1800.0  # the first one waits for the model

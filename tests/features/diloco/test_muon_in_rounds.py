@@ -22,9 +22,11 @@ def test_planned_rounds_learn_with_their_own_warmup(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(loss, "HELD_OUT", 8)
     passes, seen = LocalTrainer.passes, []
 
-    def recorded(self: LocalTrainer, packs: Any, terms: Any, *more: Any) -> Iterator[int]:
+    def recorded(
+        self: LocalTrainer, packs: Any, terms: Any, *more: Any, **how: Any
+    ) -> Iterator[int]:
         seen.append((self.runner.graph.optimizer.config["betas"], terms.share))
-        return passes(self, packs, terms, *more)
+        return passes(self, packs, terms, *more, **how)
 
     monkeypatch.setattr(LocalTrainer, "passes", recorded)
     found = loss.train(loss.Experiment(30, machines=8, batch=1))

@@ -261,9 +261,9 @@ async def test_schedule_follows_the_batches_of_all_peers(
 ) -> None:
     rates, passes = Counter[float](), LocalTrainer.passes
 
-    def noted(self: LocalTrainer, micro_batches: Any, terms: Any, *more: Any) -> Any:
+    def noted(self: LocalTrainer, micro_batches: Any, terms: Any, *more: Any, **how: Any) -> Any:
         rates[terms.optimizer({"lr": 1.0}, 1)["lr"] / peers_factor(3)] += 1
-        return passes(self, micro_batches, terms, *more)
+        return passes(self, micro_batches, terms, *more, **how)
 
     monkeypatch.setattr(LocalTrainer, "passes", noted)
     async with FedSwarm(tmp_path, "abc") as swarm:

@@ -1,6 +1,6 @@
 """A trusted node's outer steps, and the copies of their states on the other trusted nodes.
 
-States have 8 bytes per value, with the outer momentum. They stay on the disk, and are read one
+States have 8 or 12 bytes per value, with the optimizer's. They stay on the disk, and are read one
 VNode at a time. In training version 3 they are not uploaded either: each trusted node that trains
 the network repeats the aggregator's outer step from the mean of the updates, which has one byte.
 """
@@ -91,7 +91,8 @@ class Aggregator:
         if not base.net.graph.rules.publishes_weights:
             return RoundReply(states=await self._upload(made, request), invalid=invalid)
         start = await self._weights.publish(made, base.digest, outer)
-        return RoundReply(start=start, invalid=invalid)
+        tokens = await self._trainer.sample_lengths(base, request.upcoming)
+        return RoundReply(start=start, invalid=invalid, upcoming_tokens=tokens)
 
     async def copy(self, job: StartingPoint, request: RoundRequest) -> RoundReply:
         """Has the states of a round stored here, and on the trusted nodes that a request names."""
@@ -106,10 +107,16 @@ class Aggregator:
         """Reads the state of each VNode, changes it by `apply`, and stores the result."""
         net, blobs = base.net, self._blobs
         refs = self._unfinished = {}
+        empty: dict[bytes, BlobRef] = {}  # VNodes without tensors, as residual sums, share a state
         for vnode, ref in _trained_refs(base).items():
+            if ref.digest in empty:
+                refs[vnode] = empty[ref.digest]
+                continue
             state = await blobs.fetch(ref, net.network_id, net.state_url, net.guard)
             state = await asyncio.to_thread(apply, vnode, state)
             refs[vnode] = await blobs.store(state, net.network_id, (), net.state_url, net.guard)
+            if not net.graph.node(vnode).state_bytes:
+                empty[ref.digest] = refs[vnode]
         made = base.with_refs(step, refs)
         self._made.pop(made.digest, None)
         self._made[made.digest] = made
@@ -142,7 +149,8 @@ class Aggregator:
 
     async def _repeat(self, base: StartingPoint, result: RoundStart) -> StartingPoint:
         """Repeats the outer step that has led from `base` to `result` on the aggregator."""
-        net, optimizer = base.net, base.outer_optimizer(result.step)
+        net = base.net
+        optimizer = base.outer_optimizer(result.step, is_gradient=result.is_gradient)
         await self._blobs.hold(result.mean, net.network_id, net.guard)
         with await self._blobs.open(result.mean, net.network_id, net.guard) as file:
             mean = await asyncio.to_thread(StateFile, file)

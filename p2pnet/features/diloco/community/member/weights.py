@@ -19,7 +19,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
-from p2pnet.vnode.state import OPTIMIZER, encode_state, view_state
+from p2pnet.vnode.state import encode_state, view_state, without_optimizer
 
 logger = logging.getLogger(__name__)
 
@@ -75,6 +75,7 @@ class RoundWeights:
             return await self._store(base.net, data)
 
         if outer is not None:
+            start.is_gradient = outer.optimizer.takes_gradients
             start.delta.CopyFrom(await store(outer.delta))
             if outer.mean:
                 start.mean.CopyFrom(await store(outer.mean))
@@ -87,6 +88,8 @@ class RoundWeights:
         """Reads the weights of some VNodes at a time from their states."""
         net, group, size_bytes = base.net, dict[str, Array](), 0
         for vnode in sorted(outer_step.trained(net.graph)):
+            if not net.graph.node(vnode).state_bytes:
+                continue
             state = await self._blobs.fetch(
                 base.refs[vnode], net.network_id, net.state_url, net.guard
             )
@@ -166,7 +169,5 @@ class RoundWeights:
 
 def _weights_in(vnode: str, state: bytes) -> dict[str, Array]:
     """A state's weights, named `VNODE/NAME`. They are copies, which do not keep it in memory."""
-    tensors = view_state(state)[0].items()
-    return {
-        f"{vnode}/{name}": each.copy() for name, each in tensors if not name.startswith(OPTIMIZER)
-    }
+    weights = without_optimizer(view_state(state)[0])
+    return {f"{vnode}/{name}": each.copy() for name, each in weights.items()}

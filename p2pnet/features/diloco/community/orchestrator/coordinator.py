@@ -538,6 +538,7 @@ class CommunityTraining(RoundStrategy):
         elif reply.HasField("start"):
             waited_s = current.outer_step_published(reply.start)
             self._chain.continue_from(reply.start)
+            current.planner.measured(reply.upcoming_tokens)
             self._times.ended(waited_s)
         elif (
             not self._rules.publishes_weights
@@ -556,7 +557,7 @@ class CommunityTraining(RoundStrategy):
         if reply.HasField("unit"):
             unit = self._open_update(peer, reply.unit, current.start.base, assigned)
             took_s = current.reported(peer, reply.unit, unit)
-            self._times.reported(samples_of(unit), reply.seconds, took_s)
+            self._times.reported(samples_of(unit) * assigned.length, reply.seconds, took_s)
             return
         current.progressed(peer, reply)
         if current.has_wrapped_up:  # it may not have begun when it was first told

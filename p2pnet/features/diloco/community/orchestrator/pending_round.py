@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from dataclasses import replace
 from enum import Enum, auto
 
 from p2pnet.features.diloco.assignments import samples_of
@@ -193,7 +194,7 @@ class PendingRound:
     def _start_clock(self, slack_s: float) -> tuple[RoundClock, UpdateCollector]:
         """Estimates the round's length from the speeds that earlier rounds have shown."""
         graph, roster, plan = self._network.graph, self._roster, self.plan
-        samples = {peer: each.samples_in(each.steps) for peer, each in plan.items()}
+        samples = {peer: each.samples_in(each.steps) * each.length for peer, each in plan.items()}
         times = [samples[peer] / roster.speeds[peer] for peer in plan if peer in roster.speeds]
         clock = RoundClock(self._network.now, statistics.median_low(times or [0.0]), slack_s)
         are_most_speeds_known = 2 * len(times) > len(plan)
@@ -228,6 +229,7 @@ class PendingRound:
     def reported(self, peer: str, signed: common_pb2.Signed, unit: Unit) -> float:
         """Takes a trainer's update, and returns how long it took. Raises MalformedError."""
         update = result_of(signed, unit, peer, self._roster.trust.group_of(peer))
+        update = replace(update, length=self.plan[peer].length)
         self._verification.check_build(update)
         self._updates[peer] = update
         self.trainers.finished(peer, samples_of(unit), unit.steps, self._network.now)
@@ -270,7 +272,7 @@ class PendingRound:
                 continue
             self.trainers.fetched(peer)
             if found.sketch.signs:  # an earlier version sends none, and then no update passes
-                self._sketches[peer] = Sketch.of(found.sketch, self._updates[peer].samples)
+                self._sketches[peer] = Sketch.of(found.sketch, self._updates[peer].load)
             if self._network.graph.rules.publishes_weights and peer in self._roster.by_peer:
                 # This includes the upload, so that a peer with a slow uplink gets a smaller share.
                 self._measure_speed(peer)
@@ -307,7 +309,7 @@ class PendingRound:
             roster.missed(roster.trust.group_of(peer))
             if peer not in self._updates:
                 samples = self.plan[peer].samples_in(max(1, trainers.parts[peer].steps))
-                roster.too_slow(peer, samples, now - self._asked_at[peer])
+                roster.too_slow(peer, samples * self.plan[peer].length, now - self._asked_at[peer])
 
     @property
     def _wrap_up_at(self) -> float:
@@ -325,7 +327,7 @@ class PendingRound:
     def _measure_speed(self, peer: str) -> float:
         """Times a trainer on this node's clock, since its own word must not raise its share."""
         took_s = self._network.now - self._asked_at[peer]
-        self._roster.trained(peer, self.trainers.parts[peer].update, took_s, took_s)
+        self._roster.trained(peer, self._updates[peer].load, took_s, took_s)
         return took_s
 
     # VERIFYING. Rulings also arrive in the two phases that follow.

@@ -93,6 +93,7 @@ class Requests:
                 request.MergeFrom(each.planner.request(None, None))
                 request.over = True
                 request.units.extend(each.units)
+                request.upcoming.extend(each.planner.upcoming)
             elif may_commit and chain.awaits_copies(each) and not self.repeating(each):
                 request.commit = each.result_digest
                 request.held_by.extend(peer for peer in self._holders if peer in each.held_by)

@@ -26,6 +26,7 @@ class Result:
         digest: of the pseudo-gradient.
         fingerprint: identifies the floating-point rounding of the peer's machine.
         rollouts: its serialized `RolloutTotals`, which are the same on every machine.
+        length: see `Assignment`.
     """
 
     peer: str
@@ -39,6 +40,12 @@ class Result:
     software: str = ""
     samples: int = 0
     rollouts: bytes = b""
+    length: float = 1.0
+
+    @property
+    def load(self) -> float:
+        """Its work, in samples of the usual length."""
+        return self.samples * self.length
 
     @property
     def unit(self) -> pnode_pb2.Unit:

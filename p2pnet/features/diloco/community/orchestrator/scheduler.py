@@ -5,14 +5,16 @@ from __future__ import annotations
 import math
 import random
 import statistics
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
+from p2pnet.base.core import keep_latest
 from p2pnet.features.diloco.assignments import TRAINERS_MAX
 from p2pnet.features.diloco.community.orchestrator import trainer_slots
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
+from p2pnet.features.diloco.participants import SPEEDS_MAX
 from p2pnet.features.diloco.planners import Plan, RoundPlanner
 from p2pnet.features.diloco.round_times import RoundTimes
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -60,6 +62,7 @@ class Scheduler:
         self._prefetching_max = 2 * TRAINERS_MAX
         self._rejected_share = 0.0
         self._too_slow: frozenset[str] = frozenset()
+        self._passed_over: dict[str, int] = {}  # by peer, the rounds without a sample for it
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -149,7 +152,21 @@ class Scheduler:
         if planner.waits_for_all_steps:
             speeds = trainer_slots.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
             plan = self._assign(planner, after, speeds, math.floor(trainers))
+        if any(each.is_gradient for each in plan.values()):
+            self._reconsider(peer for peer in drawn if peer not in plan)
         return plan
+
+    def _reconsider(self, passed_over: Iterable[str]) -> None:
+        """Raises the assumed speed of peers that seemed too slow for even one sample.
+
+        Otherwise a single slow round would exclude a peer for good. The speed grows with the root
+        of the rounds missed, so a peer that really is slow delays a round ever more rarely.
+        """
+        speeds = self._roster.speeds
+        for peer in filter(speeds.__contains__, passed_over):
+            times = self._passed_over.get(peer, 0) + 1
+            keep_latest(self._passed_over, peer, times, SPEEDS_MAX)
+            speeds[peer] *= math.sqrt((times + 1) / times)
 
     def _speeds(self, peers: list[str]) -> dict[str, float]:
         return {peer: self._roster.speeds.get(peer, 0.0) for peer in peers}

@@ -28,16 +28,16 @@ SKETCHES_REMEMBERED = 128  # two of the largest rounds
 class Sketch:
     """What the screens know of an update; see `community.member.sketches`."""
 
-    samples: int
+    samples: float
     norm: float
     signs: int
     bits: int
 
     @classmethod
-    def of(cls, sketch: UpdateSketch, samples: int) -> Sketch:
+    def of(cls, sketch: UpdateSketch, samples: float) -> Sketch:
         """Converts the aggregator's sketch of an update over so many samples."""
         signs = int.from_bytes(sketch.signs, "big")
-        return cls(max(1, samples), sketch.norm, signs, 8 * len(sketch.signs))
+        return cls(samples or 1, sketch.norm, signs, 8 * len(sketch.signs))
 
     def cosine(self, other: Sketch) -> float:
         """Estimates the cosine similarity of the two updates."""

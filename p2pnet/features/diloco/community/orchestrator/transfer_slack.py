@@ -13,7 +13,7 @@ from statistics import median_high
 
 from p2pnet.base.progress import BYTES_PER_S_MIN
 from p2pnet.features.diloco.community.orchestrator.round_clock import SLOWDOWN_MAX
-from p2pnet.graph.round_needs import STATE_BYTES, trained_values
+from p2pnet.graph.round_needs import state_bytes, trained_values
 from p2pnet.orchestrator.controller_state import ControllerState
 
 SLACK_S = 20.0  # besides the time for the bytes
@@ -26,7 +26,8 @@ class TransferSlack:
 
     def __init__(self, network: ControllerState) -> None:
         self._network = network
-        self._size_bytes = STATE_BYTES * trained_values(network.graph)  # the largest transfer
+        # The largest transfer.
+        self._size_bytes = state_bytes(network.graph) * trained_values(network.graph)
         self._factor = 1.0
 
     def seconds(self, aggregator: str, trainers: Iterable[str]) -> float:

@@ -153,7 +153,7 @@ class CommunityVerification:
         measured = [peer for peer in pool if peer in speeds and peer not in self._trust.referees]
         if tasks and measured:
             slowest = min(measured, key=speeds.__getitem__)
-            samples = statistics.median_high(task.update.samples for task in tasks)
+            samples = statistics.median_high(task.update.load for task in tasks)
             if samples > speeds[slowest] * tasks[0].limit_s:
                 pool.remove(slowest)
         return pool
@@ -169,7 +169,7 @@ class CommunityVerification:
             builds.declared[peer], builds.of(task.update)
         ):
             return math.inf
-        return task.update.samples / roster.speeds.get(peer, math.inf)
+        return task.update.load / roster.speeds.get(peer, math.inf)
 
     def _agrees(self, referee: str, result: Result) -> bool:
         builds = self._roster.builds
@@ -198,7 +198,7 @@ class CommunityVerification:
         backlog: dict[str, float] = {}
         for task in self.queue:
             for peer in task.awaited:
-                takes_s = task.update.samples / self._roster.speeds.get(peer, usual_speed)
+                takes_s = task.update.load / self._roster.speeds.get(peer, usual_speed)
                 done_s = self.queue.busy_s(task, peer, self._network.now)
                 # A replay that is overdue by some time is expected to need that much more.
                 backlog[peer] = backlog.get(peer, 0.0) + abs(takes_s - done_s)

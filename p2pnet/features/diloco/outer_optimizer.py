@@ -1,0 +1,147 @@
+"""The optimizers of the outer step: Nesterov momentum for pseudo-gradients, AdamW for gradients.
+
+They use only elementwise operations in a fixed order, so all machines get the same bits. Those of
+torch do not promise that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from p2pnet.graph.catalogue.config import fill
+from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import MATRICES
+from p2pnet.hops.tensors import INT8_CODEC, Array, flat, pack, unpack
+from p2pnet.log.jobs import TrainingTerms
+from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, encode_state, view_state, without_optimizer
+
+_ADAM_STEPS = f"{OPTIMIZER}step"
+
+
+@dataclass(frozen=True)
+class OuterOptimizer:
+    """Applies the mean of a round's updates. Each optimizer discards the other's state.
+
+    Attributes:
+        after, step: the steps of the states before and after the round.
+        job_after: the step after which the round's job began.
+        terms: if the updates are gradients, they give the learning rate.
+    """
+
+    graph: CompiledGraph
+    after: int
+    step: int
+    job_after: int = 0
+    terms: TrainingTerms | None = None
+
+    @property
+    def takes_gradients(self) -> bool:
+        """Whether it is the network's own AdamW."""
+        return self.terms is not None
+
+    def apply(
+        self, vnode: str, state: bytes, mean_of: Callable[[str], Array]
+    ) -> tuple[bytes, dict[str, Array]]:
+        """Returns a VNode's new state, and its part of the delta.
+
+        Args:
+            mean_of: returns the mean of a tensor `VNODE/NAME`, quantized if the rules say so.
+        """
+        rules, old = self.graph.rules, view_state(state)[0]
+        optimize = self._adamw if self.takes_gradients else self._nesterov
+        new: dict[str, Array] = {}
+        delta: dict[str, Array] = {}
+        for name, array in without_optimizer(old).items():
+            key = f"{vnode}/{name}"
+            mean = mean_of(key)
+            if name.startswith(BUFFER):
+                new[name] = delta[key] = mean
+                continue
+            if rules.quantizes_mean:
+                mean = dequantize(mean, array)
+            change, kept = optimize(name, mean, old)
+            if rules.quantizes_outer_step:
+                delta[key] = quantize(change)
+                change = dequantize(delta[key], array)
+            new |= {name: array - change, **kept}
+        return encode_state(new, self.step), delta
+
+    def _nesterov(
+        self, name: str, mean: Array, old: Mapping[str, Array]
+    ) -> tuple[Array, dict[str, Array]]:
+        """Returns what is subtracted from a parameter, and its new optimizer state."""
+        rate, momentum = np.float32(self.graph.round_rate), np.float32(self._momentum)
+        if not self.graph.round_momentum:
+            return mean * rate, {}
+        key = _state_key(name, "momentum_buffer")
+        velocity = old[key] * momentum + mean if key in old else mean
+        return (mean + velocity * momentum) * rate, {key: velocity}
+
+    @cached_property
+    def _momentum(self) -> float:
+        """It is 0 in the first round of its warm-up, which discards any earlier velocity."""
+        graph = self.graph
+        steps = self.step - self.after if graph.is_packed else graph.rounds
+        warmup_after = self.job_after if graph.rules.resets_momentum else 0
+        return outer_momentum(graph.round_momentum, steps, self.step - warmup_after)
+
+    def _adamw(
+        self, name: str, gradient: Array, old: Mapping[str, Array]
+    ) -> tuple[Array, dict[str, Array]]:
+        """Like `_nesterov`. The moments begin anew with each job."""
+        config = self._adamw_config
+        beta1, beta2 = config["betas"]
+        first_key, second_key = _state_key(name, "exp_avg"), _state_key(name, "exp_avg_sq")
+        steps, first = 1, gradient * np.float32(1 - beta1)
+        with np.errstate(over="ignore"):  # by a false gradient, whose round will be discarded
+            second = gradient * gradient * np.float32(1 - beta2)
+        if _ADAM_STEPS in old and self.after != self.job_after:
+            steps += int(old[_ADAM_STEPS])
+            first += old[first_key] * np.float32(beta1)
+            second += old[second_key] * np.float32(beta2)
+
+        scale = np.sqrt(second / _bias_correction(beta2, steps)) + np.float32(config["eps"])
+        change = first / _bias_correction(beta1, steps) / scale
+        if self.graph.decay != MATRICES or gradient.ndim > 1:
+            change += old[name] * np.float32(config["weight_decay"])
+        kept = {first_key: first, second_key: second, _ADAM_STEPS: np.array(steps, np.int64)}
+        return change * np.float32(config["lr"]), kept
+
+    @cached_property
+    def _adamw_config(self) -> dict[str, Any]:
+        assert self.terms is not None
+        given = self.graph.optimizer
+        config = fill("optimizer", find_optimizer(given.type).keys, given.config)
+        return self.terms.optimizer(config, self.after + 1)
+
+
+def _state_key(name: str, kind: str) -> str:
+    return f"{OPTIMIZER}{name.removeprefix(PARAM)}.{kind}"
+
+
+def _bias_correction(beta: float, steps: int) -> np.float32:
+    return np.float32(round(1 - beta**steps, 12))  # machines may differ in a power's last bits
+
+
+def outer_momentum(most: float, steps: int, step: int) -> float:
+    """Returns the outer momentum for the round of `steps` steps that ends with `step`.
+
+    It warms up to `most`, because the first pseudo-gradients differ most from each other.
+    """
+    return max(0.0, min(most, 1 - steps / step))
+
+
+def quantize(values: Array) -> Array:
+    """The bytes of a float32 tensor in int8. Raises UsageError if it is not finite."""
+    return np.frombuffer(pack(flat(values), INT8_CODEC), np.uint8)
+
+
+def dequantize(packed: Array, like: Array) -> Array:
+    """The inverse of `quantize`. Raises MalformedError."""
+    return unpack(packed.data, INT8_CODEC, np.dtype("<f4"), like.nbytes).reshape(like.shape)
