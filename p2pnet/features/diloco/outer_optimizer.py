@@ -110,7 +110,8 @@ class OuterOptimizer:
         change = first / _bias_correction(beta1, steps) / scale
         if self.graph.decay != MATRICES or gradient.ndim > 1:
             change += old[name] * np.float32(config["weight_decay"])
-        kept = {first_key: first, second_key: second, _ADAM_STEPS: np.array(steps, np.int64)}
+        kept: dict[str, Array] = {first_key: first, second_key: second}
+        kept[_ADAM_STEPS] = np.array(steps, np.int64)
         return change * np.float32(config["lr"]), kept
 
     @cached_property
