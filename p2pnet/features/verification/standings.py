@@ -39,6 +39,7 @@ class Standings:
         self._now_ms = now_ms
         self._by_group: dict[str, Standing] = {}
         self._by_peer: dict[str, list[Standing]] = {}
+        self._digest = b""  # cached until the next change
 
     def entries(self) -> list[Standing]:
         """All entries, sorted by group."""
@@ -46,7 +47,9 @@ class Standings:
 
     def digest(self) -> bytes:
         """Identifies the table's content."""
-        return sha256(b"".join(sha256(_encoded(entry)) for entry in self.entries()))
+        if not self._digest:
+            self._digest = sha256(b"".join(sha256(_encoded(entry)) for entry in self.entries()))
+        return self._digest
 
     def holder(self, group: str) -> str:
         """The peer that has a group's standing; "" if none has."""
@@ -160,8 +163,10 @@ class Standings:
         """Adopts the entries that outrank ours. Raises MalformedError, and then changes nothing."""
         newer: dict[str, Standing] = {}
         for entry in entries:
-            _check(entry)
             known = newer.get(entry.ip_group) or self._by_group.get(entry.ip_group)
+            if entry == known:
+                continue  # as most are
+            _check(entry)
             if known is None or _order(entry) > _order(known):
                 newer[entry.ip_group] = entry
         if newer:
@@ -201,6 +206,7 @@ class Standings:
             # Newcomers must not push out penalties. Replicas must agree, so no clock is used.
             kept = sorted(self.entries(), key=lambda entry: max(entry.at_ms, entry.until_ms))
             self._by_group = {entry.ip_group: entry for entry in kept[-GROUPS_MAX:]}
+        self._digest = b""
         self._by_peer = {}
         for entry in self._by_group.values():
             self._by_peer.setdefault(entry.peer_id, []).append(entry)
