@@ -55,6 +55,20 @@ def test_simulated_volunteers_shorten_a_job() -> None:
     assert 2 < speedup <= (len(setup.computers) + 1) / 2
 
 
+@pytest.mark.more
+def test_volunteers_in_reserve_do_not_keep_rounds_from_overlapping() -> None:
+    from benchmarks.community.costs import Costs, graph_of
+    from benchmarks.community.simulated import simulate
+    from benchmarks.community.swarm import Computer, Setup
+    from benchmarks.community.workload import llama
+
+    # So short a job has three trainers. If they waited for their verifiers, it would be 1.5.
+    costs = Costs(0.0, 1.0, defaultdict(float), 0.0)
+    setup = Setup(graph_of(llama(16, 16, 1, 1)), [Computer()] * 30, 3, costs, 1, has_standing=True)
+    span = simulate(setup, 400, rounds=6, warmup=10)
+    assert 2 < span.steps * setup.batch * costs.sample_s / span.seconds <= 3.2
+
+
 @pytest.mark.parametrize(
     "rounds",
     [pytest.param(12, marks=pytest.mark.more), pytest.param(60, marks=pytest.mark.release)],

@@ -135,7 +135,7 @@ class Scheduler:
             return {}
         if drawn[0] not in self._trust.timekeepers and not self._roster.timekeeper_speed:
             return {}  # nothing would set the round's deadlines
-        if self._are_too_few(free, able, trainers):
+        if self._are_too_few(free, able, min(trainers, planner.slots)):
             return {}
 
         # 3. With more trainers than this, their verifiers would be missing from the next round.
