@@ -75,9 +75,8 @@ class BackgroundFetcher:
         if why := self._why_refused(request):
             raise RefusedError(why, code=NO_MEMORY)
         if request.states and request.network_id not in self._fetching:
-            data = _FORMAT.seal(request)
             with refused_as(NO_MEMORY, ResourceError):
-                await asyncio.to_thread(write_private, self._directory / request.network_id, data)
+                await asyncio.to_thread(self._write, request)
             self._fetch_later(request)
         return data_pb2.KeepStatesReply()
 
@@ -115,7 +114,13 @@ class BackgroundFetcher:
             else:
                 await self._ask_next(request)
                 break
-        await asyncio.to_thread((self._directory / network_id).unlink, missing_ok=True)
+        await asyncio.to_thread(self._unlink, network_id)
+
+    def _write(self, request: data_pb2.KeepStatesRequest) -> None:
+        write_private(self._directory / request.network_id, _FORMAT.seal(request))
+
+    def _unlink(self, network_id: str) -> None:
+        (self._directory / network_id).unlink(missing_ok=True)
 
     async def _ask_next(self, request: data_pb2.KeepStatesRequest) -> None:
         """Asks the next willing peer in the chain to fetch the same states from this node."""

@@ -34,6 +34,7 @@ from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.record import OpenRecord
+from p2pnet.storage.background_fetch import BackgroundFetcher
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX, BlobService
 from p2pnet.storage.blob_store import RESUMED_BYTES, BlobStore, NoRoomError
 from p2pnet.storage.chunk_file import chunk_digests
@@ -47,6 +48,7 @@ from p2pnet.testing.nodes.dht_model import Records
 from p2pnet.testing.nodes.membership_model import View
 from p2pnet.testing.nodes.rpc import Dialer, Server
 from p2pnet.v1 import Asks, common_pb2, data_pb2, pnode_pb2
+from p2pnet.v1.data_pb2 import KeepStatesRequest
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.draining import Draining
@@ -423,7 +425,8 @@ class Disk:
 
     def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:
         """Opens the dataset store."""
-        return _Datasets(swarm, blobs, self._files.setdefault("datasets", {}))
+        fetcher = _BackgroundFetcher(swarm, blobs, self._files.setdefault("promised", {}))
+        return _Datasets(swarm, blobs, self._files.setdefault("datasets", {}), fetcher)
 
 
 class _Blobs(BlobStore):
@@ -493,9 +496,28 @@ class _Tenancy(TenancyFiles):
             self._files[effect.network_id] = effect.data
 
 
-class _Datasets(CommunityDatasets):
+class _BackgroundFetcher(BackgroundFetcher):
     def __init__(self, swarm: Peers, blobs: BlobService, files: dict[str, bytes]) -> None:
+        super().__init__(swarm, blobs, Path("/nonexistent"), enabled=True)
+        self._files = files
+
+    def start(self) -> None:
+        for _, data in sorted(self._files.items()):
+            self._fetch_later(KeepStatesRequest.FromString(data))
+
+    def _write(self, request: KeepStatesRequest) -> None:
+        self._files[request.network_id] = request.SerializeToString(deterministic=True)
+
+    def _unlink(self, network_id: str) -> None:
+        self._files.pop(network_id, None)
+
+
+class _Datasets(CommunityDatasets):
+    def __init__(
+        self, swarm: Peers, blobs: BlobService, files: dict[str, bytes], fetcher: BackgroundFetcher
+    ) -> None:
         super().__init__(swarm, blobs, Path("/nonexistent"))
+        self._states = fetcher
         self._files = files
         for name, data in sorted(files.items()):
             self._recall(name, lambda data=data: data)  # type: ignore[misc]
