@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import statistics
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -33,6 +34,8 @@ from p2pnet.graph.draft import (
 from p2pnet.graph.packable import usual_max_length, why_not_packable
 
 RANK_MAX = 1024
+CAUTIOUS_LR = 2e-4  # QLoRA's constant rate for models of 7B parameters
+TUNED_LR, TUNED_WIDTH = 1e-3, 576  # with warm-up and decay, for SmolLM2-135M
 ADAPTER_OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 ADAPTER_BATCH_MAX = (
     8  # samples, if the base network is not trainable and the adapter's is not packed
@@ -46,7 +49,7 @@ class Adaptation:
     Attributes:
         rank: of the updates; a higher rank has more capacity.
         alpha: the updates are scaled by alpha / rank; 0: twice the rank.
-        lr: the learning rate.
+        lr: the learning rate; None: `CAUTIOUS_LR`, which a client replaces by `usual_lr`.
         name: of the new network; "": NAME-adapter.
         rounds: inner steps per DiLoCo round, or "auto"; 0: as in the base network. None: likewise,
             but a community presets rounds.
@@ -60,7 +63,7 @@ class Adaptation:
 
     rank: int = 8
     alpha: float = 0.0
-    lr: float = 2e-4
+    lr: float | None = None
     name: str = ""
     rounds: int | str | None = None
     max_length: int | None = None
@@ -102,6 +105,19 @@ def adapters_of(graph: CompiledGraph) -> dict[str, Node]:
 def adapter_name(base: CompiledGraph, adaptation: Adaptation) -> str:
     """The name of the LoRA network."""
     return adaptation.name or f"{base.name}-adapter"
+
+
+def usual_lr(adapted: CompiledGraph) -> float:
+    """The default learning rate of a new LoRA network.
+
+    It is higher if jobs warm up and decay. Adam changes a layer's output in proportion to the
+    layer's width, so a wider model gets a lower rate.
+    """
+    if not adapted.has_usual_schedule or adapted.optimizer.type != "AdamW":
+        return CAUTIOUS_LR
+    layers = (matrices(adapted.node(node).param_shapes) for node in adapters_of(adapted))
+    width = statistics.mode(columns for each in layers for columns, _ in each.values())
+    return max(CAUTIOUS_LR, round(TUNED_LR * min(1.0, TUNED_WIDTH / width), 4))
 
 
 def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph:
@@ -160,7 +176,7 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         raise SpecError(
             f"an adapter's optimizer is AdamW or Muon, not {adaptation.optimizer[:80]!r}"
         )
-    optimizer = Optimizer(kind, {"lr": adaptation.lr})
+    optimizer = Optimizer(kind, {"lr": CAUTIOUS_LR if adaptation.lr is None else adaptation.lr})
     if isinstance(settings["rounds"], str):
         raise SpecError(f"rounds must be a number of steps or auto, not {adaptation.rounds!r}")
     settings["round_warmup"] = usual_warmup(settings["rounds"], optimizer.type)

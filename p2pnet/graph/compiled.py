@@ -119,6 +119,11 @@ class CompiledGraph(Settings):
         return last.inputs[0] if by_token and last.inputs[0] in self._by_id else ""
 
     @property
+    def has_usual_schedule(self) -> bool:
+        """Whether its jobs warm up and decay by default."""
+        return self.rounds > 0 and self.is_packed and self.rules.has_wsd
+
+    @property
     def has_gradient_rounds(self) -> bool:
         """Whether its rounds may have one step, in which the peers only compute gradients."""
         if not (self.rules.has_gradient_rounds and self.is_packed):

@@ -169,8 +169,7 @@ def preset_schedule(
     graph: CompiledGraph, terms: log_pb2.JobBegin, samples: int, options: TrainingOptions
 ) -> None:
     """Gives a language model's job in rounds its default schedule, unless it names one."""
-    has_default = graph.rounds and graph.is_packed and graph.rules.has_wsd
-    if has_default and options.get("schedule") is None:
+    if graph.has_usual_schedule and options.get("schedule") is None:
         steps = terms.epochs * steps_in_epoch(graph, samples, terms.batch_size)
         usual = usual_schedule(steps, options.get("warmup"))
         terms.schedule.CopyFrom(log_pb2.Schedule(**dataclasses.asdict(usual)))

@@ -37,7 +37,7 @@ from p2pnet.features.language.import_export import check_imported, has_states
 from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.features.language.models.families import design
 from p2pnet.graph import community_presets as presets
-from p2pnet.graph.adapters import Adaptation, adapter_name, adapters_of, with_adapters
+from p2pnet.graph.adapters import Adaptation, adapter_name, adapters_of, usual_lr, with_adapters
 from p2pnet.graph.catalogue.shapes import as_int, matrices
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
@@ -105,6 +105,10 @@ async def adapt(
     wanted = await with_usual_version(
         session, wanted, theirs, is_preset=is_planned, named=adaptation.training_version
     )
+    if adaptation.lr is None:
+        lr = usual_lr(wanted) if theirs is None else theirs.optimizer.config["lr"]
+        config = {**wanted.optimizer.config, "lr": lr}
+        wanted = replace(wanted, optimizer=replace(wanted.optimizer, config=config))
     initial = learned(wanted)
     if known is not None and theirs is not None:
         if with_access(theirs, access.shown()) != wanted or not await has_states(

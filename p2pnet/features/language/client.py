@@ -221,7 +221,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         rank: int = 8,
         *,
         alpha: float = 0.0,
-        lr: float = 2e-4,
+        lr: float | None = None,
         name: str = "",
         rounds: int | str | None = None,
         path: str | Path = "",
@@ -240,7 +240,8 @@ class LanguageModel(NetworkInference, NetworkWeights):
         Args:
             rank: the adapters' rank. A higher rank can learn more.
             alpha: the adapters' output is scaled by alpha / rank; by default twice the rank.
-            lr: the learning rate.
+            lr: the learning rate; by default that of an existing network, or else 0.0002, and up to
+                0.001 for a small language model in rounds.
             name: by default this network's name plus `-adapter`.
             rounds: train in rounds (DiLoCo) of this many local steps, or `auto`, for slow links; by
                 default as this network does, and in a community `auto` unless this is 0.

@@ -135,7 +135,7 @@ def test_a_tiny_model_learns_a_members_corrections(tmp_path: Path) -> None:
     facts = [
         (letter * 24, f"{n}", f"{n}") for letter, n in zip("abcde", range(10, 99, 22), strict=True)
     ]
-    words = {"r=8,lr=0.001": "r=16,lr=0.005", "40": "120"}
+    words = {"r=8": "r=16,lr=0.005", "40": "120"}
     assert tell_story(tmp_path, write_model(tmp_path / "model"), 128, facts, words) >= 4
 
 

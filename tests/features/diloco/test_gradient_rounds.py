@@ -25,8 +25,11 @@ from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.gradient_shares import divide_by_tokens
 from p2pnet.features.diloco.outer_optimizer import OuterOptimizer, dequantize, quantize
 from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
+from p2pnet.features.language.models.families import design
 from p2pnet.features.verification import audit
+from p2pnet.graph.adapters import Adaptation, usual_lr, with_adapters
 from p2pnet.graph.lr_schedule import Schedule, usual_schedule
+from p2pnet.graph.spec import load_spec
 from p2pnet.log.jobs import NO_TERMS, begun, schedule_of
 from p2pnet.vnode.state import encode_state, view_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
@@ -176,6 +179,30 @@ async def test_only_a_new_network_gets_that_schedule(tmp_path: Path) -> None:
             assert schedule_of(begun((await network.status()).job.begin)) == expected
         with pytest.raises(UsageError, match="use --schedule cosine"):
             await old.train(texts(20), schedule="wsd")
+
+
+@pytest.mark.parametrize(("width", "lr"), [(64, 1e-3), (576, 1e-3), (2048, 3e-4), (4096, 2e-4)])
+def test_a_wider_model_gets_a_lower_rate(width: int, lr: float) -> None:
+    config = {
+        "model_type": "llama", "hidden_size": width, "intermediate_size": 3 * width,
+        "num_hidden_layers": 1, "num_attention_heads": 4, "vocab_size": 64,
+        "max_position_embeddings": 64,
+    }  # fmt: skip
+    base = load_spec({"name": "base", **design(config).spec})
+    assert usual_lr(with_adapters(base, Adaptation(rounds=1, training_version=3))) == lr
+
+
+@pytest.mark.more
+async def test_only_a_new_adapter_with_that_schedule_gets_the_higher_rate(tmp_path: Path) -> None:
+    async with imported(tmp_path) as (_, base):
+        for options, lr in (
+            ({"name": "new", "rounds": 20}, 1e-3),
+            ({"name": "old", "rounds": 20, "training_version": 2}, 2e-4),
+            ({"name": "synchronous", "rounds": 0}, 2e-4),
+            ({"name": "given", "rounds": 20, "lr": 2e-4}, 2e-4),
+            ({"name": "given", "rounds": 20}, 2e-4),
+        ):
+            assert (await (await base.adapter(2, **options)).graph()).optimizer.config["lr"] == lr
 
 
 # Jobs
