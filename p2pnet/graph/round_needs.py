@@ -19,6 +19,7 @@ UNCOMMITTED_MAX = 4
 
 
 _STARTS_KEPT = DELTAS_MAX + 2  # the recent starting weights, and those that are being made
+_WITH_HEADERS = 1.08  # of packets, and their acknowledgements
 _MERGED_INT4 = 1.5  # a release has int8 where an adapter is merged into int4
 
 
@@ -68,11 +69,14 @@ def volunteer_needs(graph: CompiledGraph) -> Needs:
     """The needs of a member that trains and verifies."""
     values, frozen = trained_values(graph), frozen_bytes(graph)
     start_bytes = WEIGHT_BYTES if graph.rules.publishes_weights else state_bytes(graph)
+    moved = graph.rules.round_bytes if graph.rounds else 0
+    if graph.rounds and graph.rules.publishes_weights:
+        moved += DELTA_BYTES  # which it passes on to other members
     return Needs(
         memory_bytes=host_bytes(graph),
         disk_bytes=frozen + _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES) * values,
         download_bytes=frozen + start_bytes * values,
-        round_bytes=graph.rules.round_bytes * values if graph.rounds else 0,
+        round_bytes=round(_WITH_HEADERS * moved * values),
     )
 
 
@@ -99,5 +103,5 @@ def trusted_needs(graph: CompiledGraph, trainers: int, copies: int = 0, kept: in
         memory_bytes=host_bytes(graph) if trainers else 0,
         disk_bytes=lasting + max(pinned * values, release),
         download_bytes=frozen + WEIGHT_BYTES * values,
-        round_bytes=round(moved * values),
+        round_bytes=round(_WITH_HEADERS * moved * values),
     )
