@@ -35,7 +35,7 @@ from p2pnet.graph.packable import usual_max_length, why_not_packable
 
 RANK_MAX = 1024
 CAUTIOUS_LR = 2e-4  # QLoRA's constant rate for models of 7B parameters
-TUNED_LR, TUNED_WIDTH = 1e-3, 576  # with warm-up and decay, for SmolLM2-135M
+NARROW_LR, NARROW_WIDTH = 1e-3, 576  # with warm-up and decay, for SmolLM2-135M
 ADAPTER_OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 ADAPTER_BATCH_MAX = (
     8  # samples, if the base network is not trainable and the adapter's is not packed
@@ -117,7 +117,7 @@ def usual_lr(adapted: CompiledGraph) -> float:
         return CAUTIOUS_LR
     layers = (matrices(adapted.node(node).param_shapes) for node in adapters_of(adapted))
     width = statistics.mode(columns for each in layers for columns, _ in each.values())
-    return max(CAUTIOUS_LR, round(TUNED_LR * min(1.0, TUNED_WIDTH / width), 4))
+    return max(CAUTIOUS_LR, round(NARROW_LR * min(1.0, NARROW_WIDTH / width), 4))
 
 
 def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph:

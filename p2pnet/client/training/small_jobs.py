@@ -6,13 +6,13 @@ import logging
 import math
 from typing import cast
 
-from p2pnet.graph.adapters import TUNED_LR, adapters_of
+from p2pnet.graph.adapters import NARROW_LR, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
 
-# At `TUNED_LR`, an adapter of SmolLM2-135M then learns a few facts. In fewer than three rounds,
+# At `NARROW_LR`, an adapter of SmolLM2-135M then learns a few facts. In fewer than three rounds,
 # volunteers would hardly make up for the verification of the last one.
 STEPS_MIN = 30
 
@@ -34,9 +34,9 @@ def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bo
         lr = terms.lr if terms.HasField("lr") else cast("float", graph.optimizer.config["lr"])
         is_known = is_first or terms.HasField("lr")
         # Adam moves a weight by about the learning rate in each step.
-        if is_known and lr * max(steps, STEPS_MIN) < STEPS_MIN * TUNED_LR / 2:
+        if is_known and lr * max(steps, STEPS_MIN) < STEPS_MIN * NARROW_LR / 2:
             size += f" at a learning rate of {lr:g}"
-            flags.append(f"--lr {TUNED_LR:g}")
+            flags.append(f"--lr {NARROW_LR:g}")
     if flags:
         logger.warning(
             "this job has only %s, probably too few %s: train %s with `%s`",
