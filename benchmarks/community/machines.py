@@ -115,17 +115,29 @@ class EventLog:
 
     def __init__(self, machine: Machine) -> None:
         self.events: list[Event] = []
+        self._network = ""
         self._changed = threading.Condition()
         process = machine.start("events", "--follow")
         read_until(process, lambda found: found["event"] == "following")
         threading.Thread(target=self._collect, args=(process,), daemon=True).start()
 
-    def wait_for(self, event: str) -> None:
-        """Waits for the first event of a kind. Raises `processes.Failed`."""
+    def keep_only(self, network: str) -> None:
+        """Forgets the events so far, and ignores other networks from now on."""
         with self._changed:
-            if not self._changed.wait_for(lambda: self.steps(event), COMMAND_S):
+            self._network = network
+            self.events.clear()
+
+    def wait_for(self, event: str, count: int = 1, timeout_s: float = COMMAND_S) -> None:
+        """Waits for the first events of a kind. Raises `processes.Failed`."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: len(self.steps(event)) >= count, timeout_s):
                 last = self.events[-5:]
-                raise Failed(f"no event `{event}` within {COMMAND_S:g} s; the last were {last}")
+                raise Failed(f"no event `{event}` within {timeout_s:g} s; the last were {last}")
+
+    def wait_for_step(self, event: str, step: int) -> None:
+        """Waits until the events of a kind reach a step. Raises `processes.Failed`."""
+        while not (found := self.steps(event)) or found[-1][1] < step:
+            self.wait_for(event, len(found) + 1, JOB_S)
 
     def steps(self, event: str) -> list[tuple[float, int]]:
         """The time, as in `time.time`, and the step of each event of a kind."""
@@ -135,6 +147,8 @@ class EventLog:
         with suppress(Failed, OSError):
             while True:
                 event = json.loads(process.line(JOB_S))
+                if self._network not in ("", event.get("network")):
+                    continue
                 with self._changed:
                     self.events.append(event)
                     self._changed.notify_all()

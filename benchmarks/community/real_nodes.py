@@ -131,7 +131,7 @@ def measure(directory: Path, run: Run) -> Results:
         before = _Usage.of([*members, single])
         log.wait_for("standing_gained")
         rates = costs.measure(graph, BATCH, run.size(_REPEATS, 1))  # under the nodes' load
-        losses = _losses(training)
+        losses = held_out_losses(training)
         after = _Usage.of([*members, single])
 
         decided = single_log.steps("decided")
@@ -140,8 +140,8 @@ def measure(directory: Path, run: Run) -> Results:
         single.limit(None)
         other = join("other")
         other.wait_for("ready")
-        alone = {steps: _losses(jobs.start(other, steps, *BEST)) for steps in lengths[1:]}
-        alone[lengths[0]] = _losses(longest)
+        alone = {steps: held_out_losses(jobs.start(other, steps, *BEST)) for steps in lengths[1:]}
+        alone[lengths[0]] = held_out_losses(longest)
 
     paced = [each for each in decided if run.smoke or before.at <= each[0] <= after.at]
     step_s = (paced[-1][0] - paced[0][0]) / (paced[-1][1] - paced[0][1])
@@ -188,7 +188,7 @@ def seconds_to(loss: float, ends: Curve) -> float:
     return float(short_s * (long_s / short_s) ** (math.log(loss / high) / math.log(low / high)))
 
 
-def _losses(training: Process) -> list[tuple[int, float]]:
+def held_out_losses(training: Process) -> list[tuple[int, float]]:
     """Waits for the end of `p2pnet train`, and returns its held-out losses by step."""
     lines = read_until(training, lambda line: line.get("event") == "done", JOB_S)
     return [(line["step"], line["loss"]) for line in lines if line.get("event") == "validated"]

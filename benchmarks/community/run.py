@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.community import loss, needs, plot, real_nodes, simulated
+from benchmarks.community import adapter, loss, needs, plot, real_nodes, simulated
 from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
@@ -20,6 +20,7 @@ PLOT = Path("build", "community.svg")
 _TIME_AXES = {NODES: "seconds, real nodes", LOSS: "time, in steps of one machine"}
 
 ROWS: dict[str, tuple[str, runtime.Measure]] = {
+    "community-adapter": ("Real nodes fine-tune SmolLM2-135M", adapter.measure),
     NODES: ("A community of real nodes on 20 Mbit/s uplinks", real_nodes.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),

@@ -1,8 +1,8 @@
 """Communities in the simulator: too large or too slow for real nodes. Times are virtual.
 
 For the 100M model, each machine trains 404 tokens per second on 8 cores, in a job of 2 billion
-tokens. The figure is that of 40 rounds (`--quick`: 4) after the first ones. There are three trusted
-nodes, and the first volunteers have standing from the start.
+tokens. The figure is that of 40 rounds (`--quick`: 4) after the first ones, unless the job ends
+sooner. There are three trusted nodes, and the first volunteers have standing from the start.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def simulate(setup: Setup, job_steps: int, rounds: int | None = None, warmup: in
 
     def is_over() -> bool:
         found = commits()
-        return found[-1][1] >= job_steps if rounds is None else len(found) > skipped + rounds
+        return found[-1][1] >= job_steps or (rounds is not None and len(found) > skipped + rounds)
 
     with swarm.running():
         swarm.do(swarm.begin_job(swarm.do(swarm.submit()), job_steps))
@@ -111,7 +111,7 @@ def measure(directory: Path, run: Run) -> Results:
         CORES,
         trusted=3,
         scale=8192,
-        coarseness=(16, 16),
+        coarseness=(64, 64),
         has_standing=True,
     )
     many = replace(few, computers=[Computer()] * run.size(1000, 8), leaving=0.1)

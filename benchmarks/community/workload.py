@@ -1,11 +1,12 @@
-"""The model and the corpus that the community benchmarks pre-train."""
+"""The model and the texts of the community benchmarks."""
 
 from __future__ import annotations
 
 import json
 import random
+import re
 import sysconfig
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,8 @@ from benchmarks.runtime.models import write_tokenizer
 LENGTH, BATCH = 128, 8  # tokens per sample, samples per step
 VOCABULARY = 257  # the bytes, and an end token
 _HELD_OUT_EVERY = 10  # files
+_DOCUMENTED = re.compile(r'def (\w+\([^)\n]*\)):\s+"""(.*?)"""', re.DOTALL)
+_DOCSTRING_CHARS = range(200, 800)
 
 
 def llama(width: int, hidden: int, layers: int, heads: int) -> dict[str, Any]:
@@ -50,20 +53,38 @@ def write_corpus(path: Path, samples: int, *, held_out: bool = False) -> Path:
     Raises:
         processes.Skipped: the library is too small.
     """
+    text = "".join(_sources(held_out=held_out))
+    starts = list(range(0, len(text) - LENGTH, LENGTH))
+    if len(starts) < samples:
+        raise Skipped(f"Python has only {len(starts):,} samples of source code, not {samples:,}")
+    random.Random(0).shuffle(starts)
+    path.write_text("".join(text[start : start + LENGTH] for start in starts[:samples]))
+    return path
+
+
+def docstrings(count: int, seed: int = 0, *, held_out: bool = False) -> list[str]:
+    """Signatures of the standard library's functions with their docstrings, of mixed lengths."""
+    found = sorted(
+        {
+            f"{signature}\n{' '.join(text.split())}"
+            for source in _sources(held_out=held_out)
+            for signature, text in _DOCUMENTED.findall(source)
+        }
+    )
+    found = [text for text in found if len(text) in _DOCSTRING_CHARS]
+    if len(found) < count:
+        raise Skipped(f"Python has only {len(found):,} docstrings, not {count:,}")
+    random.Random(seed).shuffle(found)
+    return found[:count]
+
+
+def _sources(*, held_out: bool) -> Iterator[str]:
     root = Path(sysconfig.get_path("stdlib"))
     files = sorted(
         file
         for file in root.rglob("*.py")
         if not {"site-packages", "test", "encodings"} & set(file.relative_to(root).parts)
     )
-    text = "".join(
-        file.read_text("ascii", errors="ignore")
-        for number, file in enumerate(files)
-        if (number % _HELD_OUT_EVERY == 0) == held_out
-    )
-    starts = list(range(0, len(text) - LENGTH, LENGTH))
-    if len(starts) < samples:
-        raise Skipped(f"{root} has only {len(starts):,} samples of source code, not {samples:,}")
-    random.Random(0).shuffle(starts)
-    path.write_text("".join(text[start : start + LENGTH] for start in starts[:samples]))
-    return path
+    for number, file in enumerate(files):
+        if (number % _HELD_OUT_EVERY == 0) == held_out:
+            yield file.read_text("ascii", errors="ignore")
