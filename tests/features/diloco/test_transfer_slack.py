@@ -18,6 +18,7 @@ SIZE_BYTES = 8e9
 @pytest.fixture
 def slack(monkeypatch: pytest.MonkeyPatch) -> TransferSlack:
     monkeypatch.setattr(transfer_slack, "trained_values", lambda graph: 1e9)
+    monkeypatch.setattr(transfer_slack, "state_bytes", lambda graph: 8)
     rates = {"fast": 1e8, "slow": 2.5e5, "lying": 1, "unmeasured": 0}
     members = {name: SimpleNamespace(up_bytes_per_s=rate) for name, rate in rates.items()}
     network: Any = SimpleNamespace(graph=None, hosts=SimpleNamespace(members=members))
