@@ -44,7 +44,7 @@ async def test_the_first_release_is_compared_with_its_base_model(
         base = await founder.import_model(write_model(tmp_path / "model"), name="tiny")
         adapter = await base.adapter(2, lr=0.2)
         rows = [{"prompt": "?", "completion": "aaaa"}] * 8
-        await adapter.train(rows, batch_size=2, validation=held_out)
+        await adapter.train(rows, batch_size=2, validation=held_out, schedule="constant")
         comparison = (await founder.propose(release="best", of=adapter.name))["comparison"]
         assert comparison["base"]["loss"] == pytest.approx((await base.evaluate(held_out))["loss"])
         assert comparison["worse_than"] == ["base"]
