@@ -270,7 +270,7 @@ def test_draft_model_runs_in_the_users_node(
     node.leave()
 
 
-@pytest.mark.more
+@pytest.mark.alone  # its three nodes and the import keep two cores busy
 def test_real_model_answers_sensibly(tmp_path: Path) -> None:
     try:
         path = hub.download(REAL)
