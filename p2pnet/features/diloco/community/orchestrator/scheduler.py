@@ -135,12 +135,12 @@ class Scheduler:
             return {}
         if drawn[0] not in self._trust.timekeepers and not self._roster.timekeeper_speed:
             return {}  # nothing would set the round's deadlines
-        if self._are_too_few(free, able, min(trainers, planner.slots)):
+        slots = planner.slots
+        if self._are_too_few(free, able, min(trainers, slots)):
             return {}
 
         # 3. With more trainers than this, their verifiers would be missing from the next round.
         machines_per_trainer = 1 + replays if self.overlaps else 1
-        slots = planner.slots
         drawn = drawn[: min(slots, exempt + math.ceil(len(volunteers) / machines_per_trainer))]
         self._prefetching_max = math.ceil(slots * (1 + replays)) if slots > 1 else 0
         self._choose_prefetching(drawn, volunteers)
