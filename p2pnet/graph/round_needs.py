@@ -70,8 +70,6 @@ def volunteer_needs(graph: CompiledGraph) -> Needs:
     values, frozen = trained_values(graph), frozen_bytes(graph)
     start_bytes = WEIGHT_BYTES if graph.rules.publishes_weights else state_bytes(graph)
     moved = graph.rules.round_bytes if graph.rounds else 0
-    if graph.rounds and graph.rules.publishes_weights:
-        moved += DELTA_BYTES  # which it passes on to other members
     return Needs(
         memory_bytes=host_bytes(graph),
         disk_bytes=frozen + _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES) * values,

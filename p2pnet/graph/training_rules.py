@@ -35,7 +35,8 @@ class TrainingRules:
             the round before. Otherwise a round starts from a commit, with its outer momentum.
         has_trials: in a community, a newcomer gains standing by a short inner loop that does not
             count. Otherwise it does so by its first update, which a trusted node replays.
-        round_bytes: about what a volunteer downloads and uploads in a round, per trained value.
+        round_bytes: about what a volunteer downloads and uploads in a round, per trained value,
+            with the deltas that it passes on. It is only an estimate, on which no result depends.
     """
 
     first_release: str
@@ -89,7 +90,7 @@ RULES = {
         resets_momentum=False,
         publishes_weights=True,
         has_trials=True,
-        round_bytes=2,
+        round_bytes=3,
     ),
 }
 RULES[3] = replace(
