@@ -21,7 +21,7 @@ from pathlib import Path
 from benchmarks.community import adapter_loss
 from benchmarks.community.adapter_loss import HELD_OUT, Experiment
 from benchmarks.community.cpu_shares import CpuShares
-from benchmarks.community.machines import JOB_S, EventLog, Machine
+from benchmarks.community.machines import JOB_S, EventLog, Machine, found_community
 from benchmarks.community.real_nodes import held_out_losses, seconds_to
 from benchmarks.community.simulated import COMMUNITY, ONE
 from benchmarks.community.workload import docstrings
@@ -78,12 +78,8 @@ def in_community(directory: Path, model: Path, nodes: int, samples: int, held_ou
         def join(name: str, *link: str) -> Machine:
             return Machine(processes, internet, shares, directory / name, *link, memory="3GiB")
 
-        trusted = join("trusted")
-        trusted.wait_for("ready")
-        link = trusted.run("community", "create", "bench")["link"]
-        members = [trusted, *(join(f"v{number}", link) for number in range(1, nodes))]
-        for volunteer in members[1:]:
-            volunteer.wait_for("community")
+        members = found_community(join, nodes)
+        trusted = members[0]
         log = EventLog(trusted)
         trusted.start("import", model, "--name", "base").line(JOB_S)
         job = "train", "base", "--adapter", "r=8", "--data", data

@@ -28,10 +28,11 @@ from p2pnet.features.diloco.planners import planner_for
 from p2pnet.features.diloco.round_samples import Data
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.checkpoints.hub import download
-from p2pnet.features.language.import_export import USUAL_CLIP_NORM, States, network_of
+from p2pnet.features.language.import_export import States, network_of
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import USUAL_CLIP_NORM
 from p2pnet.graph.lr_schedule import WSD, usual_schedule
 from p2pnet.log.jobs import Job, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2

@@ -110,6 +110,17 @@ def read_until(
     return lines
 
 
+def found_community(join: Callable[..., Machine], nodes: int) -> list[Machine]:
+    """Starts a trusted node and then its volunteers, each by `join(name, *link)`."""
+    trusted = join("trusted")
+    trusted.wait_for("ready")
+    link = trusted.run("community", "create", "bench")["link"]
+    volunteers = [join(f"v{number}", link) for number in range(1, nodes)]
+    for volunteer in volunteers:
+        volunteer.wait_for("community")
+    return [trusted, *volunteers]
+
+
 class EventLog:
     """Collects a node's events in a thread, until the node ends."""
 

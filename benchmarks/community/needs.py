@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from benchmarks.community.cpu_shares import CpuShares
-from benchmarks.community.machines import JOB_S, EventLog, Machine
+from benchmarks.community.machines import JOB_S, EventLog, Machine, found_community
 from benchmarks.processes import Failed, Processes
 from benchmarks.runtime import models
 from benchmarks.runtime.home_links import HomeLinks
@@ -45,10 +45,7 @@ def _lines(name: str, model: Path, parent: Path) -> list[Line]:
             path = directory / name
             return Machine(processes, internet, shares, path, *link, memory="6GiB", is_slow=False)
 
-        trusted = join("trusted")
-        trusted.wait_for("ready")
-        volunteer = join("volunteer", trusted.run("community", "create", "bench")["link"])
-        volunteer.wait_for("community")
+        trusted, volunteer = found_community(join, 2)
         log = EventLog(trusted)
         trusted.start("import", model, "--name", "base", "--context", 2048).line(JOB_S)
         job = "--adapter", "r=8,rounds=1", "--data", data, "--batch-size", 2, "--detach"

@@ -25,7 +25,14 @@ from typing import Any
 from benchmarks.community import costs, simulated, workload
 from benchmarks.community.costs import Costs
 from benchmarks.community.cpu_shares import CpuShares
-from benchmarks.community.machines import JOB_S, Event, EventLog, Machine, read_until
+from benchmarks.community.machines import (
+    JOB_S,
+    Event,
+    EventLog,
+    Machine,
+    found_community,
+    read_until,
+)
 from benchmarks.community.simulated import COMMUNITY, ONE
 from benchmarks.community.swarm import Computer, Setup
 from benchmarks.community.workload import LENGTH
@@ -112,12 +119,9 @@ def measure(directory: Path, run: Run) -> Results:
         def join(name: str, *link: str) -> Machine:
             return Machine(processes, internet, shares, directory / name, *link)
 
-        trusted, single = join("trusted"), join("single")
-        trusted.wait_for("ready")
-        link = trusted.run("community", "create", "bench")["link"]
-        members = [trusted, *(join(f"v{number}", link) for number in range(1, size.nodes))]
-        for volunteer in members[1:]:
-            volunteer.wait_for("community")
+        single = join("single")
+        members = found_community(join, size.nodes)
+        trusted = members[0]
         single.wait_for("ready")
         log, single_log = EventLog(trusted), EventLog(single)
 
