@@ -12,7 +12,8 @@ from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.community_datasets import CommunityDatasets
 from p2pnet.storage.dataset_service import DatasetService
-from p2pnet.testing.nodes.pnode import MEMORY_BYTES, Disk
+from p2pnet.testing.nodes.disk import Disk
+from p2pnet.testing.nodes.pnode import MEMORY_BYTES
 from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
 
 

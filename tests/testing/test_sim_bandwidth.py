@@ -12,7 +12,8 @@ from p2pnet.storage.blob_service import BlobService
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.machine import Nat
 from p2pnet.testing.environment.world import World
-from p2pnet.testing.nodes.pnode import Disk, Process
+from p2pnet.testing.nodes.disk import Disk
+from p2pnet.testing.nodes.pnode import Process
 from p2pnet.testing.nodes.rpc import clocks_of, scaled_blobs
 from p2pnet.v1 import vnode_pb2
 

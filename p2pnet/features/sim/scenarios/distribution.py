@@ -22,7 +22,8 @@ from p2pnet.storage.chunk_file import chunk_count
 from p2pnet.storage.chunk_picker import from_bitmap, indexes, to_bitmap
 from p2pnet.testing.environment.nat import connect_to_relays, put_behind_nat
 from p2pnet.testing.environment.world import Machine, World
-from p2pnet.testing.nodes.pnode import Disk, Process
+from p2pnet.testing.nodes.disk import Disk
+from p2pnet.testing.nodes.pnode import Process
 from p2pnet.testing.nodes.rpc import clocks_of, scaled_blobs
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.vnode_pb2 import BlobChunk, ChunksRequest
