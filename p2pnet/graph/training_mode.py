@@ -30,7 +30,6 @@ class TrainingMode(ABC):
     micro_batches: int  # of each step; 0: as many as its batch needs
     counts_tokens: bool  # a micro-batch's size is in tokens, not in samples
     window: int  # how many steps the feeder has in progress
-    reports_work: bool  # hosts say in heartbeat replies that they are still working
     snapshot_age_max_s: float  # limits the work that a failure undoes
     holder_names_max: int  # of all states in a round's commit; several must fit a log's checkpoint
     resumes_mid_epoch: bool  # a new job continues after the last commit, not with its epoch
@@ -82,7 +81,7 @@ class FixedShape(TrainingMode):
     """All samples have one shape, and hosts reserve memory for the largest batch."""
 
     usual_batch_size, snapshot_age_max_s, holder_names_max = USUAL_BATCH, math.inf, sys.maxsize
-    counts_tokens = reports_work = resumes_mid_epoch = recomputes = False
+    counts_tokens = resumes_mid_epoch = recomputes = False
 
     def __init__(self, graph: CompiledGraph) -> None:
         super().__init__(graph)
@@ -122,17 +121,13 @@ class FixedShape(TrainingMode):
 
 
 class Packed(TrainingMode):
-    """Samples of any length are packed into any number of micro-batches; see `training_graph`.
-
-    A step may take hours. The feeder reports a stall when no host has reported work for a while, or
-    when the step is overdue all the same. The orchestrator then blames those that claim to work.
-    """
+    """Samples of any length are packed into any number of micro-batches; see `training_graph`."""
 
     usual_batch_size = placed_batch_size = 8
     batch_max, micro_batches = sys.maxsize, 0
     window = 1  # hosts have no room for a later step's packs, whose retries would hold up others
     snapshot_age_max_s, holder_names_max = 300.0, 2048
-    counts_tokens = reports_work = resumes_mid_epoch = keeps_quantized = recomputes = True
+    counts_tokens = resumes_mid_epoch = keeps_quantized = recomputes = True
 
     def size_of(self, samples: int, tokens: int = 0) -> int:
         return samples * min(tokens, self._graph.max_length)

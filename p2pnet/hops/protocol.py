@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast
 
+from p2pnet.base.progress import BYTES_PER_S_MIN, ProgressDeadline
 from p2pnet.errors import MalformedError, RefusedError
 from p2pnet.hops.frames import (
     EXCHANGES_MAX,
@@ -32,7 +33,7 @@ from p2pnet.hops.timings import REPLY_S
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 UNKNOWN_BYTES_MAX = 64 << 20  # payload for a network that this host does not know (yet)
-ARRIVE_S_MAX = 600.0  # to receive a payload
+ARRIVAL_STALL_S = 600.0  # between two frames of a payload, whatever its sender allows
 ID_MAX = (1 << 63) - 1
 NO_ROOM = "too many of your requests are in progress; retry later"
 
@@ -168,6 +169,7 @@ class _Open:
     until: float
     room: Quota
     assembly: Assembly | None  # None: complete
+    arrival: ProgressDeadline
     held_bytes: int = 0  # received
     unwanted: bool = False  # cancelled or timed out: send no reply
 
@@ -283,9 +285,10 @@ class Responder:
             self._drain(id, data)
             return None
         timeout_s, assembly = frame.timeout_ms / 1000, Assembly(size_bytes)
-        until = now + min(timeout_s, ARRIVE_S_MAX)
-        self.until = min(self.until, until)
-        entry = self._open[id] = _Open(request, timeout_s, frame.hlc, until, room, assembly)
+        arrival = ProgressDeadline(now, min(timeout_s, ARRIVAL_STALL_S), BYTES_PER_S_MIN)
+        self.until = min(self.until, arrival.at)
+        entry = _Open(request, timeout_s, frame.hlc, arrival.at, room, assembly, arrival)
+        self._open[id] = entry
         return self._add(id, entry, data, raw_bytes, now)
 
     def _add(
@@ -301,6 +304,8 @@ class Responder:
         entry.held_bytes += raw_bytes
         payload = assembly.add(data)
         if payload is None:
+            entry.arrival.advance(now, len(data))
+            entry.until = entry.arrival.at
             return None
         entry.assembly = None
         timeout_s = entry.timeout_s - min(REPLY_S, entry.timeout_s / 10)

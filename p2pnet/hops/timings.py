@@ -1,9 +1,10 @@
 """The timings of hops and steps that depend on each other. `TrainingMode` adds compute time."""
 
+from p2pnet.base.progress import BYTES_PER_S_MIN
+
 # A receiver whose queue is full waits for room, but tells the sender to retry before it times out.
 ROOM_S = 3.0
-HOP_TIMEOUT_S = ROOM_S + 2  # plus the time for the payload at SLOWEST_BYTES_PER_S
-SLOWEST_BYTES_PER_S = 128 << 10  # slower links are too slow for training
+HOP_TIMEOUT_S = ROOM_S + 2  # see `hop_timeout_s`
 REPLY_S = 0.5  # reserved from a caller's timeout for replying that it expired
 
 # The caller closes an idle stream first, so that it never sends on one that is being closed.
@@ -22,3 +23,12 @@ SAVE_TIMEOUT_S = 20.0
 STORE_TIMEOUT_S = SAVE_TIMEOUT_S + 10
 
 TRAIN_TIMEOUT_S = 7 * 24 * 3600.0  # of a feeder's stream, at both ends
+
+
+def hop_timeout_s(size_bytes: int) -> float:
+    """The timeout of a training hop with such a payload, which only a trickling peer reaches.
+
+    A sender cannot see its buffers drain. If nothing moves at all, the connection's keepalive ends
+    the hop much sooner.
+    """
+    return HOP_TIMEOUT_S + size_bytes / BYTES_PER_S_MIN

@@ -23,7 +23,7 @@ from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.peers import Peers, find_allocations, may_compute
 from p2pnet.hops.refusals import LEASE_EXPIRED, NOT_HOSTED, Meaning, meaning
 from p2pnet.hops.tensors import AUTO_CODEC, RAW, Array, CodecChooser, encode, probe
-from p2pnet.hops.timings import HOP_TIMEOUT_S, SLOWEST_BYTES_PER_S
+from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.hops.traffic import Traffic
 from p2pnet.net.rpc.methods import refusal_for
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -238,7 +238,7 @@ class HopRouter:
                     return refusal_for(refused)
                 return None
             began = self._swarm.now()
-            timeout_s = HOP_TIMEOUT_S + size_bytes / SLOWEST_BYTES_PER_S
+            timeout_s = hop_timeout_s(size_bytes)
             if (
                 isinstance(request, vnode_pb2.FollowRequest)
                 or not request.also
@@ -299,7 +299,7 @@ def _busy_limit_s(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) ->
     """The time to retry: the last message in transit waits one step for each of the others."""
     if isinstance(request, vnode_pb2.ForwardRequest):
         return BUSY_LIMIT_S
-    return BUSY_LIMIT_S + UNDER_WAY_MAX * mode_of(net.graph).slow_step_s()
+    return UNDER_WAY_MAX * (BUSY_LIMIT_S + mode_of(net.graph).slow_step_s())
 
 
 def _edge(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> tuple[str, str]:

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scale import examples
 
+from p2pnet.base.progress import BYTES_PER_S_MIN
 from p2pnet.errors import MalformedError
 from p2pnet.hops.frames import (
     DATA_BYTES_MAX,
@@ -35,7 +36,7 @@ from p2pnet.hops.hops_shell import (
     HopsServer,
 )
 from p2pnet.hops.protocol import (
-    ARRIVE_S_MAX,
+    ARRIVAL_STALL_S,
     UNKNOWN_BYTES_MAX,
     Cancelled,
     Replied,
@@ -310,7 +311,7 @@ def test_incomplete_request_times_out(timeout_s: float) -> None:
     first = pair.asker.outbox.take()
     assert first is not None
     pair.answerer.receive(first, 0.0)
-    due = min(timeout_s, ARRIVE_S_MAX)
+    due = min(timeout_s, ARRIVAL_STALL_S)
     assert pair.answerer.until == due
     assert pair.answerer.late(due - 0.1) == []
     assert room.exchanges == 1
@@ -320,6 +321,19 @@ def test_incomplete_request_times_out(timeout_s: float) -> None:
     assert (refused.id, refused.reply.refusal.code) == (id, common_pb2.REFUSAL_CODE_BUSY)
     assert pair.there() == []  # the rest is not sent
     assert pair.ask(train()) == pair.there()[0].id
+
+
+@pytest.mark.parametrize(("share_of_floor", "arrives"), [(1.1, True), (0.5, False)])
+def test_slow_request_arrives_unless_it_trickles(share_of_floor: float, arrives: bool) -> None:
+    asker, answerer = Requester(), taking(16 << 20)
+    asker.ask(train(), memoryview(bytes(16 << 20)), 0.0, 1e6, "", reply_bytes_max=0)
+    now, event = 0.0, None
+    for raw in frames(asker.outbox):
+        now += len(raw) / (share_of_floor * BYTES_PER_S_MIN)
+        answerer.late(now)
+        event = answerer.receive(raw, now)
+    assert now > 3 * ARRIVAL_STALL_S
+    assert isinstance(event, Requested) == arrives
 
 
 def test_caller_is_told_when_its_request_times_out() -> None:

@@ -7,7 +7,6 @@ host is busy, the sender retries for a while; so a slow host slows down the feed
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import Callable
 from itertools import product
@@ -30,11 +29,11 @@ from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import AUTO_CODEC, LOSSY, RAW, Array, codec_of, encode, encode_all
-from p2pnet.hops.timings import HOP_TIMEOUT_S, SLOWEST_BYTES_PER_S
+from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 HOPS_MAX = 32  # in transit at a time
-BUSY_S = 15.0  # how long to retry while a host is busy and nothing is decided, plus a slow step
+BUSY_S = 15.0  # how long to retry a busy host while no step makes progress, plus a slow step
 BUSY_PAUSE_S = 0.01  # between tries; doubles up to BUSY_PAUSE_MAX_S
 BUSY_PAUSE_MAX_S = 0.5
 HOLD_S = 0.002  # a decision waits this long to piggyback on a batch, saving a hop per host
@@ -86,10 +85,9 @@ class BatchSender:
         self._on_error = on_error
         self._tasks = TaskSet(on_error=self._end_run)
         self._mode = mode_of(graph)
-        # If hosts report their work, `FeederCore` knows when a step has stalled.
-        self._patience_s = math.inf if self._mode.reports_work else BUSY_S + graph.slow_step_s
+        self._patience_s = BUSY_S + graph.slow_step_s
         self._decided = 0, 0  # term and step
-        self._decided_at = 0.0
+        self._progress_at = 0.0
         self._term = 0
         self._steps: asyncio.Queue[FeedStep] = asyncio.Queue()  # limited by the window
         self._worker: asyncio.Task[None] | None = None
@@ -132,9 +130,14 @@ class BatchSender:
         timer = asyncio.get_running_loop().call_later(HOLD_S, self._send_decision_to_all, decided)
         self._held = decided, timer
 
+    def note_progress(self) -> None:
+        """Keeps retrying busy hosts, since a step was decided, or is still being worked on."""
+        self._progress_at = asyncio.get_running_loop().time()
+
     def _note_decision(self, term: int, step: int) -> None:
         if (term, step) != self._decided:
-            self._decided, self._decided_at = (term, step), asyncio.get_running_loop().time()
+            self._decided = term, step
+            self.note_progress()
 
     def _drop_held_decision(self) -> None:
         if self._held is not None:
@@ -355,7 +358,7 @@ class BatchSender:
     ) -> None:
         """Sends a request with retries. Calls `on_failed` for `step` if it fails.
 
-        A busy host is computing earlier steps, and has not failed as long as those get decided. A
+        A busy host is computing earlier steps, and has not failed as long as those progress. A
         retry waits for the previous message, `before`, since the host has no room until then.
 
         Raises:
@@ -370,7 +373,7 @@ class BatchSender:
         began, backoff = loop.time(), Backoff(BUSY_PAUSE_S, BUSY_PAUSE_MAX_S)
         patience_s = self._patience_s
         while True:
-            timeout_s = HOP_TIMEOUT_S + self._bytes / SLOWEST_BYTES_PER_S
+            timeout_s = hop_timeout_s(self._bytes)
             try:
                 reply, _ = await self._session.hop(host, request, payload, timeout_s=timeout_s)
             except RemoteError as error:
@@ -384,7 +387,7 @@ class BatchSender:
             early = refusal.code == common_pb2.REFUSAL_CODE_UNKNOWN_EPOCH
             if not (early or means is Meaning.AGAIN):
                 break
-            if loop.time() >= max(began, self._decided_at) + patience_s:
+            if loop.time() >= max(began, self._progress_at) + patience_s:
                 # Its steps may only be slower than estimated.
                 self._patience_s = max(patience_s, min(2 * patience_s, STALL_MAX_S))
                 break

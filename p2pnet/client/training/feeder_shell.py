@@ -303,6 +303,8 @@ class TrainingRun:
                 sender = asyncio.ensure_future(send())
                 try:
                     while (event := await stream.read()) is not None:
+                        if event.HasField("working") and self._sender is not None:
+                            self._sender.note_progress()
                         self._driver.feed(ev.EventReceived(to.stream, event))
                         if self._stream_task is not asyncio.current_task() or self._over.done():
                             return

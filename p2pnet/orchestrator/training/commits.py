@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from p2pnet.base.keys import sha256
+from p2pnet.base.progress import BYTES_PER_S_MIN
 from p2pnet.errors import RemoteError
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
-from p2pnet.hops.timings import SLOWEST_BYTES_PER_S, STORE_TIMEOUT_S
+from p2pnet.hops.timings import STORE_TIMEOUT_S
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.log.new_entries import new_commit
 from p2pnet.log.restrictions import check_new_entry
@@ -131,7 +132,7 @@ class Commits:
             size_bytes = sum(graph.node(vnode).state_bytes for vnode in vnodes)
             timeout_s = STORE_TIMEOUT_S + mode_of(graph).slow_step_s()  # the step is computed first
             # The host reports a stalled upload itself, so this is only the floor against trickling.
-            timeout_s += size_bytes * (1 + copies_of(size_bytes)) / SLOWEST_BYTES_PER_S
+            timeout_s += size_bytes * (1 + copies_of(size_bytes)) / BYTES_PER_S_MIN
             network.out.append(m.CallHost(host, request, timeout_s))
 
     def _copy_to(self, host: str, vnodes: Sequence[str]) -> list[str]:

@@ -72,13 +72,16 @@ class SynchronousTraining(TrainingStrategy):
             self.request_snapshot()
 
     def _note_work(self) -> None:
-        """Keeps the ledger and the feeder of a packed network waiting while work goes on."""
+        """Keeps the ledger and the feeder waiting while work goes on, since a step may take hours.
+
+        If the step is overdue all the same, the feeder says so, and those that claim to work are
+        blamed.
+        """
         network = self._network
         working, network.working = network.working, {}
         self._worked_at = {h: at for h, at in self._worked_at.items() if h in network.hosts.alive}
         self._worked_at |= dict.fromkeys(working, network.now)
-        is_working = working or self._ledger.is_verifying or self.commits.busy
-        if not (is_working and mode_of(network.graph).reports_work):
+        if not (working or self._ledger.is_verifying or self.commits.busy):
             return
         self._feed(step_ledger.Working())
         if network.now >= self._working_at + WORKING_EVERY_S:

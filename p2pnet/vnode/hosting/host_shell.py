@@ -15,7 +15,6 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.base.units import CPU, Device
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError
-from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.hops_shell import HopsServer, Screen
 from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.hops.refusals import (
@@ -274,7 +273,7 @@ class Host:
                 hosted.net.access_changed(request.access)
             if request.HasField("moved"):
                 hosted.shards_moved(request.moved)
-            reply.working = mode_of(hosted.net.graph).reports_work and hosted.is_working
+            reply.working = hosted.is_working
         reply.vnodes.extend(self._hosted.rows(request.network_id))
         for source, vnode, rate in self.traffic.rates(request.network_id, self._swarm.now()):
             reply.traffic.add(source=source, vnode=vnode, bytes_per_s=rate)

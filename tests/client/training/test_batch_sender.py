@@ -11,12 +11,12 @@ import pytest
 from small_network import batch, small_graph
 
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training import batch_sender as module
 from p2pnet.client.training.batch_sender import BUSY_S, HOLD_S, HOPS_MAX, BatchSender
 from p2pnet.client.training.batches import validate_batch
 from p2pnet.client.training.feeder_events import Batch, FeedFailed, FeedStep, SendDecision
 from p2pnet.errors import LocalError, UnreachableError, UsageError
 from p2pnet.graph.data_parallel import ReplicaAssignment
+from p2pnet.hops import timings
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -289,7 +289,7 @@ async def test_undelivered_decision_fails_the_next_step() -> None:
 
 
 async def test_timeout_grows_with_the_batch_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "SLOWEST_BYTES_PER_S", 24)  # one sample a second
+    monkeypatch.setattr(timings, "BYTES_PER_S_MIN", 24)  # one sample a second
     patience: list[float] = []
 
     world = World()
@@ -303,4 +303,4 @@ async def test_timeout_grows_with_the_batch_size(monkeypatch: pytest.MonkeyPatch
     world.feeding.feed(step(1, samples=100))
     await asyncio.sleep(1)
     await world.feeding.close()
-    assert max(patience) > module.HOP_TIMEOUT_S + 100
+    assert max(patience) > timings.HOP_TIMEOUT_S + 100

@@ -1,4 +1,4 @@
-"""Steps of a packed network may take hours. Only a host that stops working is replaced."""
+"""Steps may take hours. Only a host that stops working is replaced."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import small_network
 from memory_client import MemorySession
 from memory_swarm import InlineCompute, MemorySwarm, commits_of
 from packed_network import batch, packed_graph, reference_digest, submit, train
@@ -65,6 +66,17 @@ async def test_long_steps_are_committed_by_age_without_restarts(
         assert not trained.recoveries
         assert commits_of(await swarm.log_of(network.network_id)) == [1, 3, 4]
         assert trained.digest == reference_digest(4, lanes=settings.get("lanes", 1))
+
+
+async def test_small_network_on_very_slow_hosts_is_not_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nothing in its FLOPs tells that a step takes minutes."""
+    slow_down(monkeypatch, lambda name, _: PASS_S * (name == "do_backward"))
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        session = MemorySession(swarm)
+        network = await small_network.submit(session, swarm["a"].peer_id)
+        assert not (await small_network.train(session, network, 3)).recoveries
 
 
 async def test_stopped_host_is_replaced_within_seconds(

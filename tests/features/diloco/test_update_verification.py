@@ -100,6 +100,23 @@ def test_a_disputed_sample_blocks_its_own_commit_until_the_ruling() -> None:
     assert core.blocks_commit(0, [task.update]), "the referee's result is not compared yet"
 
 
+def test_a_referee_is_late_only_without_progress() -> None:
+    core, task = opened(result("a"), "T")
+    core.task_for("T", 0.0)
+    for done in range(1, 10):
+        assert core.advance(READY, done * REFEREE_S) == []
+        core.progressed(task, "T", done, done * REFEREE_S)
+    core.progressed(task, "T", 9, 10 * REFEREE_S)
+    assert core.advance(READY, 11 * REFEREE_S) == [Ruling(task, verification_task.UNDECIDED)]
+
+
+def test_a_volunteer_gains_no_time_by_claiming_progress() -> None:
+    core, task = opened(result("a"), "u")
+    core.task_for("u", 0.0)
+    core.progressed(task, "u", 1, PATIENCE_S - 1)
+    assert core.advance(READY, PATIENCE_S) == [DroppedOut("u")]
+
+
 def test_too_few_verifiers_leave_it_to_a_trusted_node() -> None:
     core = VerificationQueue("T", random.Random(1), REFEREE_S)
     core.draw([task := Task(result("a"), 0, PATIENCE_S)], "au", 2)

@@ -98,6 +98,7 @@ class CommunityWorker:
         self._last_request = RoundRequest()
         self._spared: set[bytes] = set()  # pinned states, which a commit may rely on
         self._progress, self._after_step = Progress(), 0  # of this host's inner loop
+        self._replay_progress = Progress()
         self._woken = asyncio.Event()
         self._is_over = False
 
@@ -168,7 +169,8 @@ class CommunityWorker:
             self._want(Kind.FETCH, digest if is_needed else None, partial(self._fetch, digest))
 
         replay = (request.replay, request.stability_test) if request.HasField("replay") else None
-        self._want(Kind.REPLAY, replay, partial(self._replay, request))
+        if self._want(Kind.REPLAY, replay, partial(self._replay, request)):
+            self._replay_progress = Progress()
 
         if (assignment := assignment_in(request)) is None:
             self._want(Kind.TRAIN, None)
@@ -257,6 +259,8 @@ class CommunityWorker:
             raise RefusedError("this peer has stopped training it: ask again", code=BUSY)
         reply = self._trainer.reply(self._progress if Kind.TRAIN in self._work else Progress())
         reply.ready, reply.has_base = self._has_job, self._weights.newest
+        if Kind.REPLAY in self._work:
+            reply.replayed_micro_batches = self._replay_progress.micro_batches
         reply.inspected.extend(self._comparator.results(request.inspect))
         for kind, work in self._work.items():
             if work.result is not None:
@@ -367,7 +371,7 @@ class CommunityWorker:
         if tests_stability:
             states = await asyncio.to_thread(outer_step.perturbed, start.states)
             base = replace(base, start=replace(start, states=states, unperturbed=start.states))
-        progress = Progress(steps_max=task.steps)
+        progress = self._replay_progress = Progress(steps_max=task.steps)
         update, unit = await self._trainer.train(base, task.trainer, assignment_of(task), progress)
         if tests_stability:
             ref, net = Unit.FromString(request.stability_test.payload).update, base.net

@@ -486,7 +486,7 @@ class CommunityTraining(RoundStrategy):
             self._roster.declares(peer, reply.software)
         self._roster.weights_held[peer] = reply.has_base[: rounds.DIGEST_BYTES]
 
-        if request.HasField("replay") and (reply.HasField("repeated") or reply.replay_failed):
+        if request.HasField("replay"):
             self._verification.replayed(peer, request, reply)
         if peer == self._chain.aggregator:
             self._waits_for = clip(reply.waits_for)

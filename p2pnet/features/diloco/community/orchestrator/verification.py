@@ -226,6 +226,8 @@ class CommunityVerification:
             return  # the task was decided, or the peer replaced, during this poll
         if reply.replay_failed:
             self.queue.failed(task, peer)
+        elif not reply.HasField("repeated"):
+            self.queue.progressed(task, peer, reply.replayed_micro_batches, self._network.now)
         elif task.stability is not Stability.TESTING:
             result = self._open_replay(peer, request.replay, reply)
             self.verified_samples += result.samples

@@ -74,7 +74,7 @@ class VerificationQueue:
     Args:
         referees: the peers that may settle a dispute.
         rng: no other peer may be able to predict it.
-        referee_s: the time that a referee gets for a replay, besides a task's `patience_s`.
+        referee_s: the time that a referee gets for a micro-batch, besides a task's `patience_s`.
         pool: returns the peers among which substitutes are drawn.
         replay_s: returns a peer's expected time for a replay: 0 if unknown, infinite if it cannot.
         agrees: returns whether a referee's build is known to agree with that of a result.
@@ -246,6 +246,15 @@ class VerificationQueue:
     def busy_s(self, task: Task, peer: str, now: float) -> float:
         """For how long a peer has been working on a replay."""
         return now - task.began.get(peer, now)
+
+    def progressed(self, task: Task, peer: str, micro_batches: int, now: float) -> None:
+        """Takes the progress of a replay. A trusted node is late only if it makes none.
+
+        A volunteer could invent its progress, and is replaced anyway if it holds up the others.
+        """
+        if peer in self._referees and micro_batches != task.micro_batches.get(peer, 0):
+            task.micro_batches[peer] = micro_batches
+            self._restart_deadline(task, peer, now)
 
     def replayed(self, task: Task, result: Result, now: float) -> None:
         """Takes the result of a replay, and starts the time for comparing it."""

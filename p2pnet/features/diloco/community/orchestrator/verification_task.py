@@ -63,6 +63,7 @@ class Task:
         replaced: the other peers that have dropped out, each with its substitutes.
         began: when each peer was told of its replay.
         due: by when each peer's replay, or then the comparison of its result, must be done.
+        micro_batches: how far each trusted node is with its replay.
         results: the replays, by peer.
         outcomes: the aggregator's comparisons, by the peers of a result and of its reference.
     """
@@ -82,6 +83,7 @@ class Task:
 
     began: dict[str, float] = field(default_factory=dict)
     due: dict[str, float] = field(default_factory=dict)
+    micro_batches: dict[str, int] = field(default_factory=dict)
     results: dict[str, Result] = field(default_factory=dict)
     outcomes: dict[tuple[str, str], Outcome] = field(default_factory=dict)
     stability: Stability = Stability.UNTESTED
