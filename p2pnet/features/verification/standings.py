@@ -64,8 +64,10 @@ class Standings:
     def penalty(self, peer: str, group: str = "") -> Standing | None:
         """The penalty in force against a peer, wherever it is now, or against its group."""
         entries = (*self._by_peer.get(peer, ()), self._by_group.get(group))
-        now_ms = self._now_ms()
-        found = (each for each in entries if each is not None and each.until_ms > now_ms)
+        penalties = [each for each in entries if each is not None and each.until_ms]
+        if not penalties:
+            return None
+        found = (each for each in penalties if each.until_ms > self._now_ms())
         return max(found, key=lambda each: each.quarantined, default=None)
 
     def seconds_left(self, penalty: Standing) -> float:

@@ -50,9 +50,10 @@ from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, RoundStart
 
 # `_advance` scans all members. With more than `UNBATCHED_MAX` of them, replies that have no result
 # therefore share one call of it.
-UNBATCHED_MAX = 64
+UNBATCHED_MAX = 12
 BATCH_EVERY_S = 0.25
 SCANNED_PER_S = 500
+WITHOUT_RESERVE_MAX = 64  # with more members, the idle ones are polled less often
 
 DISCARDED = "it has built on a result that was not committed"
 
@@ -450,7 +451,7 @@ class CommunityTraining(RoundStrategy):
             if event.code == BUSY:  # it does not know the commit that it was told to keep
                 self._polls.start_afresh(peer)
         is_urgent = peer in self._trust.aggregators or (has_news and has_work(event.call.request))
-        if is_urgent or self._network.now >= self._batch_at:
+        if is_urgent or self._polls.was_woken(peer) or self._network.now >= self._batch_at:
             self._advance()
 
     def _refused(self, peer: str, request: RoundRequest, code: int, reason: str) -> None:
@@ -506,7 +507,7 @@ class CommunityTraining(RoundStrategy):
         self._trials.offer(peer)
         is_fetching = bool(request.starts) and request.base not in (b"", reply.has_base)
         if worker.ready and not is_fetching and not has_work(request):
-            self._polls.slow_down(peer, is_reserve=len(self._roster.by_peer) > UNBATCHED_MAX)
+            self._polls.slow_down(peer, is_reserve=len(self._roster.by_peer) > WITHOUT_RESERVE_MAX)
 
     def _take_inspections(self, request: RoundRequest, reply: RoundReply) -> None:
         """Takes the aggregator's downloads and comparisons of updates."""

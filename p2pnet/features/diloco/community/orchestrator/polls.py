@@ -121,6 +121,10 @@ class Polls:
         if knows_its_status and not trust.may_train(peer):
             worker.at += STRANGER_POLL_S
 
+    def was_woken(self, peer: str) -> bool:
+        """Whether a peer's last poll was ended because it has new work."""
+        return peer in self._woken
+
     def slow_down(self, peer: str, *, is_reserve: bool) -> None:
         """Polls a ready peer seldom, until it has work."""
         every_s = RESERVE_POLL_S if is_reserve else IDLE_POLL_S
