@@ -29,6 +29,7 @@ HOOKS: Mapping[str, str] = {
     # Hosts and orchestrators.
     "layer types": "p2pnet.features.language.layers.layer_types:LAYER_TYPES",
     "quantized layers": "p2pnet.features.language.layers.layer_types:load_quantized",
+    "kernels check": "p2pnet.features.language.layers.quantized_kernels:has_kernels",
     "decoder": "p2pnet.features.language.inference.decoder:LanguageDecoder",
     "remote layers": "p2pnet.features.hivemind.remote_stages:RemoteStages",
     "round forecast": "p2pnet.features.diloco.forecast:forecast",

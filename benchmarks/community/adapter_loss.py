@@ -112,9 +112,10 @@ async def _train(
 
 
 def _roomy_runner(graph: CompiledGraph, vnodes: Sequence[str], device: str) -> StageRunner:
-    """A runner that recomputes no activations, as on a node with spare memory."""
+    """A runner that recomputes no activations, as on a node with spare memory, in a round."""
     runner = StageRunner(graph, vnodes, device)
     runner.recomputation.spare_bytes = 1 << 40
+    runner.fuses_products = True
     return runner
 
 

@@ -21,6 +21,8 @@ class TrainingRules:
             outer step applies the network's AdamW.
         has_wsd: a job may have the schedule `wsd`, which is the default of a packed network.
         shares_prefixes: in rounds, the samples of a pack compute a common prompt once.
+        fuses_products: in rounds, a short pack is multiplied by quantized weights in a CPU kernel
+            that also dequantizes them. Its last bits differ from those of torch.
         has_objectives: a job may train by DPO or GRPO.
         has_tiles: a packed network computes in the tiles of `p2pnet.graph.tiles`.
         records_untrained: a commit lists the samples that are left, so that a new orchestrator
@@ -45,6 +47,7 @@ class TrainingRules:
     has_gradient_rounds: bool
     has_wsd: bool
     shares_prefixes: bool
+    fuses_products: bool
     has_objectives: bool
     has_tiles: bool
     records_untrained: bool
@@ -65,6 +68,7 @@ RULES = {
         has_gradient_rounds=False,
         has_wsd=False,
         shares_prefixes=False,
+        fuses_products=False,
         has_objectives=False,
         has_tiles=False,
         records_untrained=False,
@@ -82,6 +86,7 @@ RULES = {
         has_gradient_rounds=False,
         has_wsd=False,
         shares_prefixes=False,
+        fuses_products=False,
         has_objectives=True,
         has_tiles=True,
         records_untrained=True,
@@ -99,6 +104,7 @@ RULES[3] = replace(
     has_gradient_rounds=True,
     has_wsd=True,
     shares_prefixes=True,
+    fuses_products=True,
     quantizes_mean=True,
     resets_momentum=True,
 )

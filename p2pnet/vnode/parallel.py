@@ -15,16 +15,21 @@ Item = TypeVar("Item")
 Borrow = Callable[[Callable[[], None], int], Sequence[Future[None]]]
 BORROW = ContextVar[Borrow | None]("borrow", default=None)
 TILE_WORKERS = ContextVar[int]("tile_workers", default=0)  # see `tiling`
+FUSES_PRODUCTS = ContextVar[bool]("fuses_products", default=False)
 
 
 @contextmanager
-def tiling(workers: int) -> Iterator[None]:
-    """Has this thread's layers compute in tiles, on up to this many workers; 0: without tiles."""
-    token = TILE_WORKERS.set(workers)
+def tiling(workers: int, *, fuses_products: bool = False) -> Iterator[None]:
+    """Has this thread's layers compute in tiles, on up to this many workers; 0: without tiles.
+
+    For `fuses_products`, see `TrainingRules`.
+    """
+    token, fuses_token = TILE_WORKERS.set(workers), FUSES_PRODUCTS.set(fuses_products)
     try:
         yield
     finally:
         TILE_WORKERS.reset(token)
+        FUSES_PRODUCTS.reset(fuses_token)
 
 
 def in_parallel(fn: Callable[[Item], T], items: Sequence[Item], width: int) -> list[T]:

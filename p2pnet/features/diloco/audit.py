@@ -73,7 +73,7 @@ class RoundReplayer(Replayer):
         units = await self._signed_updates(commit, bases)
         updates: dict[str, tuple[int, bytes]] = {}
         for peer, unit in units.items():
-            if unit.fingerprint != self.compute.fingerprint:
+            if unit.fingerprint != self._inner_loop.fingerprint:
                 self._skipped[peer] = None
                 continue
             terms, job = bases[unit.base]

@@ -16,16 +16,20 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pnet import wiring
 from p2pnet.base import clock
 from p2pnet.base.driver import loop_time
+from p2pnet.base.units import CPU
 from p2pnet.data.batching import batching_of
 from p2pnet.data.packing import with_shared_prefixes
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.round_samples import Data
+from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET, usual_warmup
+from p2pnet.graph.memory import uses_kernels
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.hops.tensors import Array
@@ -106,13 +110,17 @@ class InnerLoop:
         self.device = compute.device
         self._make_runner = make_runner or StageRunner
         self._frozen: StageRunner | None = None
+        self._lacks_kernels = False
         self._idle: LocalTrainer | None = None  # has computed a gradient, and can be used again
         self._loading = asyncio.Lock()
 
     @property
     def fingerprint(self) -> str:
         """The rounding fingerprint of its results."""
-        return self._compute.fingerprint_of(self.device)
+        usual = self._compute.fingerprint_of(self.device)
+        if self._lacks_kernels:  # its sums differ from those of equal machines that have them
+            return usual[:STEPS_CHARS] + usual[STEPS_CHARS:][::-1]
+        return usual
 
     async def move_to(self, device: str) -> None:
         """Changes the device, while no inner loop runs. `load_frozen` must follow."""
@@ -134,6 +142,7 @@ class InnerLoop:
             if self._frozen is None:
                 runner = self._make_runner(graph, graph.vnodes(), self.device)
                 await load(runner, [vnode for vnode in graph.vnodes() if graph.is_frozen(vnode)])
+                self._lacks_kernels = _lacks_kernels(runner)
                 self._frozen = runner
 
     async def check(self, objective: Objective) -> None:
@@ -233,9 +242,11 @@ class InnerLoop:
         from p2pnet.vnode.training.local_trainer import LocalTrainer  # torch
 
         weights = _without_optimizer(graph, states)
-        return await self._compute.run(
+        trainer = await self._compute.run(
             LocalTrainer, graph, weights, step, self.device, self._make_runner, self._frozen
         )
+        trainer.runner.fuses_products = graph.rules.fuses_products
+        return trainer
 
     async def _make_batch(
         self, making: Generator[None, None, WeightedBatch], progress: Progress
@@ -272,6 +283,14 @@ class InnerLoop:
         while batches != self._compute.batches and loop_time() < until:
             batches = self._compute.batches
             await asyncio.sleep(min(seconds / 4, INFERENCE_GAP_S))
+
+
+def _lacks_kernels(runner: StageRunner) -> bool:
+    """Whether a CPU has to leave products to torch that the network's rules would fuse."""
+    graph = runner.graph
+    if not (graph.rules.fuses_products and runner.device == CPU and uses_kernels(graph)):
+        return False
+    return not (runner.kernels and wiring.load("kernels check")())
 
 
 def _advance(making: Generator[None, None, WeightedBatch]) -> WeightedBatch | None:

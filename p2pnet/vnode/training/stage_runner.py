@@ -96,6 +96,7 @@ class StageRunner(InferenceRunner):
         self.terms = NO_TERMS  # the learning rate and schedule
         self.token_weights: Sequence[TokenWeights] = ()  # by pack, if an objective is trained
         self.shares_prefixes = False  # its packs are made here, and may have `SharedPrefixes`
+        self.fuses_products = False  # see `TrainingRules`
         self.stopped = False  # the term has ended: a pass in progress gives up
         self.recomputation = Recomputation(graph)
         self._summing = {vnode: threading.Lock() for vnode in self.vnodes}  # guards held gradients
@@ -233,7 +234,7 @@ class StageRunner(InferenceRunner):
         if micro_batches:
             self._micro_batches[step] = micro_batches
         run, last = self._runs[stage], micro_batch == self._micro_batches_in(step) - 1
-        with tiling(self.tile_workers):
+        with tiling(self.tile_workers, fuses_products=self.fuses_products):
             values, metrics = self._forward(run, step, micro_batch, inputs, last=last)
         if micro_batch and metrics == _NO_LABELS and has_fillers(self.graph):
             metrics = Metrics(0.0, 0, 0)  # a filler
@@ -255,7 +256,7 @@ class StageRunner(InferenceRunner):
         run = self._runs[0]
         ops = tuple(replace(op, wants_gradient=(False,) * len(op.sources)) for op in run.ops)
         plan = StagePlan(replace(run.shape, learns=False), ops)
-        with tiling(self.tile_workers):
+        with tiling(self.tile_workers, fuses_products=self.fuses_products):
             self._forward(plan, self.step + 1, micro_batch, inputs, last=False)
 
     def _forward(
@@ -328,7 +329,7 @@ class StageRunner(InferenceRunner):
             MalformedError: a gradient does not have its output's shape, or has NaN or infinity.
         """
         weight, run = self._weights.pop((stage, step, micro_batch)), self._runs[stage]
-        with tiling(self.tile_workers):
+        with tiling(self.tile_workers, fuses_products=self.fuses_products):
             found = self._backward(run, step, micro_batch, gradients, weight)
         returned: list[Array | None] = [*found]
         for first, *others in run.sums:

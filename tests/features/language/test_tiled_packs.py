@@ -13,10 +13,13 @@ import pytest
 from random_states import random_state
 
 from p2pnet.data.packing import pack, trained_tokens
+from p2pnet.features.diloco.inner_loop import InnerLoop
+from p2pnet.features.language.kernels.codegen import this_cpu
 from p2pnet.features.language.layers import quantized_kernels
 from p2pnet.features.language.models.families import design
 from p2pnet.graph import default_split, tiles
 from p2pnet.graph.adapters import Adaptation, with_adapters
+from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
@@ -80,6 +83,7 @@ async def trained(graph: CompiledGraph, workers: int, steps: int = 2) -> tuple[A
         trainer = LocalTrainer(
             graph, {vnode: random_state(graph, graph.node(vnode)) for vnode in frozen}, 0
         )
+        trainer.runner.fuses_products = graph.rules.fuses_products
         before = trainer.states(vnodes)
         for _ in range(steps):
             with spare.lent_to(trainer.runner, trained_tokens(y)):
@@ -142,6 +146,38 @@ async def test_bits_do_not_depend_on_kernels(kind: str, monkeypatch: pytest.Monk
     expected = await trained(network(kind), 2, steps=1)
     monkeypatch.setattr(quantized_kernels, "has_kernels", lambda: False)
     assert await trained(network(kind), 2, steps=1) == expected
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("kind", ["int4", "bfloat16"])
+async def test_fused_products_change_only_the_last_bits(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, *by_torch = await trained(network(kind), 1)
+    if this_cpu().has("avx2", "fma"):
+        monkeypatch.setattr(quantized_kernels.KernelLinear, "rows", None)
+    _, *states = expected = await trained(network(kind, version=3), 1)
+    assert await trained(network(kind, version=3), 3) == expected
+    found = update(*states)
+    for name, wanted in update(*by_torch).items():
+        assert np.linalg.norm(found[name] - wanted) <= 1e-3 * np.linalg.norm(wanted) + 1e-6, name
+
+
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("lacks", ["", "memory", "llvmlite"])
+async def test_a_node_that_cannot_fuse_products_is_not_verified_bit_for_bit(
+    version: int, lacks: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def load(runner: Any, vnodes: Any) -> None:
+        runner.kernels = lacks != "memory"
+
+    monkeypatch.setattr(quantized_kernels, "has_kernels", lambda: lacks != "llvmlite")
+    with closing(ComputePool()) as compute:
+        compute.fingerprint = usual = "0123456089abcdef"
+        loop = InnerLoop(compute)
+        await loop.load_frozen(network("int4", version), load)
+        assert (loop.fingerprint == usual) == (version == 2 or not lacks)
+        assert may_compare((loop.fingerprint, usual))
 
 
 async def test_version_1_has_no_tiles(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ Within a group the products are integers, which CPUs multiply two to four times 
 and add exactly. For that, activations are quantized per group to 16 bits; for int4 to 8 bits, as in
 llama.cpp. bfloat16 weights also become 16-bit integers.
 
-Training multiplies in float32 instead, by rows that it dequantizes from the same tiles.
+Training multiplies in float32 instead, from the same tiles: see `float_matmul`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _SCALE, _TOTAL, _FIRST, _VALUES = 0, 4, 8, 16
 
 
 @dataclass(frozen=True, slots=True)
-class _Layout:
+class Layout:
     """A quantized matrix's memory layout and arithmetic.
 
     A tile has its outputs' factors and biases, then `bits` words per group (see `dot_products`).
@@ -103,6 +103,7 @@ class Product(Operation):
     Attributes:
         is_exact: the tiles hold the weights without loss. For bfloat16 that needs `exact`, which
             makes products slower, but does not change their bits.
+        tiles: the bytes of each tile, which has that many `groups`; see `layout`.
     """
 
     def __init__(
@@ -116,14 +117,15 @@ class Product(Operation):
         kind = next(name for name in _BITS if name in parts)
         values, scales = parts[kind], parts.get(SCALES, np.empty(0))
         self._outputs, self._columns = len(values), values[0].nbytes * 8 // _BITS[kind]
-        self._groups = -(-self._columns // GROUP)
+        self.shape = self._outputs, self._columns
+        self.groups = -(-self._columns // GROUP)
         lows = kind == INT4 and bool((scales[..., 1] != np.float32(-8) * scales[..., 0]).any())
         row_bits = 8 if kind == INT4 and not scores else 16
         self.is_exact = exact or kind != BFLOAT16
         raw = exact and kind == BFLOAT16
-        self._layout = _Layout(_BITS[kind], row_bits, this_cpu().lanes, lows, raw)
-        self._tiles = _tiled(self._layout, values, scales, bias, self._groups)
-        self._kernels = compiled(_quantize_rows, self._layout), compiled(_multiply, self._layout)
+        self.layout = Layout(_BITS[kind], row_bits, this_cpu().lanes, lows, raw)
+        self.tiles = _tiled(self.layout, values, scales, bias, self.groups)
+        self._kernels = compiled(_quantize_rows, self.layout), compiled(_multiply, self.layout)
 
     def dequantize(self, rows: Array, found: Array, first: int = 0) -> None:
         """Writes some rows of the matrix, from column `first` on, to `found`; raises ValueError."""
@@ -137,19 +139,19 @@ class Product(Operation):
             raise ValueError("the matrix has no such groups of columns")
         if rows.min() < 0 or rows.max() >= self._outputs:
             raise ValueError("the matrix has no such row")
-        given = found, self._tiles, np.ascontiguousarray(rows, np.int64), *found.shape, self._groups
-        Plan(((compiled(_dequantize, self._layout), (*given, first)),), found.size)()
+        given = found, self.tiles, np.ascontiguousarray(rows, np.int64), *found.shape, self.groups
+        Plan(((compiled(_dequantize, self.layout), (*given, first)),), found.size)()
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
-        (quantize_rows, multiply), layout = self._kernels, self._layout
+        (quantize_rows, multiply), layout = self._kernels, self.layout
         rows = found.size // self._outputs
         if layout.raw and rows > layout.blocks[0]:
             multiply = compiled(_round_and_multiply, layout)
         tasks: tuple[Task, ...] = (
-            (quantize_rows, (*inputs, rows, self._groups, self._columns)),
-            (multiply, (found, self._tiles, rows, self._groups, self._outputs)),
+            (quantize_rows, (*inputs, rows, self.groups, self._columns)),
+            (multiply, (found, self.tiles, rows, self.groups, self._outputs)),
         )
-        scratch_bytes = (rows + layout.blocks[0]) * self._groups * layout.row_bytes
+        scratch_bytes = (rows + layout.blocks[0]) * self.groups * layout.row_bytes
         return Plan(tasks, found.size * self._columns, scratch_bytes)
 
 
@@ -184,8 +186,8 @@ def _length(values: Value) -> Value:
     return (values * values).total().sqrt()
 
 
-def _tiled(layout: _Layout, values: Array, scales: Array, bias: Array | None, groups: int) -> Array:
-    """Lays out a matrix in tiles; see `_Layout`."""
+def _tiled(layout: Layout, values: Array, scales: Array, bias: Array | None, groups: int) -> Array:
+    """Lays out a matrix in tiles; see `Layout`."""
     count, lanes = -(-len(values) // layout.lanes), layout.lanes
     tiles = aligned(count * (8 * lanes + groups * layout.group_bytes)).reshape(count, -1)
     bias = np.zeros(len(values), np.float32) if bias is None else bias
@@ -203,7 +205,7 @@ def _tiled(layout: _Layout, values: Array, scales: Array, bias: Array | None, gr
 
 
 def _lay_out(
-    layout: _Layout, tiles: Array, values: Array, scales: Array, bias: Array, groups: int
+    layout: Layout, tiles: Array, values: Array, scales: Array, bias: Array, groups: int
 ) -> None:
     """Writes some tiles, padding outputs and columns with zeros."""
     count, lanes = len(tiles), layout.lanes
@@ -230,7 +232,7 @@ def _lay_out(
         rest.view(np.float16).reshape(count, groups, -1, lanes)[...] = both[:, :, : 1 + layout.lows]
 
 
-def _dequantize(code: Code, layout: _Layout) -> None:
+def _dequantize(code: Code, layout: Layout) -> None:
     """The inverse of `_lay_out` for some rows, to the values of `vnode.quantization`."""
     found, tiles, rows = code.arrays(F32, I8, I64)
     (count, columns, groups, first), lanes = code.arguments(4), layout.lanes
@@ -255,7 +257,7 @@ def _dequantize(code: Code, layout: _Layout) -> None:
             (found + (number * columns + at)).store(values, only)
 
 
-def _quantize_rows(code: Code, layout: _Layout) -> None:
+def _quantize_rows(code: Code, layout: Layout) -> None:
     """Quantizes the activations into `scratch`, in the layout that `_multiply` reads."""
     (x,), (rows, groups, columns) = code.arrays(F32), code.arguments(3)
     for row in code.share(rows):
@@ -264,7 +266,7 @@ def _quantize_rows(code: Code, layout: _Layout) -> None:
             _quantize_group(layout, values, layout.rounded(code, row, at // GROUP, groups))
 
 
-def _quantize_group(layout: _Layout, values: Value, place: Memory) -> None:
+def _quantize_group(layout: Layout, values: Value, place: Memory) -> None:
     largest = values.abs().bits_as(I32).folded(Value.at_least).bits_as(F32)  # or NaN
     if layout.row_bits == 16:
         scale = (largest / 32767).at_least(_length(values) / _ROW_MAX).at_least(_LEAST)
@@ -282,7 +284,7 @@ def _quantize_group(layout: _Layout, values: Value, place: Memory) -> None:
     (place + _VALUES).store(whole.picked(order))
 
 
-def _multiply(code: Code, layout: _Layout) -> None:
+def _multiply(code: Code, layout: Layout) -> None:
     (found, tiles), (rows, groups, outputs) = code.arrays(F32, I8), code.arguments(3)
     lanes = layout.lanes
     for tile, row, size in _blocks(code, (outputs + (lanes - 1)) // lanes, rows, layout.blocks):
@@ -302,7 +304,7 @@ def _multiply(code: Code, layout: _Layout) -> None:
             place.store(total.get().fma(factors, biases), only)
 
 
-def _round_and_multiply(code: Code, layout: _Layout) -> None:
+def _round_and_multiply(code: Code, layout: Layout) -> None:
     """Like `_multiply` for raw weights, but rounds them once for all row blocks of a pass."""
     (found, tiles), (rows, groups, outputs) = code.arrays(F32, I8), code.arguments(3)
     lanes, size = layout.lanes, layout.group_bytes
@@ -349,7 +351,7 @@ def _blocks(
 
 def _add_group(
     code: Code,
-    layout: _Layout,
+    layout: Layout,
     sums: Sequence[Variable],
     weights: Memory,
     rows: Sequence[Memory],
@@ -390,7 +392,7 @@ def _rounded_pairs(word: Value, inverse: Value) -> Value:
     return low & 0xFFFF ^ high << 16
 
 
-def _words(layout: _Layout, weights: Memory, stored: Memory, rows: int) -> Iterator[Value]:
+def _words(layout: Layout, weights: Memory, stored: Memory, rows: int) -> Iterator[Value]:
     """A group's weights, widened like the activations: each word holds every nth column."""
     far = layout.bits == 16 and rows > 4  # or loads and products would not overlap
     mask = sum(((1 << layout.bits) - 1) << shift for shift in range(0, 32, layout.row_bits))

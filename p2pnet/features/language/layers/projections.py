@@ -4,6 +4,8 @@ A frozen weight stays in its stored format, and is dequantized block by block in
 et al., "QLoRA", NeurIPS 2023). The blocks depend only on the layer's shape and the device, so the
 bits are the same whether or not a host has fused the layer with others, or laid it out for the
 kernels. Each tile of a product (`p2pnet.graph.tiles`) dequantizes only its own rows or columns.
+
+The exception is a short pack under the rule `fuses_products`, which a kernel multiplies.
 """
 
 from __future__ import annotations
@@ -18,9 +20,11 @@ from torch import Tensor, nn
 
 from p2pnet.vnode.layers.lora import Pair, add_lora, pairs
 from p2pnet.vnode.layers.tiles import in_tiles, product, tiles
+from p2pnet.vnode.parallel import FUSES_PRODUCTS
 
 _BLOCK_VALUES = 1 << 21  # smaller blocks make the products slower
 _GPU_BLOCK_VALUES = 1 << 25  # on a GPU, each block costs several kernel launches
+_SHORT_PACK_TOKENS = 256  # with more, a BLAS makes up for dequantizing into main memory
 
 
 class FrozenMatrix(nn.Module):
@@ -28,17 +32,25 @@ class FrozenMatrix(nn.Module):
 
     Attributes:
         vocabulary, columns: the weight's shape.
+        can_add_product: whether it implements `add_product`.
     """
 
     vocabulary: int
     columns: int
     bias: Tensor | None
+    can_add_product = False
 
     def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
         """Some rows of the weight as float32, with the values of `vnode.quantization`.
 
         `columns` must begin and end with a group of the quantization.
         """
+        raise NotImplementedError
+
+    def add_product(
+        self, total: Tensor, x: Tensor, rows: slice, columns: slice, *, transposed: bool
+    ) -> None:
+        """Adds `x @ self.rows(rows, columns)` to `total`, or the product with the transpose."""
         raise NotImplementedError
 
     def infer(self, x: Tensor) -> Tensor:
@@ -93,10 +105,15 @@ class Projection:
         output = x.new_empty(len(x), self.size)
         # Thin products are up to six times faster with the rank first.
         low = None if self.pair is None else self.pair[0] @ x.T
+        fused, columns = self._fused_for(len(x)), slice(0, x.shape[1])
 
         def compute(tile: slice) -> None:
-            for some, rows in self._blocks(tile, slice(0, x.shape[1]), x.device):
-                product(x, rows.T, _cut(output, 1, some))
+            if fused is None:
+                for some, rows in self._blocks(tile, columns, x.device):
+                    product(x, rows.T, _cut(output, 1, some))
+            else:
+                total = _cut(output, 1, tile).zero_()
+                fused.add_product(total, x, self._stored(tile), columns, transposed=True)
             if self.bias is not None:
                 _cut(output, 1, tile).add_(_cut(self.bias, 0, tile))
             if self.pair is not None and low is not None:
@@ -114,11 +131,15 @@ class Projection:
         """
         found: list[Tensor | None] = [None] * 4
         for_low = None if self.pair is None else self.pair[1].T.contiguous() @ gradient.T
+        fused, own = self._fused_for(len(gradient)), slice(0, self.size)
 
         def add_to(total: Tensor, tile: slice) -> None:
             total = _cut(total, 1, tile)
-            for some, rows in self._blocks(slice(0, self.size), tile, total.device):
-                product(_cut(gradient, 1, some), rows, total, beta=1)
+            if fused is None:
+                for some, rows in self._blocks(own, tile, total.device):
+                    product(_cut(gradient, 1, some), rows, total, beta=1)
+            else:
+                fused.add_product(total, gradient, self._stored(own), tile, transposed=False)
             if self.pair is not None and for_low is not None:
                 total.addmm_(for_low.T, _cut(self.pair[0], 1, tile))
 
@@ -132,6 +153,15 @@ class Projection:
             found[2:] = for_low @ x, (low @ gradient).T
         return found
 
+    def _fused_for(self, tokens: int) -> FrozenMatrix | None:
+        """The weight, if its `add_product` is used for a pack of this length."""
+        if isinstance(self.weight, Tensor) or not self.weight.can_add_product:
+            return None
+        return self.weight if FUSES_PRODUCTS.get() and tokens <= _SHORT_PACK_TOKENS else None
+
+    def _stored(self, rows: slice) -> slice:
+        return slice(self.first + rows.start, self.first + rows.stop)
+
     def _blocks(
         self, rows: slice, columns: slice, device: torch.device
     ) -> Iterator[tuple[slice, Tensor]]:
@@ -141,9 +171,8 @@ class Projection:
         values = _BLOCK_VALUES if device.type == "cpu" else _GPU_BLOCK_VALUES
         step = max(1, values // (columns.stop - columns.start))
         for begin in range(rows.start, rows.stop, step):
-            end = min(begin + step, rows.stop)
-            stored = slice(self.first + begin, self.first + end)
-            yield slice(begin, end), self.weight.rows(stored, columns)
+            some = slice(begin, min(begin + step, rows.stop))
+            yield some, self.weight.rows(self._stored(some), columns)
 
 
 def _tiles(columns: int, work: int) -> list[slice]:

@@ -44,8 +44,11 @@ class KernelLinear(FrozenMatrix):
         scores: bool = False,
         exact: bool = False,
     ) -> None:
+        from p2pnet.features.language.kernels.codegen import this_cpu
+
         super().__init__()
         self.on_arrays = _product(parts, bias, scores, exact)
+        self.can_add_product = this_cpu().has("avx2", "fma")  # on ARM, a BLAS may have matrix units
         self.is_exact = self.on_arrays.is_exact
         self.bias = None if bias is None else copied(bias)
         self.vocabulary, self.columns = StoredWeight(parts).shape
@@ -57,6 +60,14 @@ class KernelLinear(FrozenMatrix):
         found = torch.empty(len(which), end - begin)  # aligned by torch, as products depend on it
         self.on_arrays.dequantize(which.numpy(), found.numpy(), begin)
         return found
+
+    def add_product(
+        self, total: Tensor, x: Tensor, rows: slice, columns: slice, *, transposed: bool
+    ) -> None:
+        from p2pnet.features.language.kernels.float_matmul import add_product
+
+        arrays = total.numpy(), x.detach().contiguous().numpy()
+        add_product(*arrays, self.on_arrays, rows, columns, transposed=transposed)
 
     def infer(self, x: Tensor) -> Tensor:
         return torch.from_numpy(self.on_arrays(x.numpy()))

@@ -17,6 +17,7 @@ from p2pnet.features.language.kernels.attention import Attention, Heads
 from p2pnet.features.language.kernels.codegen import Cpu
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Elementwise, Gate, Norm, activation
+from p2pnet.features.language.kernels.float_matmul import add_product
 from p2pnet.features.language.kernels.matmul import PlainProduct, Product
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.vnode.quantization import dequantize, joined, quantize
@@ -261,3 +262,37 @@ def test_bfloat16_kept_for_training_gives_the_same_bits(
     wanted, exact = Product(parts, bias)(x), Product(parts, bias, exact=True)
     for rows in (1, 4, 5, 9, 96, 117):
         np.testing.assert_array_equal(fenced(exact, x[:rows]), wanted[:rows])
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("transposed", [False, True])
+@pytest.mark.parametrize("kind", ["bfloat16", "int8", "int4", "Q4_0"])
+def test_float_product_of_any_part_has_the_same_bits_on_every_cpu(
+    kind: str, transposed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not CPUS["this"].has("avx2", "fma"):
+        pytest.skip("this CPU trains with torch's products")
+    parts = packed(kind, numbers(203, 224 if "4" in kind else 211))
+    results = []
+    for cpu in (CPUS["this"], CPUS["AVX2"]):
+        for module in (codegen, matmul):
+            monkeypatch.setattr(module, "this_cpu", lambda cpu=cpu: cpu)
+        matrix = Product(parts, exact=True)
+        matrix.tiles = at_the_end(matrix.tiles)
+        for rows, columns in (np.s_[:, :], np.s_[37:170, 32:160], np.s_[202:, 192:]):
+            weights = dequantize(parts)[rows, columns].astype(np.float64)
+            weights = weights.T if transposed else weights
+            x, before = at_the_end(numbers(15, len(weights))), numbers(15, weights.shape[1] + 5)
+            total = at_the_end(before)
+            add_product(total[:, 5:], x, matrix, rows, columns, transposed=transposed)
+            np.testing.assert_allclose(total[:, 5:], before[:, 5:] + x @ weights, atol=2e-4)
+            np.testing.assert_array_equal(total[:, :5], before[:, :5])
+            results.append(total.tobytes())
+    assert results[:3] == results[3:]
+
+
+def test_float_product_refuses_what_it_would_overrun() -> None:
+    matrix, whole = Product(packed("int8", numbers(8, 32))), slice(None)
+    for x in (numbers(2, 31), numbers(3, 32), numbers(32, 2).T, numbers(2, 32).astype(np.float16)):
+        with pytest.raises(ValueError, match="product"):
+            add_product(numbers(2, 8), x, matrix, whole, whole, transposed=True)
