@@ -117,6 +117,19 @@ def test_a_volunteer_gains_no_time_by_claiming_progress() -> None:
     assert core.advance(READY, PATIENCE_S) == [DroppedOut("u")]
 
 
+def test_many_trials_hold_up_a_round_no_longer_than_two() -> None:
+    core, required = opened(result("a"), "T")
+    for number in range(20):
+        core.open(Task(replace(result(f"new{number}"), samples=2), 0, PATIENCE_S, Kind.TRIAL))
+    core.advance(READY, 0.0)
+    core.allow_trials(4)
+    *_, third = answer(core, *[result("T")] * 3)
+    assert isinstance(third, Ruling)
+    assert third.task is required
+    assert core.task_for("T", 0.0, is_trainer=True) is None
+    assert len(answer(core, *[result("T")] * 18)) == 18
+
+
 def test_too_few_verifiers_leave_it_to_a_trusted_node() -> None:
     core = VerificationQueue("T", random.Random(1), REFEREE_S)
     core.draw([task := Task(result("a"), 0, PATIENCE_S)], "au", 2)

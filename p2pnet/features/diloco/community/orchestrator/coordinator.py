@@ -19,11 +19,9 @@ from copy import copy
 from functools import partial
 
 from p2pnet.base.keys import short
-from p2pnet.base.units import format_duration
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import assignment_in, samples_of
-from p2pnet.features.diloco.community.orchestrator import short_jobs
 from p2pnet.features.diloco.community.orchestrator.notices import Notices
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
 from p2pnet.features.diloco.community.orchestrator.polls import Polls
@@ -148,11 +146,6 @@ class CommunityTraining(RoundStrategy):
                 if peer in self._trust.aggregators and worker.why:
                     return f"no trusted node is training it yet: {worker.why}"
             return "no trusted node is training it yet"
-        if left_s := self._download_wait_s():
-            return (
-                f"volunteers are still fetching the model, and so short a job would end without "
-                f"them: it starts within {format_duration(left_s)}"
-            )
         return "the next round is starting"
 
     # Time
@@ -312,7 +305,7 @@ class CommunityTraining(RoundStrategy):
         start = chain.next_start(network.job, may_commit=self._may_commit)
         if start is None or not chain.aggregator:
             return
-        if not self._may_begin(self._is_anybody_coming) or self._download_wait_s():
+        if not self._may_begin(self._is_anybody_coming):
             return
         planner = copy(self._planner)  # the last round keeps its own, in case this one is discarded
         roster.round += 1
@@ -325,6 +318,7 @@ class CommunityTraining(RoundStrategy):
             network, roster, self._verification, start, planner, plan, self._slack_s
         )
         chain.append(begun, self._requests.weights_in_use())
+        self._verification.queue.allow_trials(begun.usual_load)
         self._begun(begun.after, list(plan))
 
     def _advance_trials(self) -> None:
@@ -338,12 +332,6 @@ class CommunityTraining(RoundStrategy):
     @property
     def _slack_s(self) -> float:
         return self._slack.seconds(self._chain.aggregator, self._scheduler.prefetching)
-
-    def _download_wait_s(self) -> float:
-        """How much longer the job's first round waits for volunteers, at most."""
-        if self._chain.last_begun is not None or self._gather_until is None:
-            return 0.0
-        return short_jobs.wait_s(self._network, self._roster, self._is_coming, self._gather_until)
 
     def _is_anybody_coming(self) -> bool:
         return self._chain.last_begun is None and any(map(self._is_coming, self._roster.by_peer))

@@ -135,6 +135,15 @@ class PendingRound:
         return int(self.start.step)
 
     @property
+    def usual_load(self) -> float:
+        """The median trainer's work; see `Result.load`."""
+        return statistics.median_low(self._loads.values())
+
+    @property
+    def _loads(self) -> dict[str, float]:
+        return {peer: each.samples_in(each.steps) * each.length for peer, each in self.plan.items()}
+
+    @property
     def counted_updates(self) -> list[Result]:
         """The updates in its outer step."""
         return [self._updates[peer] for peer in self.trainers.counted]
@@ -194,18 +203,17 @@ class PendingRound:
     def _start_clock(self, slack_s: float) -> tuple[RoundClock, UpdateCollector]:
         """Estimates the round's length from the speeds that earlier rounds have shown."""
         graph, roster, plan = self._network.graph, self._roster, self.plan
-        samples = {peer: each.samples_in(each.steps) * each.length for peer, each in plan.items()}
-        times = [samples[peer] / roster.speeds[peer] for peer in plan if peer in roster.speeds]
+        loads = self._loads
+        times = [loads[peer] / roster.speeds[peer] for peer in plan if peer in roster.speeds]
         clock = RoundClock(self._network.now, statistics.median_low(times or [0.0]), slack_s)
         are_most_speeds_known = 2 * len(times) > len(plan)
         if graph.rules.publishes_weights and len(plan) > 1 and are_most_speeds_known:
             clock.planned_s = clock.expected_s
-        usual_samples = statistics.median_low(samples.values())
         return clock, UpdateCollector(
             {peer: each.samples for peer, each in plan.items()},
             clock,
             roster.trust.timekeepers,
-            timekeeper_s=usual_samples / (roster.timekeeper_speed or math.inf),
+            timekeeper_s=self.usual_load / (roster.timekeeper_speed or math.inf),
             slow_s=mode_of(graph).slow_pass_s() + slack_s,
         )
 

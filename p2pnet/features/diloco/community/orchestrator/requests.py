@@ -54,7 +54,8 @@ class Requests:
         request = RoundRequest(after_step=(chain.newest or chain.committed).step)
         if chain.newest is not None and peer in self._scheduler.prefetching:
             request.base = chain.newest.base
-        is_replaying = self._verification.ask(peer, request)
+        is_trainer = bool(chain.rounds) and peer in chain.rounds[-1].trainers.working
+        is_replaying = self._verification.ask(peer, request, is_trainer=is_trainer)
         if peer in self._trials.running:
             self._trials.ask(peer, request)
         elif chain.rounds:

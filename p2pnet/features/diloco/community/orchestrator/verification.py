@@ -206,9 +206,9 @@ class CommunityVerification:
 
     # Requests and replies
 
-    def ask(self, peer: str, request: pnode_pb2.RoundRequest) -> bool:
+    def ask(self, peer: str, request: pnode_pb2.RoundRequest, *, is_trainer: bool) -> bool:
         """Adds a peer's next replay to a request. Returns whether it has one."""
-        task = self.queue.task_for(peer, self._network.now)
+        task = self.queue.task_for(peer, self._network.now, is_trainer=is_trainer)
         if task is None:
             return False
         request.replay.CopyFrom(task.update.inputs())

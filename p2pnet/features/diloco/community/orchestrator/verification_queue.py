@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -99,6 +99,8 @@ class VerificationQueue:
         self._replay_s = replay_s
         self._agrees = agrees
         self._invitation_of = invitation_of
+        self._trial_samples_max = math.inf
+        self._trial_samples = Counter[str]()  # by referee, since `allow_trials`
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -169,6 +171,7 @@ class VerificationQueue:
     def clear(self) -> None:
         """Drops all tasks without a ruling."""
         self._tasks.clear()
+        self.allow_trials(math.inf)
 
     # Questions about the open tasks
 
@@ -228,19 +231,39 @@ class VerificationQueue:
 
     # Replays and comparisons
 
-    def task_for(self, peer: str, now: float) -> Task | None:
-        """The task that a peer should replay now, if any. Its time starts with the first call."""
+    def allow_trials(self, samples: float) -> None:
+        """Lets each referee replay trials of so many samples ahead of a new round's work.
 
-        def order(task: Task) -> tuple[bool, bool]:
+        It replays the others when it is idle, so that many newcomers hold up a round no longer than
+        a few do.
+        """
+        self._trial_samples_max = samples
+        self._trial_samples.clear()
+
+    def task_for(self, peer: str, now: float, *, is_trainer: bool = False) -> Task | None:
+        """The task that a peer should replay now, if any. Its time starts with the first call.
+
+        Args:
+            is_trainer: a round is waiting for the peer's own update.
+        """
+
+        def is_deferred(task: Task) -> bool:
+            is_new_trial = task.kind is Kind.TRIAL and peer not in task.due
+            return is_new_trial and self._trial_samples[peer] >= self._trial_samples_max
+
+        def order(task: Task) -> tuple[bool, bool, bool]:
             has_begun = peer in task.due
             # A machine is idle until its trial or its spot check is decided.
             is_urgent = task.kind in (Kind.TRIAL, Kind.SPOT_CHECK)
-            return not has_begun, not is_urgent
+            return not has_begun, is_deferred(task), not is_urgent
 
         task = min((task for task in self._tasks if task.awaits(peer)), key=order, default=None)
-        if task is not None:
-            task.began.setdefault(peer, now)
-            task.due.setdefault(peer, now + self._patience_s(task, peer))
+        if task is None or (is_trainer and is_deferred(task)):
+            return None
+        if task.kind is Kind.TRIAL and peer not in task.began:
+            self._trial_samples[peer] += task.update.samples
+        task.began.setdefault(peer, now)
+        task.due.setdefault(peer, now + self._patience_s(task, peer))
         return task
 
     def busy_s(self, task: Task, peer: str, now: float) -> float:
