@@ -78,7 +78,7 @@ async def follow(
     reported_scores = dict.fromkeys(scored_before)
     reported_round, advised = 0, set[str]()
     done, first = -1, 0
-    progress: tuple[int, ...] = ()
+    progress: tuple[float, ...] = ()
     is_noted, outlook, outlook_at = False, "", now()
     governors_note = ""
     wait = Wait(f"the training of {network.name}", on_notice)
@@ -162,11 +162,14 @@ def _steps_in_round(status: orchestrator_pb2.StatusReply, begin: log_pb2.JobBegi
     if (uncommitted := status.round.after_step - status.step) < 0:
         return 0.0
     counted = (trainer for trainer in status.round.trainers if not trainer.why)
-    samples = sum(each.trained or each.samples * each.steps for each in counted)
+    samples = sum(
+        (each.trained or each.samples * each.steps) + each.samples * each.step_share
+        for each in counted
+    )
     return float(uncommitted + samples / max(1, begin.batch_size))
 
 
-def _progress_of(status: orchestrator_pb2.StatusReply) -> tuple[int, ...]:
+def _progress_of(status: orchestrator_pb2.StatusReply) -> tuple[float, ...]:
     """Returns counters that change while a job makes progress, even within a round."""
-    in_round = sum(trainer.steps for trainer in status.round.trainers)
+    in_round = sum(trainer.steps + trainer.step_share for trainer in status.round.trainers)
     return status.step, len(status.job.scores), in_round

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 INFERENCE_GAP_S = 0.25  # the longest pause between two batches that still holds training back
+MAKING_SHARE = 1 / 3  # of a step's time, for an objective's batch; it is only shown to the user
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,7 @@ class Progress:
     """How far an inner loop is, and when it ends early.
 
     Attributes:
+        step_share: about how much of the current step is done.
         seconds: the duration of the finished steps.
         steps_max: it ends after this many steps.
         wraps_up: it ends as soon as it has a step, and drops one that is less than half done.
@@ -82,6 +84,7 @@ class Progress:
     seconds: float = 0.0
     steps_max: float = math.inf
     wraps_up: bool = False
+    step_share: float = 0.0
 
     def is_over(self, share_of_step: float) -> bool:
         """Whether the loop ends here, with this share of the current step done."""
@@ -210,6 +213,7 @@ class InnerLoop:
             done.append(batch.metrics() if batch.metrics else trainer.metrics)
             add_rollouts(rollouts, batch.rollouts)
             progress.steps, progress.seconds = len(done), loop_time() - began
+            progress.step_share = 0.0
         if assignment.is_gradient:  # of the summed loss, so that the peers' gradients add up
             gradients = await run_for(self, trainer.gradients, done[0].samples)
             self._idle = None if trainer.runner.draws else trainer  # the next one has another seed
@@ -249,26 +253,29 @@ class InnerLoop:
         return trainer
 
     async def _make_batch(
-        self, making: Generator[None, None, WeightedBatch], progress: Progress
+        self, making: Generator[float | None, None, WeightedBatch], progress: Progress
     ) -> WeightedBatch | None:
         """Runs `Objective.batch`, unless the loop ends first. Other work may run in between."""
         while not progress.is_over(0.0):
             began, batches = loop_time(), self._compute.batches
-            if (batch := await self._compute.run_for(self, _advance, making)) is not None:
-                return batch
+            made = await self._compute.run_for(self, _advance, making)
+            if isinstance(made, WeightedBatch):
+                return made
             progress.micro_batches += 1
+            progress.step_share = MAKING_SHARE * (made or 0.0)
             await self._yield_to_inference(batches, loop_time() - began)
         return None
 
     async def _step(self, passes: Iterator[int], count: int, progress: Progress) -> bool:
         """Trains a step, unless the loop ends first. Other work may run between micro-batches."""
-        done = 0
+        done, making_share = 0, progress.step_share
         while done < count:
             if progress.is_over(done / count):
                 return False
             began, batches = loop_time(), self._compute.batches
             before, done = done, await self._compute.run_for(self, next, passes, count)
             progress.micro_batches += done - before
+            progress.step_share = making_share + (1 - making_share) * done / count
             await self._yield_to_inference(batches, loop_time() - began)
         self._compute.steps += 1
         return True
@@ -293,7 +300,7 @@ def _lacks_kernels(runner: StageRunner) -> bool:
     return not (runner.kernels and wiring.load("kernels check")())
 
 
-def _advance(making: Generator[None, None, WeightedBatch]) -> WeightedBatch | None:
+def _advance(making: Generator[float | None, None, WeightedBatch]) -> WeightedBatch | float | None:
     try:
         return next(making)
     except StopIteration as end:

@@ -131,6 +131,15 @@ class RoundPlanner(ABC):
     def trial(self, steps: int, rng: random.Random) -> Assignment:
         """An inner loop with the smallest batches, whose update will not count."""
 
+    def micro_batches_max(self, assigned: Assignment) -> int:
+        """The most progress that a peer can report, so that none can pretend for ever."""
+        samples, objective = assigned.samples_in(assigned.steps), self._job.begin.objective
+        if not objective.kind:
+            return samples
+        # Each reply is also scored or prefilled, and GRPO has a pass for each of its tokens.
+        replies = objective.group_size if objective.kind == GRPO else 2
+        return samples * replies * (objective.reply_tokens + 2)
+
     def _choice(self, trainers: float = 0.0) -> Choice:
         """The best rounds under the current conditions, or with this many trainers at most."""
         work, given = self._work, self._conditions

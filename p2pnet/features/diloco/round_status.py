@@ -30,6 +30,7 @@ def round_status(
             done=bool(part.update),
             why=part.why,
             trained=part.update or plan[peer].samples_in(part.steps),
+            step_share=0.0 if part.update else part.step_share,
         )
     return status
 

@@ -225,6 +225,7 @@ class RoundTrainer:
         return pnode_pb2.RoundReply(
             steps=progress.steps,
             micro_batches=progress.micro_batches,
+            step_share=progress.step_share,
             seconds=progress.seconds,
             fingerprint=self._inner_loop.fingerprint,
             software=self.software,

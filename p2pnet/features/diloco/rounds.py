@@ -138,8 +138,9 @@ class Contribution:
     why: str = ""
     progress_at: float = 0.0  # when it last made progress
     restarts: int = 0
+    step_share: float = 0.0  # of the step after `steps`; it is only shown
 
-    def advance(self, steps: int, micro_batches: int, now: float) -> None:
+    def advance(self, steps: int, micro_batches: int, now: float, step_share: float = 0.0) -> None:
         """Records its progress. A peer that was left out counts again, a few times."""
         if (steps, micro_batches) == (self.steps, self.micro_batches) and not self.why:
             return
@@ -147,6 +148,7 @@ class Contribution:
         if self.restarts <= RESTARTS_MAX:
             self.steps, self.micro_batches = steps, micro_batches
             self.why, self.progress_at = "", now
+            self.step_share = step_share if 0 <= step_share <= 1 else 0.0
 
 
 @dataclass

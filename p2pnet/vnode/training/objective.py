@@ -50,8 +50,10 @@ class Objective(ABC):
     @abstractmethod
     def batch(
         self, fixed: LocalTrainer, data: tuple[Array, Array], rows: Array, seed: str
-    ) -> Generator[None, None, WeightedBatch]:
+    ) -> Generator[float | None, None, WeightedBatch]:
         """Returns the batch for some rows of the data. Yields where it may be paused or dropped.
+
+        It yields the share of its work that is done, if it knows that.
 
         Args:
             fixed: shares the frozen weights, and is never trained. So what it computes does not

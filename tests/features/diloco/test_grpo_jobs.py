@@ -13,7 +13,9 @@ from objective_jobs import GRPO, imported, last_score, prompts
 from test_community_rounds import counted, quarantined, resign, rows, tamper
 from test_packed_rounds import slow_down
 
+from p2pnet.client.callbacks import Callback
 from p2pnet.errors import RemoteError, UsageError
+from p2pnet.features.diloco import rounds as round_rules
 from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
 from p2pnet.features.diloco.outer_step import apply_outer_step
 from p2pnet.features.language.objectives import grpo
@@ -199,3 +201,32 @@ async def test_rollouts_depend_only_on_the_rounds_weights(
     async with imported(tmp_path) as (_, base):
         await (await base.adapter(2, rounds=6)).train(prompts(range(12)), lr=0.1, **GRPO)
     assert totals == [True, False, True]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("trusted", ["", "a"], ids=["open swarm", "community"])
+async def test_a_long_step_shows_progress_and_does_not_stall(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trusted: str
+) -> None:
+    """Sampling has many more passes than the step has prompts."""
+    shown: list[float] = []
+
+    class Watching(Callback):
+        def on_progress(self, done: float, tokens: float) -> None:
+            shown.append(done)
+
+    monkeypatch.setattr(round_rules, "ROUND_STALL_S", 40.0)
+    async with imported(tmp_path, "a", trusted=trusted) as (swarm, base):
+        adapter = await base.adapter(2, rounds=1)
+        compute = swarm["a"].host.compute
+        run_for = compute.run_for
+
+        async def slowly(*given: Any) -> Any:
+            await asyncio.sleep(12.0)
+            return await run_for(*given)
+
+        monkeypatch.setattr(compute, "run_for", slowly)
+        options = {**GRPO, "reply_length": 10}
+        await adapter.train(prompts(range(2)), **options, callbacks=[Watching()])
+        assert not swarm.emitted("left_out")
+        assert len({done for done in shown if 0 < done < 1}) > 3

@@ -293,8 +293,8 @@ class DilocoTraining(RoundStrategy):
             self._feed_round(Finished(host, count, waits, unit.steps))
         elif host not in self._made:
             steps = min(reply.steps, self._planner.steps)
-            passes = min(reply.micro_batches, self._plan[host].samples_in(self._plan[host].steps))
-            self._feed_round(InnerProgress(host, steps, passes))
+            passes = min(reply.micro_batches, self._planner.micro_batches_max(self._plan[host]))
+            self._feed_round(InnerProgress(host, steps, passes, reply.step_share))
 
     # Verification
 

@@ -34,6 +34,7 @@ class InnerProgress:
     peer: str
     steps: int
     micro_batches: int = 0
+    step_share: float = 0.0  # see `Contribution`
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,8 +155,8 @@ class Round(Contributions):
         elif isinstance(event, InnerProgress | Finished | OuterStepDone):
             self._absent.discard(event.peer)
         match event:
-            case InnerProgress(peer, steps, micro_batches) if self.phase is Phase.TRAINING:
-                self.parts[peer].advance(steps, micro_batches, now)
+            case InnerProgress(peer, steps, micro_batches, share) if self.phase is Phase.TRAINING:
+                self.parts[peer].advance(steps, micro_batches, now, share)
             case Verified(peer, why):
                 part = self.parts[peer]
                 part.unsure = False

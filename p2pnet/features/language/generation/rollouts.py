@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import statistics
 import struct
 from collections import deque
 from collections.abc import Collection, Generator, Mapping, Sequence
@@ -101,12 +102,13 @@ def sample_groups(
     temperature: float,
     max_tokens: Sequence[int],
     ends: Collection[int],
-) -> Generator[None, None, list[list[Reply]]]:
+) -> Generator[float, None, list[list[Reply]]]:
     """Samples a reply for each of a prompt's 64-bit seeds, on `runner.cores` threads.
 
-    It yields after each forward pass, so that it can be paused or dropped. It needs the memory of
-    one training pass, or else of a single reply. Ask `why_not_deterministic` and `why_not_here`
-    first. Prompts must not be empty, and must fit into the context with their `max_tokens`.
+    It yields the share that is done after each forward pass, so that it can be paused or dropped.
+    It needs the memory of one training pass, or else of a single reply. Ask `why_not_deterministic`
+    and `why_not_here` first. Prompts must not be empty, and must fit into the context with their
+    `max_tokens`.
 
     Raises:
         MalformedError: an invalid token, or logits with NaN or infinity.
@@ -117,7 +119,12 @@ def sample_groups(
     decoder.captured_bytes_max = room_bytes // _CAPTURED_SHARE
     batch = _Batch(graph, decoder, temperature, ends)
     try:
-        yield from batch.run(prompts, groups, max_tokens, room_bytes - decoder.captured_bytes_max)
+        for _ in batch.run(prompts, groups, max_tokens, room_bytes - decoder.captured_bytes_max):
+            yield statistics.fmean(
+                1.0 if each.tokens and each.tokens[-1] in ends else len(each.tokens) / most
+                for group, most in zip(groups, max_tokens, strict=True)
+                for each in group
+            )
     finally:
         decoder.drop_captured()
     return [[Reply(r.tokens, np.array(r.logprobs, np.float32)) for r in some] for some in groups]

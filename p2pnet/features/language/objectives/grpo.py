@@ -67,7 +67,7 @@ class Grpo(Objective):
 
     def batch(
         self, fixed: LocalTrainer, data: tuple[Array, Array], rows: Array, seed: str
-    ) -> Generator[None, None, WeightedBatch]:
+    ) -> Generator[float, None, WeightedBatch]:
         terms, graph = self._terms, fixed.runner.graph
         prompts, answers = zip(*prompts_of(data[0][rows], data[1][rows]), strict=True)
         size, longest = terms.group_size, min(graph.max_length + 1, graph.context_tokens)
@@ -86,7 +86,7 @@ class Grpo(Objective):
             ]
             rewards = {text: self._reward(text, answer) for text in set(texts)}
             groups.append(Group(prompt, replies, [rewards[text] for text in texts]))
-            yield
+            yield 1.0
         return self.weighted(graph, groups)
 
     def weighted(self, graph: CompiledGraph, groups: Sequence[Group]) -> WeightedBatch:

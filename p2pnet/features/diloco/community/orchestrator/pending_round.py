@@ -231,8 +231,8 @@ class PendingRound:
         """Takes a trainer's progress, of which it cannot claim more than was assigned."""
         assigned = self.plan[peer]
         steps = min(reply.steps, assigned.steps)
-        micro_batches = min(reply.micro_batches, assigned.samples_in(assigned.steps))
-        self.trainers.parts[peer].advance(steps, micro_batches, self._network.now)
+        micro_batches = min(reply.micro_batches, self.planner.micro_batches_max(assigned))
+        self.trainers.parts[peer].advance(steps, micro_batches, self._network.now, reply.step_share)
 
     def reported(self, peer: str, signed: common_pb2.Signed, unit: Unit) -> float:
         """Takes a trainer's update, and returns how long it took. Raises MalformedError."""
