@@ -24,6 +24,7 @@ from p2pnet.features.diloco import inner_loop, outer_step, round_samples
 from p2pnet.features.diloco.assignments import Assignment, Positions, first
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
 from p2pnet.features.diloco.round_samples import locate
+from p2pnet.features.diloco.round_trainer import RoundTrainer
 from p2pnet.features.language.export import frozen_network
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import WEIGHT_BYTES, trained_values
@@ -68,7 +69,11 @@ def without_arithmetic(meter: Meter, graph: CompiledGraph, scale: int) -> Iterat
     def locate_one(sizes: Any, job: Any, positions: Positions) -> Any:
         return locate(sizes, job, first(positions, 1))
 
+    async def full_lengths(trainer: Any, base: Any, positions: Sequence[int]) -> list[int]:
+        return [graph.max_length] * len(positions)
+
     with (
+        patch.object(RoundTrainer, "sample_lengths", full_lengths),
         patch.object(InnerLoop, "train", lambda *args: _train(meter, *args)),
         patch.object(inner_loop, "StageRunner", partial(_Runner, meter)),
         patch.object(MeteredCompute, "make_runner", staticmethod(partial(_Runner, meter))),

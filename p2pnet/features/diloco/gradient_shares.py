@@ -10,7 +10,10 @@ from p2pnet.features.diloco.assignments import Assignment, ranges_of
 
 
 def divide_by_tokens(
-    lengths: Mapping[int, float], speeds: Mapping[str, float], samples_max: int
+    lengths: Mapping[int, float],
+    speeds: Mapping[str, float],
+    samples_max: int,
+    backlogs: Mapping[str, float],
 ) -> dict[str, Assignment]:
     """Gives each sample, the longest first, to the peer that would then finish soonest.
 
@@ -20,12 +23,14 @@ def divide_by_tokens(
         lengths: the tokens of each sample, by its position.
         speeds: in any unit, all above 0.
         samples_max: for one peer. Samples beyond that are left for a later round.
+        backlogs: the work that peers must finish first, in samples of the usual length.
     """
+    usual = statistics.fmean(lengths.values())
     taken: dict[str, list[int]] = {peer: [] for peer in speeds}
     tokens = dict.fromkeys(speeds, 0.0)
     for position in sorted(lengths, key=lambda position: -lengths[position]):
         ends = {
-            peer: (tokens[peer] + lengths[position]) / speeds[peer]
+            peer: (backlogs.get(peer, 0) * usual + tokens[peer] + lengths[position]) / speeds[peer]
             for peer in speeds
             if len(taken[peer]) < samples_max
         }
@@ -34,7 +39,6 @@ def divide_by_tokens(
             taken[soonest].append(position)
             tokens[soonest] += lengths[position]
 
-    usual = statistics.fmean(lengths.values())
     return {
         peer: replace(
             Assignment.of(ranges_of(sorted(positions)), steps=1, span=1),

@@ -52,6 +52,7 @@ class RoundPlanner(ABC):
         note: why the current round gains less from its peers than it could; may be empty.
         seconds_left: until the job ends, from the start of the current round; 0 if unknown.
         outlook: with `seconds_left`: how many machines help, and what limits the job.
+        backlogs: set before `begin`: the samples that peers must replay before a round of one step.
     """
 
     wraps_up = False
@@ -65,6 +66,7 @@ class RoundPlanner(ABC):
         self._was_gradient: bool | None = None  # likewise
         self._lengths: Mapping[int, int] = {}  # the tokens of the `upcoming` samples, by position
         self.seconds_left, self.outlook = 0.0, ""
+        self.backlogs: Mapping[str, float] = {}
         self.steps = 0
         self.patience: float | None = None
         self.is_last = False
@@ -130,6 +132,11 @@ class RoundPlanner(ABC):
     @abstractmethod
     def trial(self, steps: int, rng: random.Random) -> Assignment:
         """An inner loop with the smallest batches, whose update will not count."""
+
+    @property
+    def plans_gradients(self) -> bool:
+        """Whether the next round is one step, in which the peers share a batch."""
+        return self._work.has_gradients and self._choice().is_gradient
 
     def micro_batches_max(self, assigned: Assignment) -> int:
         """The most progress that a peer can report, so that none can pretend for ever."""
@@ -320,7 +327,7 @@ class WholeBatches(RoundPlanner):
 
     def _planned(self, after: int, untrained: Positions, speeds: Speeds, started: Plan) -> Plan:
         """Assigns the next samples to the peers that have not `started`."""
-        if self._work.has_gradients and self._choice().is_gradient:
+        if self.plans_gradients:
             return self._planned_gradients(after, untrained, speeds, started)
         steps, shares = self._shares(count(untrained), speeds)
         # Beyond the job's last step, its schedule would not apply.
@@ -352,7 +359,7 @@ class WholeBatches(RoundPlanner):
         lengths = {at: self._lengths.get(at) or 1 for at in self._next_batch(after, untrained)}
         shares = batch_sizes(1, speeds, self.slots)
         samples_max = min(RANGES_MAX, BATCH_FACTOR_MAX * self._batch_size)
-        return divide_by_tokens(lengths, shares, samples_max)
+        return divide_by_tokens(lengths, shares, samples_max, self.backlogs)
 
     def note_for(self, peers: int) -> str:
         if self._graph.plans_steps:

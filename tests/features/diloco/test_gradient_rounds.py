@@ -106,7 +106,7 @@ def test_a_common_prompt_is_computed_once_and_gives_the_same_gradient() -> None:
 
 def test_a_batch_is_divided_by_tokens_and_speed() -> None:
     lengths = dict(enumerate([100, 400, 100, 200, 200, 200]))
-    plan = divide_by_tokens(lengths, {"fast": 2, "usual": 1, "crawling": 0.1}, 16)
+    plan = divide_by_tokens(lengths, {"fast": 2, "usual": 1, "crawling": 0.1}, 16, {})
     tokens = {
         peer: sum(lengths[at] for some in each.positions for at in some)
         for peer, each in plan.items()
@@ -249,3 +249,9 @@ async def test_objectives_train_in_rounds_of_one_step(
         grpo = await base.adapter(2, lr=0.05, rounds=1, name="grpo")
         first, _, last = await grpo.train(prompts(range(16)), epochs=3, **GRPO)
         assert last["reward"] > first["reward"] + 0.1
+
+
+def test_a_peer_that_must_first_finish_a_replay_gets_less() -> None:
+    lengths, speeds = dict.fromkeys(range(4), 100), dict.fromkeys("abc", 1.0)
+    plan = divide_by_tokens(lengths, speeds, 16, {"a": 2.5, "b": 1.5})
+    assert {peer: each.samples for peer, each in plan.items()} == {"b": 1, "c": 3}

@@ -525,7 +525,7 @@ class CommunityTraining(RoundStrategy):
         if reply.missing or reply.invalid:
             self._give_up(current, "the aggregator has lost an update")
         elif reply.HasField("start"):
-            waited_s = current.outer_step_published(reply.start)
+            waited_s = current.outer_step_published(self._chain.aggregator, reply.start)
             self._chain.continue_from(reply.start)
             current.planner.measured(reply.upcoming_tokens)
             self._times.ended(waited_s)

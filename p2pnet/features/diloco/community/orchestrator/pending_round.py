@@ -37,6 +37,10 @@ from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import Inspected, Inspection, RoundReply, RoundStart, Unit
 
+# The time for one short sample is mostly overhead. So in rounds of one step, a trainer's speed is
+# averaged with its earlier one, which counts as this many samples.
+SMOOTHING_SAMPLES = 2
+
 
 class Phase(Enum):
     """What a round is waiting for."""
@@ -335,7 +339,10 @@ class PendingRound:
     def _measure_speed(self, peer: str) -> float:
         """Times a trainer on this node's clock, since its own word must not raise its share."""
         took_s = self._network.now - self._asked_at[peer]
-        self._roster.trained(peer, self._updates[peer].load, took_s, took_s)
+        load, seconds = self._updates[peer].load, took_s
+        if self.plan[peer].is_gradient and (speed := self._roster.speeds.get(peer)):
+            load, seconds = load + SMOOTHING_SAMPLES, seconds + SMOOTHING_SAMPLES / speed
+        self._roster.trained(peer, load, seconds, seconds)
         return took_s
 
     # VERIFYING. Rulings also arrive in the two phases that follow.
@@ -391,10 +398,11 @@ class PendingRound:
         self.result = None
         self.held_by.clear()
 
-    def outer_step_published(self, result: RoundStart) -> float:
+    def outer_step_published(self, aggregator: str, result: RoundStart) -> float:
         """Takes the new weights. Returns how long trainers have had to wait for the aggregator."""
         self._enter(Phase.PROVISIONAL)
         self.result = result
+        self._verification.queue.resumed(aggregator, self._outer_step_began, self._network.now)
         return self._fetching_s + self._network.now - self._outer_step_began
 
     def outer_step_repeated(self, peer: str) -> None:

@@ -129,8 +129,13 @@ class Scheduler:
         planner.adapt(times.conditions(len(able), trainers, link, has_aggregator=True))
 
         # 2. Who has time for this round?
-        free = self._free_shares(able, chain)
+        known = self._roster.speeds.values()
+        backlog_s = self._verification.backlog_s(statistics.median(known)) if known else {}
+        free = self._free_shares(able, chain, backlog_s)
         drawn = self._least_busy_first(free)
+        if planner.plans_gradients and self._roster.timekeeper_speed:
+            # It also has a commit after every step, so the others would wait for it.
+            drawn.sort(key=lambda peer: (-round(free[peer], 1), peer == chain.aggregator))
         if not drawn:
             return {}
         if drawn[0] not in self._trust.timekeepers and not self._roster.timekeeper_speed:
@@ -148,12 +153,13 @@ class Scheduler:
         # 4. A trainer that must first finish a replay simply does fewer steps, since smaller
         # batches would distort its speed. Only if all steps are needed does it get a smaller share.
         speeds = trainer_slots.capped(self._speeds(drawn), ())
+        planner.backlogs = {peer: backlog_s.get(peer, 0.0) * speeds[peer] for peer in drawn}
         plan = self._assign(planner, after, speeds, math.floor(trainers))
-        if planner.waits_for_all_steps:
+        if planner.plans_gradients:
+            self._reconsider(peer for peer in drawn if peer not in plan and peer not in backlog_s)
+        elif planner.waits_for_all_steps:
             speeds = trainer_slots.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
             plan = self._assign(planner, after, speeds, math.floor(trainers))
-        if any(each.is_gradient for each in plan.values()):
-            self._reconsider(peer for peer in drawn if peer not in plan)
         return plan
 
     def _reconsider(self, passed_over: Iterable[str]) -> None:
@@ -166,7 +172,8 @@ class Scheduler:
         for peer in filter(speeds.__contains__, passed_over):
             times = self._passed_over.get(peer, 0) + 1
             keep_latest(self._passed_over, peer, times, SPEEDS_MAX)
-            speeds[peer] *= math.sqrt((times + 1) / times)
+            if speeds[peer] < (usual := statistics.median(speeds.values())):
+                speeds[peer] = min(usual, speeds[peer] * math.sqrt((times + 1) / times))
 
     def _speeds(self, peers: list[str]) -> dict[str, float]:
         return {peer: self._roster.speeds.get(peer, 0.0) for peer in peers}
@@ -191,10 +198,11 @@ class Scheduler:
         self._too_slow = frozenset(able).difference(trainers or able)
         return [peer for peer in able if peer not in self._too_slow]
 
-    def _free_shares(self, able: list[str], chain: RoundChain) -> dict[str, float]:
+    def _free_shares(
+        self, able: list[str], chain: RoundChain, backlog_s: Mapping[str, float]
+    ) -> dict[str, float]:
         """The share of a round that each peer has left after its replays, if it can begin soon."""
-        speeds, recent = self._roster.speeds.values(), chain.recent()
-        backlog_s = self._verification.backlog_s(statistics.median(speeds)) if speeds else {}
+        recent = chain.recent()
         round_s = math.inf if chain.last_begun is None else chain.last_begun.clock.round_s
         free = {
             peer: 1 - backlog_s.get(peer, 0.0) / max(1e-3, round_s)

@@ -270,6 +270,12 @@ class VerificationQueue:
         """For how long a peer has been working on a replay."""
         return now - task.began.get(peer, now)
 
+    def resumed(self, peer: str, since: float, now: float) -> None:
+        """Notes that a peer only now begins the replays that it was told of since some time."""
+        for task in self._tasks:
+            if task.began.get(peer, -math.inf) >= since:
+                task.began[peer] = now
+
     def progressed(self, task: Task, peer: str, micro_batches: int, now: float) -> None:
         """Takes the progress of a replay. A trusted node is late only if it makes none.
 
