@@ -45,11 +45,11 @@ class Outcome:
     remarks: list[str]
 
 
-def measure(directory: Path, run: Run) -> Results:
+def measure(directory: Path, run: Run, *, is_registered: bool = False) -> Results:
     """Measures once, as that takes over an hour. Raises `processes.Failed` and `Skipped`."""
     model = Path(models.checkpoint(run.size(models.SMOL, models.TINY), directory, run))
     nodes, samples, held_out = run.size((NODES, SAMPLES, HELD_OUT), (2, 32, 4))
-    found = in_community(directory, model, nodes, samples, held_out)
+    found = in_community(directory, model, nodes, samples, held_out, is_registered=is_registered)
     short = {
         job: adapter_loss.train(model, replace(job, samples=samples // 2), held_out)
         for job in run.size(ALONE, ALONE[:1])
@@ -58,13 +58,16 @@ def measure(directory: Path, run: Run) -> Results:
     ends = [short[best], adapter_loss.train(model, replace(best, samples=samples), held_out)]
     alone = [(cpu_s / found.share, loss) for cpu_s, loss in ends]
     times = {COMMUNITY: summarize([found.seconds]), ONE: summarize([seconds_to(found.loss, alone)])}
-    name = f"an adapter on {nodes} real nodes, time to a held-out loss of {found.loss:.3f}"
-    line = Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=Goal(ratio_min=3.0))
+    kind, ratio_min = ("registered", 4.5) if is_registered else ("real", 3.0)
+    name = f"an adapter on {nodes} {kind} nodes, time to a held-out loss of {found.loss:.3f}"
+    line = Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=Goal(ratio_min=ratio_min))
     curves = {f"{nodes} nodes": [(found.seconds, found.loss)], ONE: alone}
     return Results([line], found.remarks, {"curves": curves})
 
 
-def in_community(directory: Path, model: Path, nodes: int, samples: int, held_out: int) -> Outcome:
+def in_community(
+    directory: Path, model: Path, nodes: int, samples: int, held_out: int, *, is_registered: bool
+) -> Outcome:
     """Founds a community, and runs the job."""
     share = min(1.0, _LOAD * len(os.sched_getaffinity(0)) / nodes)
     data = _write(directory / "data.jsonl", docstrings(samples))
@@ -78,7 +81,7 @@ def in_community(directory: Path, model: Path, nodes: int, samples: int, held_ou
         def join(name: str, *link: str) -> Machine:
             return Machine(processes, internet, shares, directory / name, *link, memory="3GiB")
 
-        members = found_community(join, nodes)
+        members = found_community(join, nodes, is_registered=is_registered)
         trusted = members[0]
         log = EventLog(trusted)
         trusted.start("import", model, "--name", "base").line(JOB_S)

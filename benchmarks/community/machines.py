@@ -110,11 +110,15 @@ def read_until(
     return lines
 
 
-def found_community(join: Callable[..., Machine], nodes: int) -> list[Machine]:
+def found_community(
+    join: Callable[..., Machine], nodes: int, *, is_registered: bool = False
+) -> list[Machine]:
     """Starts a trusted node and then its volunteers, each by `join(name, *link)`."""
     trusted = join("trusted")
     trusted.wait_for("ready")
     link = trusted.run("community", "create", "bench")["link"]
+    if is_registered:
+        link = trusted.run("invite", "--machines", nodes - 1, "--registered")["link"]
     volunteers = [join(f"v{number}", link) for number in range(1, nodes)]
     for volunteer in volunteers:
         volunteer.wait_for("community")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +16,19 @@ from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
 
+ADAPTER, REGISTERED = "community-adapter", "community-registered"
 NODES, LOSS = "community-nodes", "community-loss"
 PLOT = Path("build", "community.svg")
-_TIME_AXES = {NODES: "seconds, real nodes", LOSS: "time, in steps of one machine"}
+_TIME_AXES = {
+    ADAPTER: "seconds, an adapter on real nodes",
+    REGISTERED: "seconds, an adapter on registered nodes",
+    NODES: "seconds, real nodes",
+    LOSS: "time, in steps of one machine",
+}
 
 ROWS: dict[str, tuple[str, runtime.Measure]] = {
-    "community-adapter": ("Real nodes fine-tune SmolLM2-135M", adapter.measure),
+    ADAPTER: ("Real nodes fine-tune SmolLM2-135M", adapter.measure),
+    REGISTERED: ("Registered nodes fine-tune it", partial(adapter.measure, is_registered=True)),
     NODES: ("A community of real nodes on 20 Mbit/s uplinks", real_nodes.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),

@@ -1,8 +1,9 @@
 """Communities in the simulator: too large or too slow for real nodes. Times are virtual.
 
 For the 100M model, each machine trains 404 tokens per second on 8 cores, in a job of 2 billion
-tokens. The figure is that of 40 rounds (`--quick`: 4) after the first ones, unless the job ends
-sooner. There are three trusted nodes, and the first volunteers have standing from the start.
+tokens, or 3 billion with 1,000 machines. The figure is that of 40 rounds (`--quick`: 4) after the
+first ones, unless the job ends sooner. There are three trusted nodes, and the first volunteers have
+standing from the start.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ COMMUNITY, ONE = "community", "one machine"
 TOKENS, TOKENS_PER_S, CORES = 1024, 404.0, 8  # of a sample; of each machine
 LARGE = {**llama(768, 2560, 12, 12), "max_position_embeddings": TOKENS}  # 99 million parameters
 STEPS = 256_000  # 20 tokens per parameter
+STEPS_OF_MANY = 384_000  # so that their larger rounds number more than 40
 _MEASURED = llama(768, 2560, 1, 12)  # one of its layers, for the time per parameter
 _DAYS_S = 3 * 86400.0
 
@@ -118,7 +120,8 @@ def measure(directory: Path, run: Run) -> Results:
     rounds = run.size(4 if run.quick else 40, 1)
     with ProcessPoolExecutor(2, get_context("spawn")) as pool:
         started = [
-            pool.submit(simulate, each, run.size(STEPS, 8000), rounds) for each in (few, many)
+            pool.submit(simulate, each, run.size(steps, 8000), rounds)
+            for each, steps in ((few, STEPS), (many, STEPS_OF_MANY))
         ]
         spans = [each.result() for each in started]
     speeds = [span.steps * BATCH * TOKENS / span.seconds for span in spans]
