@@ -102,6 +102,9 @@ PUBLISH_TIMEOUT_S = 3.0
 # large model has hundreds of records, and renewing them often would keep hosts busy. After a
 # change, new records replace the old ones immediately.
 SETTLED_TTL_S_MAX = 900
+# Each VNode's first TTL is this much longer than the last one's. So one record a second is renewed,
+# instead of hundreds at once, during which a busy node would miss its probes.
+TTL_STAGGER_S = 3
 CLOSED_TTL_S = 30  # for a closed network: long enough for lookups to see it, then its name is free
 
 
@@ -113,6 +116,7 @@ class Publisher:
         self._ttl_s = CLAIM_LEASE_S
         self._records = OwnRecords(swarm.keypair)
         self._keys: dict[bytes, None] = {}
+        self._withdrawing: asyncio.Future[list[None]] | None = None
         self._term, self._network = 0, b""  # the newest network record
 
     async def publish(self, effect: m.Publish) -> None:
@@ -130,11 +134,12 @@ class Publisher:
         ).SerializeToString(deterministic=True)
         self._term, self._network = term, network
         jobs = self._network_jobs()
-        for accepted in effect.acceptances:
+        for number, accepted in enumerate(effect.acceptances):
             allocation = records_pb2.Allocation.FromString(accepted.payload)
             key = vnode_key(state.network_id, allocation.vnode)
             body = accepted.SerializeToString(deterministic=True)
-            jobs.append((key, self._signer(key, records_pb2.RECORD_KIND_ALLOCATION, term, body)))
+            kind = records_pb2.RECORD_KIND_ALLOCATION
+            jobs.append((key, self._signer(key, kind, term, body, number * TTL_STAGGER_S)))
         self._keys.update(dict.fromkeys(key for key, _ in jobs))
         await self._put(jobs)
 
@@ -159,24 +164,30 @@ class Publisher:
             logger.info("%s: %d records are not in the DHT yet", self._state.graph.name, len(late))
 
     async def close(self) -> None:
-        """Stops renewing the records, so that they expire."""
-        # withdraw only once: a later controller may reuse the keys
-        keys, self._keys = self._keys, {}
-        for key in keys:
-            try:
-                await self._swarm.drop_record(key)
-            except P2PNetError as error:
-                logger.info("a record could not be withdrawn from the DHT: %s", error)
+        """Stops renewing the records, so that they expire, even if this call is cancelled."""
+        # Withdraw only once, and all at once: a later controller may reuse the keys.
+        if keys := self._keys:
+            self._keys = {}
+            self._withdrawing = asyncio.gather(*map(self._withdraw, keys))
+        if self._withdrawing is not None:
+            # Peers refuse a record that is left over, so it would be put again every few seconds.
+            await asyncio.shield(self._withdrawing)
+
+    async def _withdraw(self, key: bytes) -> None:
+        try:
+            await self._swarm.drop_record(key)
+        except P2PNetError as error:
+            logger.info("a record could not be withdrawn from the DHT: %s", error)
 
     def _signer(
-        self, key: bytes, kind: records_pb2.RecordKind, term: int, body: bytes
+        self, key: bytes, kind: records_pb2.RecordKind, term: int, body: bytes, first_ttl_s: int = 0
     ) -> Callable[[], common_pb2.Signed]:
         """Returns a function that signs the record again, which is what restarts its TTL."""
         since = self._swarm.now()
 
         def make() -> common_pb2.Signed:
             held_s = int(self._swarm.now() - since)
-            ttl_s = max(self._ttl_s, min(held_s, SETTLED_TTL_S_MAX))
+            ttl_s = max(self._ttl_s, min(max(held_s, first_ttl_s), SETTLED_TTL_S_MAX))
             return self._records.sign(
                 key, kind, term=term, ttl_s=ttl_s, now_ms=wall_ms(), body=body
             )
