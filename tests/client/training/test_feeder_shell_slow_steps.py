@@ -14,6 +14,7 @@ from small_network import batch, submit
 
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.vnode.training.step_shell import TrainingVNodes
 
 STEP_S = 90
 SLOWEST = "fc2"
@@ -61,9 +62,18 @@ async def test_slow_steps_are_committed_without_restarts(
         assert not (await trained(swarm, learning)).recoveries
 
 
-async def test_timeouts_adapt_to_steps_slower_than_estimated(
+async def test_steps_slower_than_estimated_do_not_restart(
     tmp_path: Path, slow: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(CompiledGraph, "slow_step_s", STEP_S // 2)
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        assert not (await trained(swarm, "local")).recoveries
+
+
+async def test_timeouts_adapt_to_older_hosts_that_report_no_work(
+    tmp_path: Path, slow: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TrainingVNodes, "is_working", False)
     monkeypatch.setattr(CompiledGraph, "slow_step_s", STEP_S // 2)
     async with MemorySwarm(tmp_path, "a") as swarm:
         assert 1 <= len((await trained(swarm, "local")).recoveries) <= 3
