@@ -59,7 +59,6 @@ class Community:
         self.peaks = defaultdict[str, Counter[str]](Counter)  # by host, then by a key of `plan`
         self._traffic: list[tuple[int, dict[str, int]]] = []  # at each new commit
         self._began = time.monotonic()
-        self._idle_bytes = 0  # of a node without work, which `--memory` and `plan` leave out
 
     def govern(self, *words: object) -> Any:
         """Runs a command of the founder, and returns its last line."""
@@ -75,7 +74,6 @@ class Community:
         """Starts all but the last volunteer, and returns the link."""
         homes = self.homes
         homes.join(self.founder, *MACHINE)
-        self._idle_bytes = psutil.Process(homes.processes[self.founder].pid).memory_info().rss
         link = self.govern("community", "create", "atlas")["link"]
         for host in (*self.trusted[1:], *self.volunteers[:-1]):
             homes.join(host, link, *MACHINE)
@@ -105,7 +103,7 @@ class Community:
     def measure(self) -> None:
         for host, process in self.homes.processes.items():
             disk_bytes = blob_bytes(self.homes.directory / host)
-            memory_bytes = psutil.Process(process.pid).memory_info().rss - self._idle_bytes
+            memory_bytes = psutil.Process(process.pid).memory_info().rss
             self.peaks[host] |= {"disk_bytes": disk_bytes, "memory_bytes": memory_bytes}
 
     def round_bytes(self, hosts: list[str], of: Callable[[list[int]], float]) -> float:
