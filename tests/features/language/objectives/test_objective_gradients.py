@@ -74,10 +74,10 @@ class Models(AdapterPair):
         return found.x[:], found.y[:]
 
     def batch(self, objective: Objective, data: tuple[Any, Any]) -> WeightedBatch:
-        def run() -> Generator[WeightedBatch | None]:
+        def run() -> Generator[Any]:
             yield (yield from objective.batch(self.fixed, data, np.arange(len(data[0])), "seed"))
 
-        return next(filter(None, run()))
+        return list(run())[-1]
 
     def move(self, factor: float) -> None:
         for vnode in self._trained():
