@@ -133,7 +133,7 @@ class _Panel:
         self._code, self._layout, self._transposed = code, layout, transposed
         (self._tiles,) = code.arrays(I8)
         self._tile_count, self._groups = code.arguments(2)
-        self._tile_bytes = self._groups * layout.group_bytes + 8 * layout.lanes
+        self._tile_bytes = layout.tile_bytes(self._groups)
 
     def fill(self, term: Value, result: Value) -> None:
         """Dequantizes the weights from this term and result on."""

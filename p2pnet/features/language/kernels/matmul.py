@@ -9,7 +9,7 @@ Within a group the products are integers, which CPUs multiply two to four times 
 and add exactly. For that, activations are quantized per group to 16 bits; for int4 to 8 bits, as in
 llama.cpp. bfloat16 weights also become 16-bit integers.
 
-Training multiplies in float32 instead, from the same tiles: see `float_matmul`.
+Training multiplies in float32 instead, by dequantized rows, or for short packs in `float_matmul`.
 """
 
 from __future__ import annotations
@@ -87,6 +87,10 @@ class Layout:
     def row_bytes(self) -> int:
         """The size of one quantized activation group."""
         return _VALUES + GROUP * self.row_bits // 8
+
+    def tile_bytes(self, groups: Value) -> Value:
+        """The size of a tile with this many groups."""
+        return groups * self.group_bytes + 8 * self.lanes
 
     def rounded(self, code: Code, row: Value, group: Value | int, groups: Value) -> Memory:
         """The address of a row's quantized group, next to those of its block's other rows."""
@@ -238,7 +242,7 @@ def _dequantize(code: Code, layout: Layout) -> None:
     (count, columns, groups, first), lanes = code.arguments(4), layout.lanes
     for number in code.share(count):
         row = (rows + number).load()
-        own, lane = tiles + row // lanes * (groups * layout.group_bytes + 8 * lanes), row % lanes
+        own, lane = tiles + row // lanes * layout.tile_bytes(groups), row % lanes
         for at, only in code.across(columns, GROUP):
             group = own + ((first + at) // GROUP * layout.group_bytes + 8 * lanes)
             words = [(group.of(I32) + (lane + word * lanes)).load(1) for word in range(layout.bits)]
@@ -288,7 +292,7 @@ def _multiply(code: Code, layout: Layout) -> None:
     (found, tiles), (rows, groups, outputs) = code.arrays(F32, I8), code.arguments(3)
     lanes = layout.lanes
     for tile, row, size in _blocks(code, (outputs + (lanes - 1)) // lanes, rows, layout.blocks):
-        own = tiles + tile * (groups * layout.group_bytes + 8 * lanes)
+        own = tiles + tile * layout.tile_bytes(groups)
         sums = [Variable(code.value(0, F32).spread(lanes)) for _ in range(size)]
         first = layout.rounded(code, row, 0, groups)
         inverse = code.value(1, F32) / own.of(F32).load(lanes) if layout.raw else None
