@@ -94,6 +94,9 @@ class PendingRound:
         self.start = start
         self.planner = planner
         self.plan = plan
+        self._loads = {
+            peer: each.samples_in(each.steps) * each.length for peer, each in plan.items()
+        }
         self.clock, self.trainers = self._start_clock(slack_s)
         self.new_step = 0
         self.result: RoundStart | None = None
@@ -142,10 +145,6 @@ class PendingRound:
     def usual_load(self) -> float:
         """The median trainer's work; see `Result.load`."""
         return statistics.median_low(self._loads.values())
-
-    @property
-    def _loads(self) -> dict[str, float]:
-        return {peer: each.samples_in(each.steps) * each.length for peer, each in self.plan.items()}
 
     @property
     def counted_updates(self) -> list[Result]:
@@ -207,8 +206,7 @@ class PendingRound:
     def _start_clock(self, slack_s: float) -> tuple[RoundClock, UpdateCollector]:
         """Estimates the round's length from the speeds that earlier rounds have shown."""
         graph, roster, plan = self._network.graph, self._roster, self.plan
-        loads = self._loads
-        times = [loads[peer] / roster.speeds[peer] for peer in plan if peer in roster.speeds]
+        times = [self._loads[peer] / roster.speeds[peer] for peer in plan if peer in roster.speeds]
         clock = RoundClock(self._network.now, statistics.median_low(times or [0.0]), slack_s)
         are_most_speeds_known = 2 * len(times) > len(plan)
         if graph.rules.publishes_weights and len(plan) > 1 and are_most_speeds_known:

@@ -59,7 +59,7 @@ class Requests:
         if peer in self._trials.running:
             self._trials.ask(peer, request)
         elif chain.rounds:
-            self._ask_trainer(peer, request, is_replaying=is_replaying)
+            self._ask_trainer(peer, request, is_trainer=is_trainer, is_replaying=is_replaying)
         if peer == chain.aggregator:
             self._ask_aggregator(request, may_commit=may_commit)
         elif (uncommitted := chain.first_provisional) and peer in self.repeating(uncommitted):
@@ -70,10 +70,12 @@ class Requests:
     def _publishes_weights(self) -> bool:
         return self._network.graph.rules.publishes_weights
 
-    def _ask_trainer(self, peer: str, request: RoundRequest, *, is_replaying: bool) -> None:
+    def _ask_trainer(
+        self, peer: str, request: RoundRequest, *, is_trainer: bool, is_replaying: bool
+    ) -> None:
         """Adds a peer's part in the newest round to a request."""
         current = self._chain.rounds[-1]
-        if peer in current.trainers.working:
+        if is_trainer:
             # Where rounds overlap, replays come first, since a commit is waiting for them.
             if not (is_replaying and self._publishes_weights):
                 current.ask(peer)
