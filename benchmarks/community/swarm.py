@@ -151,7 +151,9 @@ class Swarm:
             ):
                 stack.enter_context(context)
             stack.callback(gc.set_threshold, *gc.get_threshold())
-            gc.set_threshold(200_000)  # or collections take a quarter of the time
+            # With the defaults, collections take a quarter of the time. Full ones must not become
+            # rare, since every long call leaves reference cycles.
+            gc.set_threshold(200_000, 1, 1)
             stack.callback(world.power_off)
             self._found()
             self._start_user(directory)
