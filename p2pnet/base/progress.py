@@ -50,3 +50,20 @@ class ProgressDeadline:
     def is_expired(self, now: float) -> bool:
         """Whether the work has stalled, or has been below the minimum rate for too long."""
         return now >= self.at
+
+
+class TimeoutScale:
+    """Scales the timeout of a peer's computation, whose progress cannot be checked.
+
+    Such a timeout is for peers that hang, or lie. It doubles whenever it is exceeded, so that a
+    wrong estimate only costs some repeated work.
+    """
+
+    FACTOR_MAX = 64
+
+    def __init__(self) -> None:
+        self.factor = 1
+
+    def exceeded(self) -> None:
+        """Records that the scaled timeout has expired."""
+        self.factor = min(2 * self.factor, self.FACTOR_MAX)

@@ -18,7 +18,12 @@ STEP_STALL_S = DROP_AFTER_S + 4
 FEEDER_STALL_S = 2 * STEP_STALL_S
 WORKING_EVERY_S = FEEDER_STALL_S / 4  # between the messages that keep the feeder waiting
 
-# A host gives up on a snapshot before the orchestrator does. Both add a slow step.
+# While hosts report work, a step or a snapshot may take this long plus a slow step; see
+# `TimeoutScale`.
+WORKING_S = 600.0
+
+# A host answers a request for a snapshot before the orchestrator gives up. Both add a slow step. If
+# the host is still computing, it is asked again.
 SAVE_TIMEOUT_S = 20.0
 STORE_TIMEOUT_S = SAVE_TIMEOUT_S + 10
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
+from p2pnet.base.progress import TimeoutScale
 from p2pnet.client.training import feeder_events as ev
 from p2pnet.client.training.orchestrator_link import (
     CAUSE_CHARS_MAX,
@@ -27,15 +28,12 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.graph.data_parallel import ReplicaAssignment
-from p2pnet.hops.timings import FEEDER_STALL_S
+from p2pnet.hops.timings import FEEDER_STALL_S, WORKING_S
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
 RESULT_S = 2.0  # to wait for results of steps that were decided while disconnected
 STALL_MAX_S = 160.0  # the wait doubles up to this: a recovery may take longer than FEEDER_STALL_S
-# While hosts report work, a step may take this long plus its batch's `slow_s`. The limit is for
-# hosts that hang in a computation, or lie. It doubles whenever it is exceeded, up to a factor.
-WORKING_S, SLOWER_MAX = 600.0, 64
 RECOVERIES_QUIET = 3  # between two commits; further ones are reported to the user
 HELD_STEPS_MAX = 4096
 HELD_BYTES_MAX = 1 << 30
@@ -108,7 +106,7 @@ class FeederCore:
         self._window = 1  # the most undecided steps at a time
         self._since = 0.0  # when the last step was decided, or the first undecided one was sent
         self._worked_at = -math.inf  # when hosts last reported work
-        self._slower = 1  # how much longer than estimated a step may take
+        self._timeout_scale = TimeoutScale()
         self._sent_decision = 0  # the newest decision sent to hosts in this term
         self._norms: tuple[float, ...] = ()  # of the last decided steps
         self._norms_kept = 0
@@ -173,7 +171,8 @@ class FeederCore:
 
     @property
     def _overdue_at(self) -> float:
-        return self._since + self._slower * (WORKING_S + self._held[self._decided + 1].slow_s)
+        timeout_s = WORKING_S + self._held[self._decided + 1].slow_s
+        return self._since + self._timeout_scale.factor * timeout_s
 
     def _emit(self, effect: ev.Effect) -> None:
         self._effects.append(effect)
@@ -371,7 +370,7 @@ class FeederCore:
         if is_in_flight and now >= self._stalls_at:
             reason = f"nothing was decided for {round(self._stalls_at - self._since)} s"
             if self._worked_at >= self._overdue_at:
-                self._slower = min(2 * self._slower, SLOWER_MAX)
+                self._timeout_scale.exceeded()
             self._report_failure(self._decided + 1, "", reason)
             self._since = now
             self._stall_s = min(2 * self._stall_s, max(self._usual_stall_s, STALL_MAX_S))

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pnet.base.keys import short
+from p2pnet.base.progress import TimeoutScale
 from p2pnet.errors import RemoteError
 from p2pnet.features.verification.attempts import Proof, differing
 from p2pnet.features.verification.step_verification import (
@@ -22,6 +23,7 @@ from p2pnet.features.verification.step_verification import (
 from p2pnet.graph.attestations import norms_name, result_name, unpack_norms, unpack_result
 from p2pnet.graph.data_parallel import ReplicaAssignment, others
 from p2pnet.graph.training_mode import mode_of
+from p2pnet.hops.timings import REPLY_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.journal import Journal, open_statement
@@ -44,6 +46,8 @@ class VerifiedSteps(StepVerifier):
         self._journal = journal
         self._invalid: dict[int, dict[str, None]] = {}  # by step: hosts that rejected the batch
         self._to_compare: tuple[int, Compare] | None = None  # waits for the feeder's digests
+        self._compared_at = 0.0  # when the last comparisons were requested
+        self._timeout_scale = TimeoutScale()
 
     @property
     def disputed(self) -> bool:
@@ -138,9 +142,10 @@ class VerifiedSteps(StepVerifier):
         `answers` is the batch's number of targets according to the feeder; 0 uses the loss's host.
         `packs` is its number of micro-batches, if the network is packed.
         """
-        network, timeout_s = self._network, COMPARE_TIMEOUT_S
-        if packs:
-            timeout_s += mode_of(network.graph).slow_step_s(packs * network.graph.max_length)
+        network = self._network
+        slow_s = mode_of(network.graph).slow_step_s(packs * network.graph.max_length)
+        timeout_s = self._timeout_scale.factor * (COMPARE_TIMEOUT_S + slow_s)
+        self._compared_at = network.now
         for (verifier, _), request in found.requests.items():
             request.network_id, request.epoch, request.step = network.network_id, network.term, step
             request.answers, request.micro_batches = answers or request.answers, packs
@@ -152,6 +157,8 @@ class VerifiedSteps(StepVerifier):
         if not network.ready or request.epoch != network.term:
             return None
         if isinstance(event, m.HostFailed):
+            if network.now + REPLY_S >= self._compared_at + event.call.timeout_s:
+                self._timeout_scale.exceeded()
             network.hosts.blame(request.host, by, network.now)
             why = f"peer {short(by)} cannot verify step {step}: {event.reason}"
             network.recover(why, "")

@@ -5,14 +5,15 @@ Part of `Controller`. Sans-I/O.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from p2pnet.base.keys import sha256
-from p2pnet.base.progress import BYTES_PER_S_MIN
+from p2pnet.base.progress import BYTES_PER_S_MIN, TimeoutScale
 from p2pnet.errors import RemoteError
 from p2pnet.graph.training_mode import mode_of
-from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
-from p2pnet.hops.timings import STORE_TIMEOUT_S
+from p2pnet.hops.refusals import BUSY, NO_MEMORY, STATE_LOST
+from p2pnet.hops.timings import SAVE_TIMEOUT_S, STORE_TIMEOUT_S, WORKING_S
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.log.new_entries import new_commit
 from p2pnet.log.restrictions import check_new_entry
@@ -54,6 +55,8 @@ class Commits:
         self._snapshots = Snapshots()
         self.norms: tuple[float, ...] = ()  # gradient norms of the last steps before the snapshot
         self._signed = b""  # the journal that the pending commit refers to
+        self._busy_replies = Counter[str]()  # for the current snapshot, by host
+        self._timeout_scale = TimeoutScale()
 
     @property
     def busy(self) -> bool:
@@ -78,6 +81,7 @@ class Commits:
         """Asks the hosts to store the states of all VNodes after a step."""
         network, witnesses = self._network, self._witnesses()
         placement, term, trainer = network.placement, network.term, network.trainer
+        self._busy_replies.clear()
         self._ask(self._snapshots.begin(placement, term, step, result, witnesses, trainer))
 
     def stored(
@@ -162,7 +166,7 @@ class Commits:
         request: vnode_pb2.SaveRequest = event.call.request
         host, step = event.call.host, int(request.step)
         if isinstance(event, m.HostFailed):
-            return self._failed(host, request, event.reason, event.code)
+            return self._failed(event.call, event.reason, event.code)
         if not self._network.ready:
             return None
         try:
@@ -176,19 +180,23 @@ class Commits:
             return None
         except ValueError as error:
             self._network.hosts.exclude_temporarily(host, self._network.now)
-            return self._failed(host, request, str(error), 0)
+            return self._failed(event.call, str(error), 0)
         if snapshot is None:
             return None
         if self.verifier is not None:
             self.verifier.states_agree(snapshot)
         return Saved(snapshot.step)
 
-    def _failed(
-        self, host: str, request: vnode_pb2.SaveRequest, reason: str, code: int
-    ) -> Unsaved | None:
-        network, step = self._network, int(request.step)
-        if not self._snapshots.is_for(request.epoch, step):
+    def _failed(self, call: m.CallHost, reason: str, code: int) -> Unsaved | None:
+        network, host, step = self._network, call.host, int(call.request.step)
+        if not self._snapshots.is_for(call.request.epoch, step):
             return None
+        if code == BUSY:
+            self._busy_replies[host] += 1
+            if self._busy_replies[host] * SAVE_TIMEOUT_S < self._timeout_scale.factor * WORKING_S:
+                network.out.append(call)
+                return None
+            self._timeout_scale.exceeded()
         if code == NO_MEMORY:
             # A new term would not free space, and would lose the steps since the last commit.
             self._snapshots.forget_storing()

@@ -244,16 +244,21 @@ class TrainingVNodes(LoadedVNodes):
         """Returns the states after the decided `step` as safetensors, of at least these VNodes.
 
         Raises:
-            TimeoutError: the step was not applied in time.
-            RefusedError: the term has ended.
+            TimeoutError: the step was not applied in time, and this host is idle.
+            RefusedError: the term has ended; or BUSY, if this host is still at work.
             P2PNetError: the state does not exist.
         """
         await self.ready()
         if self._closed:
             raise self._over()
         request = m.SaveRequested(self.net.term, step, tuple(norms))
-        async with asyncio.timeout(SAVE_TIMEOUT_S + mode_of(self.net.graph).slow_step_s()):
-            return await self._saved.after(step, vnodes, lambda: self.feed(request))
+        try:
+            async with asyncio.timeout(SAVE_TIMEOUT_S + mode_of(self.net.graph).slow_step_s()):
+                return await self._saved.after(step, vnodes, lambda: self.feed(request))
+        except TimeoutError:
+            if self.is_working:
+                raise RefusedError("its host is still computing", code=BUSY) from None
+            raise
 
     def _over(self) -> RefusedError:
         return RefusedError(

@@ -65,7 +65,7 @@ async def test_slow_steps_are_committed_without_restarts(
 async def test_steps_slower_than_estimated_do_not_restart(
     tmp_path: Path, slow: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(CompiledGraph, "slow_step_s", STEP_S // 2)
+    monkeypatch.setattr(CompiledGraph, "slow_step_s", 0)
     async with MemorySwarm(tmp_path, "a") as swarm:
         assert not (await trained(swarm, "local")).recoveries
 

@@ -16,6 +16,7 @@ from packed_network import batch, packed_graph, reference_digest, submit, train
 from p2pnet.client.training import feeder
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.graph import training_mode
+from p2pnet.orchestrator.training import commits
 
 pytestmark = pytest.mark.runs_on("virtual asyncio", limit_s=5000)
 
@@ -135,6 +136,19 @@ async def test_limit_grows_for_hosts_that_are_slower_than_estimated(
         session = MemorySession(swarm)
         trained = await train(session, await submit(session, swarm["a"].peer_id, 1), 1)
         assert 1 <= len(trained.recoveries) <= 4
+
+
+@pytest.mark.parametrize(("working_s", "restarts"), [(600.0, 0), (60.0, 1)])
+async def test_snapshot_that_is_slower_than_estimated_is_committed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, working_s: float, restarts: int
+) -> None:
+    monkeypatch.setattr(commits, "WORKING_S", working_s)
+    slow_down(monkeypatch, lambda name, _: 90 * (name == "do_save"))
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        session = MemorySession(swarm)
+        trained = await train(session, await submit(session, swarm["a"].peer_id, 1), 1)
+        assert len(trained.recoveries) == restarts
+        assert trained.digest == reference_digest(1)
 
 
 async def test_run_closes_at_once_during_a_long_step(

@@ -110,6 +110,15 @@ def test_host_whose_results_repeatedly_cannot_be_compared_is_excluded() -> None:
     assert (network.recoveries, network.excluded()) == ([(why, "")] * BLAMES, {HOST})
 
 
+def test_timeout_of_a_comparison_doubles_only_when_it_has_expired() -> None:
+    network = Network()
+    for seconds in (1, 60, 120, 1):
+        network.complete(COMPARABLE)
+        network.state.now += seconds
+        network.verifier.compared(m.HostFailed(network.calls()[-1], "no answer"))
+    assert [call.timeout_s for call in network.calls()] == [60, 60, 120, 240]
+
+
 def test_comparison_waits_for_the_feeders_digests_of_that_step() -> None:
     network = Network(says_fed=True)
     network.complete(COMPARABLE)
