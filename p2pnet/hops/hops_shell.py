@@ -73,7 +73,7 @@ class Hops:
         """Sends a request with its payload; returns the reply with its payload.
 
         The sent payload must not change meanwhile. `timeout_s` includes the wait while too much
-        is already being sent to that peer.
+        is already being sent to that peer, but not the time for which the reply keeps arriving.
 
         Raises:
             UnreachableError: no connection, or timeout.
@@ -166,7 +166,7 @@ class _ClientStream:
         return not self._retired and self._error is None and self._loop.time() < self._retire_at
 
     async def ask(self, request: Request, payload: memoryview | None, until: float) -> Answer:
-        """See `Hops.hop`; raises TimeoutError at `until`."""
+        """See `Hops.hop`; raises TimeoutError at `until`, unless the reply is arriving."""
         self._users += 1
         try:
             if self._stream is None or self._error is not None or self._is_full():
@@ -256,7 +256,7 @@ class _ClientStream:
     async def _receive(self, stream: Stream[vnode_pb2.HopFrame]) -> None:
         while (raw := await stream.read_raw()) is not None:
             self.heard_at = self._loop.time()
-            replied = self._core.receive(raw)
+            replied = self._core.receive(raw, self.heard_at)
             if replied is not None:
                 stream.advance_clock(replied.hlc)
                 answer = self._waiting.get(replied.id)

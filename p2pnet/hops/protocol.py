@@ -49,13 +49,16 @@ class Replied:
 
 
 class Requester:
-    """The calling side of a stream; `until` is when `late` should be called."""
+    """The calling side of a stream; `until` is when `late` should be called.
+
+    A request's timeout is postponed while the payload of its reply arrives.
+    """
 
     def __init__(self) -> None:
         self.outbox = Outbox()
         self.until = math.inf
         self._last = 0
-        self._open: dict[int, tuple[int, float]] = {}  # largest reply allowed, deadline
+        self._open: dict[int, tuple[int, ProgressDeadline]] = {}  # with the largest reply allowed
         self._incoming: dict[int, tuple[vnode_pb2.HopFrame, Assembly]] = {}
         self._incoming_bytes = 0
 
@@ -80,18 +83,18 @@ class Requester:
         head.id = self._last
         head.timeout_ms = max(1, min(int(timeout_s * 1000), (1 << 32) - 1))
         head.hlc = hlc
-        until = now + timeout_s
-        self._open[self._last] = reply_bytes_max, until
-        self.until = min(self.until, until)
+        deadline = ProgressDeadline(now, timeout_s, BYTES_PER_S_MIN)
+        self._open[self._last] = reply_bytes_max, deadline
+        self.until = min(self.until, deadline.at)
         self.outbox.put(head, NO_PAYLOAD if payload is None else payload)
         return self._last
 
     def late(self, now: float) -> list[int]:
         """Cancels and returns the requests that have timed out."""
-        out = [id for id, (_, until) in self._open.items() if until <= now]
+        out = [id for id, (_, deadline) in self._open.items() if deadline.is_expired(now)]
         for id in out:
             self.give_up(id)
-        self.until = min((until for _, until in self._open.values()), default=math.inf)
+        self.until = min((deadline.at for _, deadline in self._open.values()), default=math.inf)
         return out
 
     def give_up(self, id: int) -> None:
@@ -103,7 +106,7 @@ class Requester:
             self._incoming_bytes -= coming[0].size_bytes
         self.outbox.give_up(id)
 
-    def receive(self, raw: bytes) -> Replied | None:
+    def receive(self, raw: bytes, now: float) -> Replied | None:
         """Processes a received frame.
 
         Raises:
@@ -115,11 +118,11 @@ class Requester:
             raise MalformedError(f"received a reply to hop {id}, which was never sent")
         if id not in self._open:
             return None  # cancelled
+        most_bytes, deadline = self._open[id]
         if frame.HasField("reply"):
             if id in self._incoming:
                 raise MalformedError(f"received two replies to hop {id}")
             size_bytes = frame.size_bytes
-            most_bytes, _ = self._open[id]
             if size_bytes > most_bytes:
                 raise MalformedError(
                     f"the reply to hop {id} has {size_bytes} bytes, {most_bytes} are allowed"
@@ -133,6 +136,7 @@ class Requester:
         head, assembly = self._incoming[id]
         payload = assembly.add(data)
         if payload is None:
+            deadline.advance(now, len(data))
             return None
         del self._incoming[id], self._open[id]
         self._incoming_bytes -= head.size_bytes

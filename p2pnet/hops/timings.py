@@ -31,7 +31,7 @@ TRAIN_TIMEOUT_S = 7 * 24 * 3600.0  # of a feeder's stream, at both ends
 
 
 def hop_timeout_s(size_bytes: int) -> float:
-    """The timeout of a training hop with such a payload, which only a trickling peer reaches.
+    """The timeout of a hop with such a payload, which only a trickling peer reaches.
 
     A sender cannot see its buffers drain. If nothing moves at all, the connection's keepalive ends
     the hop much sooner.

@@ -96,7 +96,7 @@ def start_caller(rng: Random) -> Read:
         asker.ask(HEADS[1].forward, None, 0.0, 5.0, "", reply_bytes_max=BYTES_MAX)
 
     def read(data: bytes) -> None:
-        replied = asker.receive(data)
+        replied = asker.receive(data, 0.0)
         assert replied is None or len(replied.payload or b"") <= BYTES_MAX
 
     return read

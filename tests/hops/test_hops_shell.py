@@ -433,7 +433,7 @@ class Wire:
             self.frames.task_done()
 
     async def _write(self, raw: bytes) -> None:
-        replied = self.asker.receive(raw)
+        replied = self.asker.receive(raw, 0.0)
         assert replied is not None
         self.replies.append(replied.reply)
         self.replied.set()

@@ -88,7 +88,7 @@ class Pair:
         return [event for event in receive if event is not None]
 
     def back(self) -> list[Replied]:
-        receive = [self.asker.receive(raw) for raw in frames(self.answerer.outbox)]
+        receive = [self.asker.receive(raw, self.now) for raw in frames(self.answerer.outbox)]
         return [event for event in receive if event is not None]
 
 
@@ -99,10 +99,7 @@ def view(payload: bytes | None) -> memoryview | None:
 
 def receive_all(core: Requester | Responder, raws: Iterable[bytes]) -> None:
     for raw in raws:
-        if isinstance(core, Requester):
-            core.receive(raw)
-        else:
-            core.receive(raw, 0.0)
+        core.receive(raw, 0.0)
 
 
 def frames(outbox: Outbox) -> list[bytes]:
@@ -189,7 +186,7 @@ def test_a_late_reply_is_dropped() -> None:
     pair.answerer.answer(id, vnode_pb2.HopReply(), memoryview(bytes(5 * CHUNK)), "")
     first = pair.answerer.outbox.take()
     assert first is not None
-    assert pair.asker.receive(first) is None
+    assert pair.asker.receive(first, pair.now) is None
     pair.asker.give_up(id)
     assert pair.there() == []  # it has been answered
     assert pair.back() == []
@@ -334,6 +331,21 @@ def test_slow_request_arrives_unless_it_trickles(share_of_floor: float, arrives:
         event = answerer.receive(raw, now)
     assert now > 3 * ARRIVAL_STALL_S
     assert isinstance(event, Requested) == arrives
+
+
+@pytest.mark.parametrize(("share_of_floor", "arrives"), [(1.1, True), (0.5, False)])
+def test_slow_reply_arrives_unless_it_trickles(share_of_floor: float, arrives: bool) -> None:
+    pair = Pair()
+    id = pair.ask(forward())
+    pair.there()
+    pair.answerer.answer(id, vnode_pb2.HopReply(), memoryview(bytes(1 << 20)), "")
+    replied = None
+    for raw in frames(pair.answerer.outbox):
+        pair.now += len(raw) / (share_of_floor * BYTES_PER_S_MIN)
+        pair.asker.late(pair.now)
+        replied = pair.asker.receive(raw, pair.now)
+    assert pair.now > 100
+    assert (replied is not None) == arrives
 
 
 def test_caller_is_told_when_its_request_times_out() -> None:
@@ -501,7 +513,7 @@ def test_any_order_of_events(seed: int) -> None:
     def to_caller(count: int) -> None:
         for _ in range(count):
             raw = pair.answerer.outbox.take()
-            event = None if raw is None else pair.asker.receive(raw)
+            event = None if raw is None else pair.asker.receive(raw, pair.now)
             if event is not None:
                 assert event.id not in done
                 assert event.id not in given_up

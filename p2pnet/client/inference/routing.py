@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 
 from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short
+from p2pnet.base.progress import BYTES_PER_S_MIN
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.tasks import all_of
 from p2pnet.base.waits import waiting
@@ -33,14 +34,14 @@ from p2pnet.hops.otlp import begin_tracing
 from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
-from p2pnet.hops.timings import HOP_TIMEOUT_S
+from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 REDIRECTS_MAX = 4
 REROUTE_PAUSE_S = 0.05
-OUTPUT_TIMEOUT_S = 15.0  # or the time that a slow machine needs, if that is longer
+OUTPUT_TIMEOUT_S = 15.0  # see `output_timeout_s`
 LONG_AT_ONCE = 2  # concurrent prefill chunks; hosts compute them one after another anyway
 WAITING = "waiting"  # the state of a network that cannot be placed at present
 ASK_ROUTE_S = 5.0
@@ -62,6 +63,11 @@ class TransientError(Exception):
         super().__init__(reason)
         self.vnode = vnode
         self.host = host
+
+
+def output_timeout_s(graph: CompiledGraph) -> float:
+    """The time that hosts get to compute an output, once they have the inputs."""
+    return max(OUTPUT_TIMEOUT_S, graph.slow_step_s)
 
 
 async def send_to_vnode(
@@ -205,7 +211,7 @@ class InferenceRouter:
         self._chooser = LoadBalancer(os.urandom(1)[0])
         self._long = asyncio.Semaphore(LONG_AT_ONCE)
         self._token_s = slowdown * OUTPUT_TIMEOUT_S
-        self._slow_s = slowdown * max(OUTPUT_TIMEOUT_S, graph.slow_step_s)
+        self._slow_s = slowdown * output_timeout_s(graph)
         self._edges = tuple(
             (name, node, slot)
             for name in graph.inputs
@@ -363,6 +369,8 @@ class InferenceRouter:
         graph, began_ns = self.graph, time.time_ns()
         request_id = os.urandom(REQUEST_ID_BYTES)
         sent = {name: encode(array) for name, array in inputs.items()}
+        sent_bytes = sum(len(sent[name][1]) for name, _, _ in self._edges)
+        output_s += sent_bytes / BYTES_PER_S_MIN
         outlet = graph.home(graph.output)
         answering = next(  # an input on the output's host, whose reply can carry the output
             (edge for edge in self._edges if route.host(graph.home(edge[1])) == route.host(outlet)),
@@ -393,7 +401,7 @@ class InferenceRouter:
                 writing=None if answering is None else part.writing,
                 targets=part.targets,
             )
-            timeout_s = output_s if answers else HOP_TIMEOUT_S
+            timeout_s = output_s if answers else hop_timeout_s(sent_bytes)
             return await self._reach(route, graph.home(node), request, payload, timeout_s)
 
         async def collect() -> Answer:

@@ -10,14 +10,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from p2pnet.base.progress import BYTES_PER_S_MIN
 from p2pnet.client.inference.own_node import STANDBY, Place
 from p2pnet.client.inference.recipients import Recipients
-from p2pnet.client.inference.routing import (
-    OUTPUT_TIMEOUT_S,
-    Answer,
-    TransientError,
-    send_to_vnode,
-)
+from p2pnet.client.inference.routing import Answer, TransientError, output_timeout_s, send_to_vnode
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import fitted_all, part_named
 from p2pnet.errors import MalformedError, NotFoundError, UnreachableError
@@ -211,16 +207,16 @@ class SubgraphCalls:
 
         # Only the host that computed a step has its gradients.
         follow = moved if isinstance(request, vnode_pb2.PartRequest) else None
-        session, limit_s = self._session, OUTPUT_TIMEOUT_S
+        timeout_s = output_timeout_s(self._graph) + len(payload or b"") / BYTES_PER_S_MIN
         try:
             return await send_to_vnode(
-                session,
+                self._session,
                 self._recipients,
                 vnode,
                 place,
                 request,
                 payload,
-                timeout_s=limit_s,
+                timeout_s=timeout_s,
                 moved=follow,
             )
         except MalformedError as error:

@@ -11,7 +11,9 @@ from memory_swarm import MemorySwarm
 from small_network import plain_output, small_graph, submit, train
 
 from p2pnet.client.inference import batched as client
+from p2pnet.client.inference import routing
 from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.hops import timings
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -46,6 +48,20 @@ async def test_all_replicas_agree_after_training(tmp_path: Path) -> None:
         x = np.random.default_rng(1).standard_normal((256 * 4, 6)).astype(np.float32)
         outcome = await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})
         np.testing.assert_allclose(outcome.output, plain_output(4, x), rtol=1e-5, atol=1e-6)
+
+
+async def test_batch_may_take_as_long_as_its_upload_needs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (routing, timings):
+        monkeypatch.setattr(module, "BYTES_PER_S_MIN", 24)  # one sample a second
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        session = MemorySession(swarm)
+        network = await submit(session, swarm["a"].peer_id, replicas=2)
+        swarm.latency_s = lambda call: 40.0 * (call.method == "VNode/Forward")
+        x = np.random.default_rng(2).standard_normal((100, 6)).astype(np.float32)
+        output = await InferenceRouter(session, network, GRAPH).try_once({"x": x})
+        np.testing.assert_allclose(output, plain_output(0, x), rtol=1e-5, atol=1e-6)
 
 
 async def test_requests_avoid_a_dead_host(tmp_path: Path) -> None:
