@@ -18,7 +18,6 @@ from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 FETCHES_MAX = 16  # concurrent fetches
-FETCH_TIMEOUT_S = 20.0
 
 
 @dataclass
@@ -31,6 +30,7 @@ class Comparison:
         runner: has replicas of the same VNodes, in their state after the previous step.
         parts: returns the ranges into which the all-reduce splits a VNode's gradients.
         kept: returns a tensor of the step that is already here, such as an all-reduce sum.
+        timeout_s: the orchestrator's for the whole comparison, which doubles if it is too short.
     """
 
     request: vnode_pb2.CompareRequest
@@ -39,6 +39,7 @@ class Comparison:
     kept: Callable[[str], Array | None]
     compute: ComputePool
     swarm: Peers
+    timeout_s: float
 
     def __post_init__(self) -> None:
         self._stated = dict(self.request.stated)
@@ -110,7 +111,7 @@ class Comparison:
         )
         request = vnode_pb2.StatedRequest(id=step, vnode=vnode, name=name)
         async with self._fetches:
-            reply, payload = await self.swarm.hop(of.host, request, None, timeout_s=FETCH_TIMEOUT_S)
+            reply, payload = await self.swarm.hop(of.host, request, None, timeout_s=self.timeout_s)
         if reply.HasField("refusal"):
             raise_refusal(reply.refusal)
         array = decode(reply.tensor, payload)

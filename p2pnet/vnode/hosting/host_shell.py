@@ -445,7 +445,7 @@ class Host:
         if any(part.vnode not in hosted.vnodes for part in request.parts):
             raise bad_request("this peer does not host all of the VNodes to compare")
         with refused_as(FAILED, P2PNetError, prefix="the comparison failed"):
-            return vnode_pb2.CompareReply(wrong=await hosted.compare(request))
+            return vnode_pb2.CompareReply(wrong=await hosted.compare(request, caller.timeout_s))
 
     # Helpers
 

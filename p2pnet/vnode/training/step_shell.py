@@ -318,7 +318,7 @@ class TrainingVNodes(LoadedVNodes):
             raise RefusedError(detail, code=FAILED)
         return found
 
-    async def compare(self, request: vnode_pb2.CompareRequest) -> list[str]:
+    async def compare(self, request: vnode_pb2.CompareRequest, timeout_s: float) -> list[str]:
         """Returns what is wrong in another replica's step; raises P2PNetError if it cannot tell."""
         statements, all_reduce, context = self._statements, self._all_reduce, self._context
         if all_reduce is None or statements is None or not await self.settled(request.step - 1):
@@ -329,7 +329,7 @@ class TrainingVNodes(LoadedVNodes):
 
         runner = await self.ready()
         comparison = wiring.load("result comparison")(
-            request, runner, all_reduce.core.parts, kept, context.compute, context.swarm
+            request, runner, all_reduce.core.parts, kept, context.compute, context.swarm, timeout_s
         )
         return list(await comparison.wrong())
 

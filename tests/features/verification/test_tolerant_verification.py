@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -137,6 +138,30 @@ async def test_host_that_withholds_its_tensors_is_replaced(tmp_path: Path) -> No
         await check_weights(session, network, await train(session, network, STEPS))
         hosts = {location.host for location in (await session.status(network)).locations}
         assert sorted(swarm.names(list(hosts))) == ["a", "d"]
+
+
+@pytest.mark.more
+async def test_tensors_that_take_long_to_fetch_are_compared(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ac") as swarm:
+        await emulate_rounding(swarm, c="exact")
+        session = MemorySession(swarm)
+        usual, fetched_at = swarm["c"].answer_hop, list[float]()
+
+        async def slowly(reply: Any) -> Any:
+            fetched_at.append(swarm.loop.time())
+            await asyncio.sleep(fetched_at[0] + 45.0 - swarm.loop.time())
+            return reply if isinstance(reply, tuple) else await reply
+
+        def answer(request: Request, payload: memoryview | None, caller: Caller) -> Any:
+            reply = usual(request, payload, caller)
+            return slowly(reply) if isinstance(request, vnode_pb2.StatedRequest) else reply
+
+        swarm["c"].answer_hop = answer
+        network = await submit(session, swarm["a"].peer_id, check="all", **BOTH)
+        trained = await train(session, network, 3)
+        assert fetched_at
+        assert not trained.recoveries
+        await check_weights(session, network, trained)
 
 
 @pytest.mark.more
