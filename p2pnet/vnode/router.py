@@ -17,6 +17,7 @@ from p2pnet.base.backoff import Backoff
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
+from p2pnet.base.progress import TimeoutScale
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
@@ -73,6 +74,7 @@ class HopRouter:
         self._chooser = CodecChooser()
         self._supports_also: dict[str, None] = {}  # hosts that support a request's `also` field
         self._in_transit = WeakValueDictionary[Edge, asyncio.Semaphore]()  # of the edges in use
+        self._busy_scale = TimeoutScale()
 
     async def encode(
         self, net: HostedNetwork, node: str, array: Array, codec: common_pb2.Codec, host: str = ""
@@ -124,7 +126,7 @@ class HopRouter:
         """
         source = request.source if isinstance(request, vnode_pb2.TrainRequest) else ""
         async with self._edge_slots((net.network_id, source, host)):
-            until = self._swarm.now() + _busy_limit_s(net, request)
+            until = self._swarm.now() + self._busy_limit_s(net, request)
             backoff = Backoff(_BUSY_PAUSE_S)
             while (refusal := await self._deliver(net, host, request, payload, None)) is not None:
                 if refusal.epoch > net.term:
@@ -132,9 +134,26 @@ class HopRouter:
                 means = meaning(refusal.code)
                 # A host that does not know our term yet will learn of it shortly.
                 early = means is Meaning.ELSEWHERE and refusal.epoch < net.term
-                if not (early or means is Meaning.AGAIN) or self._swarm.now() >= until:
+                if not (early or means is Meaning.AGAIN):
                     raise HopFailed(host, refusal.detail)
+                if self._swarm.now() >= until:
+                    raise self._busy_too_long(host, request, refusal)
                 await asyncio.sleep(min(backoff.failed(), _BUSY_PAUSE_S_MAX))
+
+    def _busy_limit_s(self, net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> float:
+        """The time to retry: the last message in transit waits one step for each of the others."""
+        if isinstance(request, vnode_pb2.ForwardRequest):
+            return BUSY_LIMIT_S
+        step_s = BUSY_LIMIT_S + mode_of(net.graph).slow_step_s()
+        return self._busy_scale.factor * UNDER_WAY_MAX * step_s
+
+    def _busy_too_long(
+        self, host: str, request: Hop | vnode_pb2.FollowRequest, refusal: common_pb2.Refusal
+    ) -> HopFailed:
+        """Returns the error, and allows more time when the step is repeated."""
+        if not isinstance(request, vnode_pb2.ForwardRequest):
+            self._busy_scale.exceeded()
+        return HopFailed(host, refusal.detail)
 
     def _edge_slots(self, edge: Edge) -> asyncio.Semaphore:
         """Returns the semaphore that limits the messages in transit over an edge."""
@@ -149,7 +168,7 @@ class HopRouter:
         term = net.term
         destination = _known_host(net, vnode, request)
         loop = asyncio.get_running_loop()
-        tries, busy_until = 0, loop.time() + _busy_limit_s(net, request)
+        tries, busy_until = 0, loop.time() + self._busy_limit_s(net, request)
         busy, behind = Backoff(_BUSY_PAUSE_S, _BUSY_PAUSE_S_MAX), Backoff(2 * _BUSY_PAUSE_S)
         while tries < _TRIES:
             if not destination:
@@ -159,7 +178,9 @@ class HopRouter:
             if refusal is None:
                 return destination
             means = meaning(refusal.code)
-            if means is Meaning.AGAIN and loop.time() < busy_until:
+            if means is Meaning.AGAIN:
+                if loop.time() >= busy_until:
+                    raise self._busy_too_long(destination, request, refusal)
                 await asyncio.sleep(busy.failed())
                 continue
             # A host whose lease has expired still owns its VNode until there is a newer term.
@@ -293,13 +314,6 @@ def _without_also(request: Hop, payload: Buffer | None) -> Iterator[tuple[Hop, B
         else:
             other.vnode = receiver.vnode
             yield other, payload
-
-
-def _busy_limit_s(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> float:
-    """The time to retry: the last message in transit waits one step for each of the others."""
-    if isinstance(request, vnode_pb2.ForwardRequest):
-        return BUSY_LIMIT_S
-    return UNDER_WAY_MAX * (BUSY_LIMIT_S + mode_of(net.graph).slow_step_s())
 
 
 def _edge(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> tuple[str, str]:

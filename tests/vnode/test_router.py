@@ -24,7 +24,7 @@ from p2pnet.net.rpc.methods import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.v1.common_pb2 import Refusal
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
-from p2pnet.vnode.router import UNDER_WAY_MAX, HopFailed, HopRouter, TermEnded
+from p2pnet.vnode.router import BUSY_LIMIT_S, UNDER_WAY_MAX, HopFailed, HopRouter, TermEnded
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -166,6 +166,19 @@ async def test_busy_vnode_is_retried(tmp_path: Path) -> None:
         answering(swarm, lambda entry: refusal("REFUSAL_CODE_BUSY", "later"))
         with pytest.raises(HopFailed):
             await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
+
+
+async def test_limit_for_a_busy_host_doubles_once_it_is_exceeded(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        busy_s = 1.5 * UNDER_WAY_MAX * BUSY_LIMIT_S
+        busy = refusal("REFUSAL_CODE_BUSY", "later")
+        answering(swarm, lambda entry: busy if swarm.loop.time() < room_at else None)
+        net, router = net_at(1, swarm, out="b"), HopRouter(swarm["a"])
+        room_at = swarm.loop.time() + busy_s
+        with pytest.raises(HopFailed, match="later"):
+            await router.send(net, message(), PAYLOAD, never_local)
+        room_at = swarm.loop.time() + busy_s
+        assert await router.send(net, message(), PAYLOAD, never_local) == swarm["b"].peer_id
 
 
 @pytest.mark.parametrize("code", ["STALE_EPOCH", "UNKNOWN_EPOCH", "LEASE_EXPIRED"])
