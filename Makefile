@@ -36,8 +36,11 @@ DIAGRAMS := $(VENV)/diagrams/node_modules
 unexport PYTHONDONTWRITEBYTECODE
 
 # The tests of a file often share a swarm, so they run in one worker. Tests on real processes mostly
-# wait, hence more workers than cores.
-TOGETHER := $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
+# wait, hence more workers than cores. A restarted worker would repeat the test that has ended it.
+TOGETHER := $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+
+# Ends a test of `make test` or `make more` that hangs, with its name and the stacks of its threads.
+DEADLINE := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true
 
 # Tests that compute with torch or compare with it, except those on real processes.
 NUMERIC = $(filter-out tests/cluster/% tests/features/hivemind/% tests/packaging/%, \
@@ -63,11 +66,11 @@ demo: $(READY)
 
 # Each test is in exactly one of these three targets (tests/test_targets.py).
 test: $(NEIGHBOUR) lint
-	$(TOGETHER) -m 'not more'
+	$(TOGETHER) $(DEADLINE) -m 'not more'
 
 more: $(NEIGHBOUR)
-	$(TOGETHER) -m 'more and not alone and not release'
-	$(BIN)/pytest -m 'alone and not release'
+	$(TOGETHER) $(DEADLINE) -m 'more and not alone and not release'
+	$(BIN)/pytest $(DEADLINE) -m 'alone and not release'
 
 release-check:
 	@tools/release-check.sh $(PARTS)

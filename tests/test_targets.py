@@ -30,8 +30,8 @@ def selections() -> list[argparse.Namespace]:
     parser.add_argument("folder", nargs="?", default="tests")
     parser.add_argument("--ignore", action="append", default=[])
     parser.add_argument("-m", dest="markers", type=lambda text: compile(text, "-m", "eval"))
-    parser.add_argument("-n")
-    parser.add_argument("--dist")
+    for option in ("-n", "-o", "--dist", "--max-worker-restart"):
+        parser.add_argument(option)
     parser.add_argument("--no-loadscope-reorder", action="store_true")
     found = re.findall(r"^\S*/pytest (.*)", commands, re.MULTILINE)
     return [parser.parse_args(shlex.split(arguments)) for arguments in found]
