@@ -5,7 +5,7 @@ commit. Before that, a job of another adapter has brought the base model to all 
 
 One machine is a bare training loop on a whole core, whose CPU time is divided by a node's share. It
 tries the settings in `ALONE` on half of the samples, and the best of them on all. Its time to the
-community's loss is interpolated between those two jobs.
+community's loss is interpolated between those two jobs. The second seed keeps those settings.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from benchmarks.runtime.home_links import HomeLinks
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 
 NODES, SAMPLES = 8, 400
+SEEDS = 2  # each draws other samples, and takes up to an hour
 ALONE = [Experiment(batch=batch, lr=lr) for batch in (4, 8) for lr in (1e-3, 3e-3)]
 _LOAD = 0.95  # of the cores, for all nodes
 
@@ -46,31 +47,55 @@ class Outcome:
 
 
 def measure(directory: Path, run: Run, *, is_registered: bool = False) -> Results:
-    """Measures once, as that takes over an hour. Raises `processes.Failed` and `Skipped`."""
+    """Measures two seeds, or one with `--rounds 1`. Raises `processes.Failed` and `Skipped`."""
     model = Path(models.checkpoint(run.size(models.SMOL, models.TINY), directory, run))
     nodes, samples, held_out = run.size((NODES, SAMPLES, HELD_OUT), (2, 32, 4))
-    found = in_community(directory, model, nodes, samples, held_out, is_registered=is_registered)
+    kind, ratio_min = ("registered", 4.5) if is_registered else ("real", 3.0)
+    settings = run.size(ALONE, ALONE[:1])
+    lines, remarks, curves = [], [], {}
+    for seed in range(min(run.rounds, SEEDS)):
+        folder, texts = directory / f"seed{seed}", docstrings(samples, seed)
+        folder.mkdir()
+        found = in_community(folder, model, nodes, texts, held_out, is_registered=is_registered)
+        jobs = [replace(each, samples=samples, seed=seed) for each in settings]
+        best, ends = _on_one_machine(model, jobs, held_out)
+        settings = [best]
+        alone = [(cpu_s / found.share, loss) for cpu_s, loss in ends]
+        alone_s = seconds_to(found.loss, alone)
+        times = {COMMUNITY: summarize([found.seconds]), ONE: summarize([alone_s])}
+        name = f"an adapter on {nodes} {kind} nodes, time to a held-out loss of {found.loss:.3f}"
+        goal = Goal(ratio_min=ratio_min)
+        lines.append(Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=goal))
+        remarks += [*found.remarks, f"one machine had batches of {best.batch} and lr={best.lr}"]
+        curves[f"{nodes} nodes, seed {seed}"] = [(found.seconds, found.loss)]
+        curves[f"{ONE}, seed {seed}"] = alone
+    return Results(lines, remarks, {"curves": curves})
+
+
+def _on_one_machine(
+    model: Path, jobs: Sequence[Experiment], held_out: int
+) -> tuple[Experiment, list[tuple[float, float]]]:
+    """Returns the best job, and its CPU seconds and loss with half of its samples and with all."""
     short = {
-        job: adapter_loss.train(model, replace(job, samples=samples // 2), held_out)
-        for job in run.size(ALONE, ALONE[:1])
+        job: adapter_loss.train(model, replace(job, samples=job.samples // 2), held_out)
+        for job in jobs
     }
     best = min(short, key=lambda job: short[job][1])
-    ends = [short[best], adapter_loss.train(model, replace(best, samples=samples), held_out)]
-    alone = [(cpu_s / found.share, loss) for cpu_s, loss in ends]
-    times = {COMMUNITY: summarize([found.seconds]), ONE: summarize([seconds_to(found.loss, alone)])}
-    kind, ratio_min = ("registered", 4.5) if is_registered else ("real", 3.0)
-    name = f"an adapter on {nodes} {kind} nodes, time to a held-out loss of {found.loss:.3f}"
-    line = Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=Goal(ratio_min=ratio_min))
-    curves = {f"{nodes} nodes": [(found.seconds, found.loss)], ONE: alone}
-    return Results([line], found.remarks, {"curves": curves})
+    return best, [short[best], adapter_loss.train(model, best, held_out)]
 
 
 def in_community(
-    directory: Path, model: Path, nodes: int, samples: int, held_out: int, *, is_registered: bool
+    directory: Path,
+    model: Path,
+    nodes: int,
+    texts: Sequence[str],
+    held_out: int,
+    *,
+    is_registered: bool,
 ) -> Outcome:
     """Founds a community, and runs the job."""
     share = min(1.0, _LOAD * len(os.sched_getaffinity(0)) / nodes)
-    data = _write(directory / "data.jsonl", docstrings(samples))
+    data = _write(directory / "data.jsonl", texts)
     unseen = _write(directory / "held_out.jsonl", docstrings(held_out, held_out=True))
     with (
         CpuShares() as shares,
@@ -95,7 +120,7 @@ def in_community(
         began, before = time.time(), [each.node.cpu_s() for each in members]
         training = trusted.start(*job, "--name", "tuned", "--validate", unseen)
         log.keep_only("tuned")
-        log.wait_for_step("committed", samples // Experiment().batch)
+        log.wait_for_step("committed", len(texts) // Experiment().batch)
         seconds = time.time() - began
         used = [each.node.cpu_s() - then for each, then in zip(members, before, strict=True)]
         trusted.limit(None)  # one machine's validation is not timed either

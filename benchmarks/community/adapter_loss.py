@@ -29,6 +29,7 @@ from p2pnet.features.diloco.round_samples import Data
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.checkpoints.hub import download
 from p2pnet.features.language.import_export import States, network_of
+from p2pnet.features.language.text.documents import DocumentEncoder
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
@@ -128,7 +129,7 @@ def _job(experiment: Experiment) -> Job:
 
 
 def _tokenized(tokenizer: PretrainedTokenizer, texts: Sequence[str]) -> Data:
-    rows = [[*tokenizer.encode(text), min(tokenizer.ends)] for text in texts]
+    rows = list(DocumentEncoder(tokenizer).encode(list(texts)))  # as `train` does
     tokens = np.full((len(rows), max(map(len, rows))), IGNORED)
     for padded, row in zip(tokens, rows, strict=True):
         padded[: len(row)] = row
