@@ -30,10 +30,10 @@ STORE_TIMEOUT_S = SAVE_TIMEOUT_S + 10
 TRAIN_TIMEOUT_S = 7 * 24 * 3600.0  # of a feeder's stream, at both ends
 
 
-def hop_timeout_s(size_bytes: int) -> float:
+def hop_timeout_s(size_bytes: int, answer_s: float = HOP_TIMEOUT_S) -> float:
     """The timeout of a hop with such a payload, which only a trickling peer reaches.
 
     A sender cannot see its buffers drain. If nothing moves at all, the connection's keepalive ends
-    the hop much sooner.
+    the hop much sooner. `answer_s` is the time that the peer gets besides the transfer.
     """
-    return HOP_TIMEOUT_S + size_bytes / BYTES_PER_S_MIN
+    return answer_s + size_bytes / BYTES_PER_S_MIN

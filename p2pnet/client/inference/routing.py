@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 
 from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short
-from p2pnet.base.progress import BYTES_PER_S_MIN
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.tasks import all_of
 from p2pnet.base.waits import waiting
@@ -370,7 +369,7 @@ class InferenceRouter:
         request_id = os.urandom(REQUEST_ID_BYTES)
         sent = {name: encode(array) for name, array in inputs.items()}
         sent_bytes = sum(len(sent[name][1]) for name, _, _ in self._edges)
-        output_s += sent_bytes / BYTES_PER_S_MIN
+        output_s = hop_timeout_s(sent_bytes, output_s)
         outlet = graph.home(graph.output)
         answering = next(  # an input on the output's host, whose reply can carry the output
             (edge for edge in self._edges if route.host(graph.home(edge[1])) == route.host(outlet)),

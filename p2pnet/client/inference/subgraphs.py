@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from p2pnet.base.progress import BYTES_PER_S_MIN
 from p2pnet.client.inference.own_node import STANDBY, Place
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.routing import Answer, TransientError, output_timeout_s, send_to_vnode
@@ -19,6 +18,7 @@ from p2pnet.client.training.batches import fitted_all, part_named
 from p2pnet.errors import MalformedError, NotFoundError, UnreachableError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array, decode_all, dtype_name, encode_all
+from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.v1 import vnode_pb2
 
 
@@ -207,7 +207,7 @@ class SubgraphCalls:
 
         # Only the host that computed a step has its gradients.
         follow = moved if isinstance(request, vnode_pb2.PartRequest) else None
-        timeout_s = output_timeout_s(self._graph) + len(payload or b"") / BYTES_PER_S_MIN
+        timeout_s = hop_timeout_s(len(payload or b""), output_timeout_s(self._graph))
         try:
             return await send_to_vnode(
                 self._session,

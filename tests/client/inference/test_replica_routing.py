@@ -11,7 +11,6 @@ from memory_swarm import MemorySwarm
 from small_network import plain_output, small_graph, submit, train
 
 from p2pnet.client.inference import batched as client
-from p2pnet.client.inference import routing
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.hops import timings
 
@@ -53,8 +52,7 @@ async def test_all_replicas_agree_after_training(tmp_path: Path) -> None:
 async def test_batch_may_take_as_long_as_its_upload_needs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (routing, timings):
-        monkeypatch.setattr(module, "BYTES_PER_S_MIN", 24)  # one sample a second
+    monkeypatch.setattr(timings, "BYTES_PER_S_MIN", 24)  # one sample a second
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, replicas=2)
