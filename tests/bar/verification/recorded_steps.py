@@ -148,7 +148,7 @@ async def differing(
             )
             host = cast(Peers, _Host(tensors))
             wrong = await Comparison(
-                request, runner, parts, lambda name: None, compute, host
+                request, runner, parts, lambda name: None, compute, host, timeout_s=60
             ).wrong()
             compared += 1
             found += [f"{step.model} {step.number} {vnode}"] if wrong else []

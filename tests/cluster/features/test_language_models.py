@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 from lazy_imports import lazy_import
@@ -100,8 +101,14 @@ def test_ctrl_c_clears_the_line_and_ctrl_d_ends_the_chat(lm: HostedModel) -> Non
     node = lm.swarm.nodes[0]
     window = Terminal(lm.swarm.directory, *given, "--data-dir", str(node.data_dir))
     try:
-        window.shows("Chatting with lm.")
-        window.type("Good\x03")
+        window.shows("/keep or /correct")
+        window.shows(">")
+        window.type("Good")
+        window.shows("> Good")
+        # Python's readline notices a signal only while it waits for a key.
+        chat = psutil.Process(window.process.pid)
+        until(lambda: chat.status() == psutil.STATUS_SLEEPING, 30, "waiting for a key")
+        window.type("\x03")
         window.shows("(Ctrl-D ends the conversation.)")
         window.type("Hello\r")
         until(lambda: sum(line.startswith(">") for line in window.lines) == 3, 30, "an answer")
