@@ -20,6 +20,7 @@ import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from typing import IO, TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
@@ -87,7 +88,7 @@ def decode_state(data: bytes) -> tuple[dict[str, Array], int]:
     Raises:
         MalformedError: not safetensors, or without a step.
     """
-    step = _step_of(data)
+    _, step = _header_of(data)
     try:
         loaded = safetensors.numpy.load(data)
     except (SafetensorError, ValueError, TypeError, KeyError) as error:
@@ -101,9 +102,8 @@ def view_state(data: bytes | mmap) -> tuple[dict[str, Array], int]:
 
     The safetensors library would copy each tensor, and an embedding may take gigabytes.
     """
-    step, end = _step_of(data), 8 + int.from_bytes(data[:8], "little")
-    header = json.loads(data[8:end])
-    del header["__metadata__"]
+    header, step = _header_of(data)
+    end = 8 + int.from_bytes(data[:8], "little")
     found, body = {}, memoryview(data)[end:].toreadonly()
     try:
         at = 0
@@ -112,7 +112,7 @@ def view_state(data: bytes | mmap) -> tuple[dict[str, Array], int]:
             if not at == begin <= stop <= len(body) or min(shape, default=0) < 0:
                 raise ValueError(f"{name[:80]!r} has a wrong offset or shape")
             array = np.frombuffer(body[begin:stop], _DTYPES[about["dtype"]]).reshape(shape)
-            found[name], at = np.require(array, requirements="A"), stop
+            found[name], at = array if array.flags.aligned else array.copy(), stop
         if at != len(body):
             raise ValueError("it has bytes after its tensors")
     except (ValueError, TypeError, KeyError, OverflowError) as error:
@@ -146,7 +146,7 @@ def check_state(tensors: Mapping[str, Array], expected: Mapping[str, Expected]) 
     for name in sorted(expected):
         if name not in tensors:
             raise MalformedError(f"a state lacks the tensor {name}")
-        found = Expected(tensors[name].dtype.name, tensors[name].shape)
+        found = Expected(_name_of(tensors[name].dtype), tensors[name].shape)
         if found != expected[name]:
             raise MalformedError(f"a state's {name} is {found}, not {expected[name]}")
     for name in sorted(tensors):
@@ -207,6 +207,11 @@ def shape_text(shape: Iterable[int]) -> str:
     return ",".join(map(str, shape))
 
 
+@cache
+def _name_of(dtype: np.dtype[Any]) -> str:
+    return dtype.name  # numpy computes it each time, which takes longer than the rest of a check
+
+
 def _contiguous(array: Array) -> Array:
     # np.ascontiguousarray would turn a scalar into a vector; safetensors needs arrays, not
     # numpy's scalars.
@@ -214,19 +219,19 @@ def _contiguous(array: Array) -> Array:
     return array if array.flags.c_contiguous else array.copy(order="C")
 
 
-def _step_of(data: bytes | mmap) -> int:
-    """Reads the step from the metadata, which `safetensors.numpy.load` does not return."""
+def _header_of(data: bytes | mmap) -> tuple[dict[str, Any], int]:
+    """Reads the list of tensors, and the step, which `safetensors.numpy.load` does not return."""
     length = int.from_bytes(data[:8], "little")
     if len(data) < 8 or length > min(len(data) - 8, _HEADER_BYTES_MAX):
         raise MalformedError("a state is not valid safetensors: its header is too long")
     with suppress(ValueError, KeyError, TypeError, AttributeError, RecursionError):
         header: Any = json.loads(data[8 : 8 + length])
-        about = header["__metadata__"]
+        about = header.pop("__metadata__")
         if isinstance(about, dict) and about.keys() - {"step"}:  # later formats add a key here
             raise NewerError("a state")
         text = about["step"]
         if text.isascii() and text.isdigit() and len(text) < 20 and int(text) <= _STEP_MAX:
-            return int(text)
+            return header, int(text)
     raise MalformedError("a state has no valid step in its metadata")
 
 

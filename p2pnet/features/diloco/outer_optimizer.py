@@ -6,22 +6,24 @@ torch do not promise that.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 import numpy as np
 
+from p2pnet.features.diloco.buckets import Bucket, TensorOf, buckets_of
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import MATRICES
-from p2pnet.hops.tensors import INT8_CODEC, Array, flat, pack, unpack
+from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import TrainingTerms
-from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, encode_state, view_state, without_optimizer
+from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, encode_state, view_state
 
 _ADAM_STEPS = f"{OPTIMIZER}step"
+_VELOCITY = "momentum_buffer"
 
 
 @dataclass(frozen=True)
@@ -45,43 +47,40 @@ class OuterOptimizer:
         """Whether it is the network's own AdamW."""
         return self.terms is not None
 
-    def apply(
-        self, vnode: str, state: bytes, mean_of: Callable[[str], Array]
-    ) -> tuple[bytes, dict[str, Array]]:
+    def apply(self, vnode: str, state: bytes, mean_of: TensorOf) -> tuple[bytes, dict[str, Array]]:
         """Returns a VNode's new state, and its part of the delta.
 
         Args:
             mean_of: returns the mean of a tensor `VNODE/NAME`, quantized if the rules say so.
         """
+
+        def own_mean(name: str) -> Array:
+            return mean_of(f"{vnode}/{name}")
+
         rules, old = self.graph.rules, view_state(state)[0]
         optimize = self._adamw if self.takes_gradients else self._nesterov
-        new: dict[str, Array] = {}
-        delta: dict[str, Array] = {}
-        for name, array in without_optimizer(old).items():
-            key = f"{vnode}/{name}"
-            mean = mean_of(key)
-            if name.startswith(BUFFER):
-                new[name] = delta[key] = mean
-                continue
-            if rules.quantizes_mean:
-                mean = dequantize(mean, array)
-            change, kept = optimize(name, mean, old)
+        new = {name: own_mean(name) for name in old if name.startswith(BUFFER)}
+        delta = dict(new)
+        for bucket in buckets_of(old):
+            mean = bucket.dequantize(own_mean) if rules.quantizes_mean else bucket.join(own_mean)
+            change, kept = optimize(bucket, mean, old)
             if rules.quantizes_outer_step:
-                delta[key] = quantize(change)
-                change = dequantize(delta[key], array)
-            new |= {name: array - change, **kept}
-        return encode_state(new, self.step), delta
+                delta |= bucket.quantize(change)
+                change = bucket.dequantize(delta.__getitem__)
+            new |= bucket.split(bucket.join(old.__getitem__) - change) | kept
+        return encode_state(new, self.step), {f"{vnode}/{name}": delta[name] for name in delta}
 
     def _nesterov(
-        self, name: str, mean: Array, old: Mapping[str, Array]
+        self, bucket: Bucket, mean: Array, old: Mapping[str, Array]
     ) -> tuple[Array, dict[str, Array]]:
-        """Returns what is subtracted from a parameter, and its new optimizer state."""
+        """Returns what is subtracted from some parameters, and their new optimizer state."""
         rate, momentum = np.float32(self.graph.round_rate), np.float32(self._momentum)
         if not self.graph.round_momentum:
             return mean * rate, {}
-        key = _state_key(name, "momentum_buffer")
-        velocity = old[key] * momentum + mean if key in old else mean
-        return (mean + velocity * momentum) * rate, {key: velocity}
+        velocity = mean
+        if all(_state_key(name, _VELOCITY) in old for name in bucket.shapes):
+            velocity = _old_state(bucket, _VELOCITY, old) * momentum + mean
+        return (mean + velocity * momentum) * rate, _new_state(bucket, _VELOCITY, velocity)
 
     @cached_property
     def _momentum(self) -> float:
@@ -92,25 +91,25 @@ class OuterOptimizer:
         return outer_momentum(graph.round_momentum, steps, self.step - warmup_after)
 
     def _adamw(
-        self, name: str, gradient: Array, old: Mapping[str, Array]
+        self, bucket: Bucket, gradient: Array, old: Mapping[str, Array]
     ) -> tuple[Array, dict[str, Array]]:
         """Like `_nesterov`. The moments begin anew with each job."""
         config = self._adamw_config
         beta1, beta2 = config["betas"]
-        first_key, second_key = _state_key(name, "exp_avg"), _state_key(name, "exp_avg_sq")
         steps, first = 1, gradient * np.float32(1 - beta1)
         with np.errstate(over="ignore"):  # by a false gradient, whose round will be discarded
             second = gradient * gradient * np.float32(1 - beta2)
         if _ADAM_STEPS in old and self.after != self.job_after:
             steps += int(old[_ADAM_STEPS])
-            first += old[first_key] * np.float32(beta1)
-            second += old[second_key] * np.float32(beta2)
+            first += _old_state(bucket, "exp_avg", old) * np.float32(beta1)
+            second += _old_state(bucket, "exp_avg_sq", old) * np.float32(beta2)
 
         scale = np.sqrt(second / _bias_correction(beta2, steps)) + np.float32(config["eps"])
         change = first / _bias_correction(beta1, steps) / scale
-        if self.graph.decay != MATRICES or gradient.ndim > 1:
-            change += old[name] * np.float32(config["weight_decay"])
-        kept: dict[str, Array] = {first_key: first, second_key: second}
+        for name, part in bucket.split(change).items():
+            if self.graph.decay != MATRICES or part.ndim > 1:
+                part += old[name] * np.float32(config["weight_decay"])
+        kept = _new_state(bucket, "exp_avg", first) | _new_state(bucket, "exp_avg_sq", second)
         kept[_ADAM_STEPS] = np.array(steps, np.int64)
         return change * np.float32(config["lr"]), kept
 
@@ -126,6 +125,14 @@ def _state_key(name: str, kind: str) -> str:
     return f"{OPTIMIZER}{name.removeprefix(PARAM)}.{kind}"
 
 
+def _old_state(bucket: Bucket, kind: str, old: Mapping[str, Array]) -> Array:
+    return bucket.join(lambda name: old[_state_key(name, kind)])
+
+
+def _new_state(bucket: Bucket, kind: str, values: Array) -> dict[str, Array]:
+    return {_state_key(name, kind): tensor for name, tensor in bucket.split(values).items()}
+
+
 def _bias_correction(beta: float, steps: int) -> np.float32:
     return np.float32(round(1 - beta**steps, 12))  # machines may differ in a power's last bits
 
@@ -136,13 +143,3 @@ def outer_momentum(most: float, steps: int, step: int) -> float:
     It warms up to `most`, because the first pseudo-gradients differ most from each other.
     """
     return max(0.0, min(most, 1 - steps / step))
-
-
-def quantize(values: Array) -> Array:
-    """The bytes of a float32 tensor in int8. Raises UsageError if it is not finite."""
-    return np.frombuffer(pack(flat(values), INT8_CODEC), np.uint8)
-
-
-def dequantize(packed: Array, like: Array) -> Array:
-    """The inverse of `quantize`. Raises MalformedError."""
-    return unpack(packed.data, INT8_CODEC, np.dtype("<f4"), like.nbytes).reshape(like.shape)

@@ -25,7 +25,8 @@ from typing import IO
 import numpy as np
 
 from p2pnet.errors import MalformedError
-from p2pnet.features.diloco.outer_optimizer import OuterOptimizer, dequantize, quantize
+from p2pnet.features.diloco.buckets import Bucket, buckets_of, is_parameter
+from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, per_graph
 from p2pnet.graph.draft import OFF
@@ -33,7 +34,6 @@ from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, Array, flat, packed_byte
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.vnode.state import (
     BUFFER,
-    OPTIMIZER,
     PARAM,
     Expected,
     StateFile,
@@ -41,6 +41,7 @@ from p2pnet.vnode.state import (
     decode_state,
     encode_state,
     view_state,
+    without_optimizer,
 )
 from p2pnet.vnode.training.all_reduce import rounded, rounding_noise
 
@@ -132,20 +133,18 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
                 found[key] = array
             elif name.startswith(PARAM):
                 change = rounded(flat(old[name] - array), coarse, key, step, (0, 1), grain=GRAIN)
-                found[key] = quantize(change)
+                found[key] = np.frombuffer(quantize_int8(change), np.uint8)
     return encode_state(found, step)
 
 
 def encode_gradient(graph: CompiledGraph, states: States, gradients: _Tensors, step: int) -> bytes:
     """Like `encode_pseudo_gradient`, for the gradients of these states by `VNODE/NAME`."""
-    random, found = np.random.Philox(key=graph.seed), {}
-    for key, gradient in sorted(gradients.items()):
-        noise = rounding_noise(random, gradient.size)
-        found[key] = np.frombuffer(quantize_int8(flat(gradient), noise, GRAIN), np.uint8)
-    for vnode in trained(graph):
-        for name, array in view_state(states[vnode])[0].items():
-            if name.startswith(BUFFER):
-                found[f"{vnode}/{name}"] = array
+    random, found = np.random.Philox(key=graph.seed), dict[str, Array]()
+    for bucket in buckets_of(dict(sorted(gradients.items()))):
+        noise = rounding_noise(random, bucket.size)
+        found |= bucket.quantize(bucket.join(gradients.__getitem__), noise, GRAIN)
+    weights = _all_weights(graph, states)
+    found |= {key: array for key, array in weights.items() if not is_parameter(key)}
     return encode_state(found, step)
 
 
@@ -167,15 +166,16 @@ class OuterStep:
         self.delta: dict[str, Array] = {}
         self.mean: dict[str, Array] = {}
         self.optimizer = optimizer
-        self._like = {vnode: view_state(like[vnode])[0] for vnode in trained(optimizer.graph)}
+        self._like = {vnode: _weights(vnode, like[vnode]) for vnode in trained(optimizer.graph)}
         self._samples: dict[str, int] = {}
         self._norms: dict[str, float] = {}
         self._files: dict[str, StateFile] = {}
 
     def inspect(self, peer: str, samples: int, file: IO[bytes]) -> None:
         """Checks and measures a peer's pseudo-gradient. Its file must stay open."""
+        like = {key: array for own in self._like.values() for key, array in own.items()}
         try:
-            self._norms[peer] = _norm(self._like, _open_update(self._like, file.read()))
+            self._norms[peer] = _norm(like, _open_update(like, file.read()))
         except MalformedError as error:
             self.invalid[peer] = str(error)
         else:
@@ -187,23 +187,25 @@ class OuterStep:
         if not self._samples:
             why = next(iter(self.invalid.values()), "none")
             raise MalformedError(f"a round has no valid update: {why}")
-        new, delta = self.optimizer.apply(vnode, state, self._mean_of)
+        new, delta = self.optimizer.apply(vnode, state, self._means(self._like[vnode]).__getitem__)
         self.delta |= delta
         return new
 
-    def _mean_of(self, key: str) -> Array:
-        vnode, _, name = key.partition("/")
-        like = self._like[vnode][name]
-        is_buffer = name.startswith(BUFFER)
-        mean = self._buffer_mean(key, like) if is_buffer else self._parameter_mean(key, like)
-        if self.optimizer.graph.rules.quantizes_mean:
-            mean = self.mean[key] = mean if is_buffer else quantize(mean)
-        return mean
+    def _means(self, like: _Tensors) -> dict[str, Array]:
+        """The means of a VNode's tensors, quantized if the rules say so."""
+        quantizes = self.optimizer.graph.rules.quantizes_mean
+        means = {key: self._buffer_mean(key, like[key]) for key in like if not is_parameter(key)}
+        for bucket in buckets_of(like):
+            mean = self._parameter_mean(bucket)
+            means |= bucket.quantize(mean) if quantizes else bucket.split(mean)
+        if quantizes:
+            self.mean |= means
+        return means
 
-    def _parameter_mean(self, key: str, like: Array) -> Array:
-        total = np.zeros_like(like)
-        for peer, tensor in self._read(key):
-            total += dequantize(tensor, like) * np.float32(self._weights[peer])
+    def _parameter_mean(self, bucket: Bucket) -> Array:
+        total = np.zeros(bucket.size, _FLOAT32)
+        for peer, file in sorted(self._files.items()):  # in the same order on all machines
+            total += bucket.dequantize(file.tensor) * np.float32(self._shares[peer])
         return total
 
     def _buffer_mean(self, key: str, like: Array) -> Array:
@@ -221,7 +223,7 @@ class OuterStep:
             yield peer, self._files[peer].tensor(key)
 
     @cached_property
-    def _weights(self) -> dict[str, float]:
+    def _shares(self) -> dict[str, float]:
         if not self.optimizer.takes_gradients:
             return weights_of(self._samples, self._norms)
         # Each gradient is already a sum over its samples.
@@ -238,10 +240,11 @@ def apply_delta(weights: _Tensors, delta: bytes) -> dict[str, Array]:
     changes = view_state(delta)[0]
     if not weights.keys() <= changes.keys():
         raise MalformedError("a delta is for other weights")
-    return {
-        key: array - dequantize(changes[key], array) if f"/{PARAM}" in key else changes[key]
-        for key, array in weights.items()
-    }
+    new = {key: changes[key] for key in weights if not is_parameter(key)}
+    for bucket in buckets_of(weights):
+        change = bucket.dequantize(changes.__getitem__)
+        new |= bucket.split(bucket.join(weights.__getitem__) - change)
+    return new
 
 
 def apply_outer_step(
@@ -265,19 +268,14 @@ def apply_outer_step(
 
 def check_update(graph: CompiledGraph, states: States, data: bytes) -> None:
     """Raises MalformedError unless the outer step can use a pseudo-gradient."""
-    before = {vnode: view_state(states[vnode])[0] for vnode in trained(graph)}
-    _open_update(before, data)
     for _ in parameter_changes(graph, states, data):  # decoding checks the scales
         pass
 
 
 def parameter_changes(graph: CompiledGraph, states: States, data: bytes) -> Iterator[Array]:
-    """Decodes a pseudo-gradient that `check_update` accepts, in an order that it cannot choose."""
-    update = view_state(data)[0]
-    for vnode in trained(graph):
-        for name, like in sorted(view_state(states[vnode])[0].items()):
-            if name.startswith(PARAM):
-                yield dequantize(update[f"{vnode}/{name}"], like)
+    """Decodes a pseudo-gradient, in an order that it cannot choose. Raises MalformedError."""
+    like = _all_weights(graph, states)
+    return _decoded(like, _open_update(like, data))
 
 
 def is_near(
@@ -290,25 +288,16 @@ def is_near(
     """Whether two pseudo-gradients of the same samples could differ by rounding alone."""
     from p2pnet.features.verification.comparison import is_within  # torch
 
-    before = {vnode: view_state(states[vnode])[0] for vnode in trained(graph)}
+    like = _all_weights(graph, states)
     try:
-        ours, others = _open_update(before, mine), _open_update(before, theirs)
+        updates = _open_update(like, mine), _open_update(like, theirs)
     except MalformedError:
         return False
-
-    def tensors(update: _Tensors, kind: str) -> list[Array]:
-        return [
-            dequantize(update[f"{vnode}/{name}"], like)
-            if kind == PARAM
-            else update[f"{vnode}/{name}"]
-            for vnode, state in before.items()
-            for name, like in state.items()
-            if name.startswith(kind)
-        ]
-
-    return all(
-        is_within(tensors(ours, kind), tensors(others, kind), tolerance) for kind in (PARAM, BUFFER)
-    )
+    ours, others = (list(_decoded(like, update)) for update in updates)
+    if not is_within(ours, others, tolerance):
+        return False
+    ours, others = ([update[key] for key in like if not is_parameter(key)] for update in updates)
+    return is_within(ours, others, tolerance)
 
 
 def perturbed(states: States) -> dict[str, bytes]:
@@ -335,15 +324,24 @@ def weights_of(samples: Mapping[str, int], norms: Mapping[str, float]) -> dict[s
     return found
 
 
-def _open_update(before: Mapping[str, _Tensors], data: bytes) -> _Tensors:
-    """Decodes a pseudo-gradient. Raises MalformedError unless it matches these states exactly."""
+def _weights(vnode: str, state: bytes) -> dict[str, Array]:
+    """The parameters and buffers of a state, named `VNODE/NAME`."""
+    weights = without_optimizer(view_state(state)[0])
+    return {f"{vnode}/{name}": array for name, array in weights.items()}
+
+
+def _all_weights(graph: CompiledGraph, states: States) -> dict[str, Array]:
+    each = (_weights(vnode, states[vnode]) for vnode in trained(graph))
+    return {key: array for own in each for key, array in own.items()}
+
+
+def _open_update(like: _Tensors, data: bytes) -> _Tensors:
+    """Parses a pseudo-gradient. Raises MalformedError unless it matches these weights exactly."""
     expected = {
-        f"{vnode}/{name}": Expected(array.dtype.name, array.shape)
-        if name.startswith(BUFFER)
-        else Expected("uint8", (packed_bytes(array.nbytes, INT8_CODEC),))
-        for vnode, tensors in before.items()
-        for name, array in tensors.items()
-        if not name.startswith(OPTIMIZER)
+        key: Expected("uint8", (packed_bytes(array.nbytes, INT8_CODEC),))
+        if is_parameter(key)
+        else Expected(array.dtype.name, array.shape)
+        for key, array in like.items()
     }
     found = view_state(data)[0]
     check_state(found, expected)
@@ -352,23 +350,25 @@ def _open_update(before: Mapping[str, _Tensors], data: bytes) -> _Tensors:
     return found
 
 
-def _norm(before: Mapping[str, _Tensors], update: _Tensors) -> float:
+def _decoded(like: _Tensors, update: _Tensors) -> Iterator[Array]:
+    """A pseudo-gradient's parameters, by bucket. Raises MalformedError if one is not finite."""
+    for bucket in buckets_of(like):
+        yield bucket.dequantize(update.__getitem__)
+
+
+def _norm(like: _Tensors, update: _Tensors) -> float:
     """Returns a pseudo-gradient's norm. It sums the int8 codes, so all machines get the same bits.
 
     Raises MalformedError if a value is not finite.
     """
     squares: list[float] = []
-    for vnode, tensors in before.items():
-        for name, like in tensors.items():
-            if not name.startswith(PARAM):
-                continue
-            values = dequantize(update[f"{vnode}/{name}"], like).reshape(-1)
-            if len(values) % INT8_BLOCK:
-                values = np.pad(values, (0, -len(values) % INT8_BLOCK))
-            blocks = np.abs(values, out=values).reshape(-1, INT8_BLOCK)
-            scales = blocks.max(axis=1) / np.float32(127)
-            blocks /= np.where(scales > 0, scales, 1)[:, None]
-            np.rint(blocks, out=blocks)
-            sums = np.einsum("ij,ij->i", blocks, blocks)  # integers below 2**24, so exact
-            squares += (scales.astype(np.float64) ** 2 * sums).tolist()
+    for values in _decoded(like, update):
+        if len(values) % INT8_BLOCK:
+            values = np.pad(values, (0, -len(values) % INT8_BLOCK))
+        blocks = np.abs(values, out=values).reshape(-1, INT8_BLOCK)
+        scales = blocks.max(axis=1) / np.float32(127)
+        blocks /= np.where(scales > 0, scales, 1)[:, None]
+        np.rint(blocks, out=blocks)
+        sums = np.einsum("ij,ij->i", blocks, blocks)  # integers below 2**24, so exact
+        squares += (scales.astype(np.float64) ** 2 * sums).tolist()
     return math.sqrt(math.fsum(squares))

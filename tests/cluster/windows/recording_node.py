@@ -15,7 +15,6 @@ from p2pnet.base import keys
 from p2pnet.cli import main
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.round_trainer import RoundTrainer
-from p2pnet.vnode.state import PARAM, view_state
 
 FOLDER = Path(sys.argv.pop(1))
 publish = RoundTrainer.publish
@@ -24,14 +23,7 @@ publish = RoundTrainer.publish
 async def record(self: RoundTrainer, base: Any, unit: Any, update: bytes, stored: Any) -> Any:
     signed = await publish(self, base, unit, update, stored)
     start, signer = base.start, keys.peer_id_of(signed.public_key)
-    before = {each: view_state(start.states[each])[0] for each in outer_step.trained(start.graph)}
-    packed = outer_step._open_update(before, update)
-    values = [
-        outer_step._dequantize(packed[f"{vnode}/{name}"], like).ravel()
-        for vnode, tensors in before.items()
-        for name, like in tensors.items()
-        if name.startswith(PARAM)
-    ]
+    values = list(outer_step.parameter_changes(start.graph, start.states, update))
     name = f"{unit.base.hex()[:16]}-{unit.steps}.{unit.trainer or signer}.{signer}"
     with (FOLDER / name).open("wb") as file:
         np.save(file, np.concatenate(values))

@@ -23,13 +23,14 @@ from p2pnet.data.token_samples import IGNORED
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.gradient_shares import divide_by_tokens
-from p2pnet.features.diloco.outer_optimizer import OuterOptimizer, dequantize, quantize
+from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
 from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
 from p2pnet.features.language.models.families import design
 from p2pnet.features.verification import audit
 from p2pnet.graph.adapters import Adaptation, usual_lr, with_adapters
 from p2pnet.graph.lr_schedule import Schedule, usual_schedule
 from p2pnet.graph.spec import load_spec
+from p2pnet.hops.tensors import quantize_int8, through
 from p2pnet.log.jobs import NO_TERMS, begun, schedule_of
 from p2pnet.vnode.state import encode_state, view_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
@@ -54,6 +55,10 @@ def gradient_of(packs: list[Any]) -> np.ndarray:
     return np.concatenate([*map(np.ravel, trainer.gradients(trainer.metrics.samples).values())])
 
 
+def quantize(values: np.ndarray) -> np.ndarray:
+    return np.frombuffer(quantize_int8(values.ravel()), np.uint8)
+
+
 def outer_step(state: bytes, gradient: Any, after: int, job_after: int = 0) -> bytes:
     optimizer = OuterOptimizer(ONE_STEP, after, after + 1, job_after, NO_TERMS)
     return optimizer.apply("v", state, lambda key: quantize(gradient))[0]
@@ -68,7 +73,7 @@ def test_the_outer_step_is_torchs_adamw() -> None:
     reference = torch.optim.AdamW([param], **ADAMW)
     for after, gradient in enumerate(gradients):
         state = outer_step(state, gradient, after)
-        param.grad = torch.from_numpy(dequantize(quantize(gradient), gradient))
+        param.grad = torch.from_numpy(through(gradient, "int8"))
         reference.step()
     rounding = len(gradients) * ADAMW["lr"] / 254  # of the deltas
     np.testing.assert_allclose(view_state(state)[0]["param.w"], param.detach(), atol=rounding)
