@@ -24,7 +24,7 @@ from p2pnet.vnode.parallel import FUSES_PRODUCTS
 
 _BLOCK_VALUES = 1 << 21  # smaller blocks make the products slower
 _GPU_BLOCK_VALUES = 1 << 25  # on a GPU, each block costs several kernel launches
-_SHORT_PACK_TOKENS = 256  # with more, a BLAS makes up for dequantizing into main memory
+_SHORT_PACK_TOKENS = 512  # with more, a BLAS makes up for dequantizing into main memory
 
 
 class FrozenMatrix(nn.Module):
