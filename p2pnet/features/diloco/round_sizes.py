@@ -29,8 +29,12 @@ ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round 
 # rounds), and the work of a trainer that leaves is lost.
 DRIFT_STEPS, JOB_SHARE, UPTIME_S = 2000, 1 / 8, 4 * 3600.0
 GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
-# Changing between gradients and inner loops discards the outer optimizer's state.
-SWITCH_GAIN_MIN = 1.5
+# Against rounds of one step, an adapter's inner loops waste only this share of what `_waste`
+# expects (measured in jobs of 50 steps, with `benchmarks.community.adapter_loss`).
+ADAPTER_WASTE_SHARE = 0.2
+# Changing the kind of round discards the outer optimizer's state. That costs more on the way to
+# gradients, since inner loops reset AdamW's moments anyway.
+TO_LOOPS_GAIN_MIN, TO_GRADIENTS_GAIN_MIN = 1.1, 1.5
 TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
 USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
@@ -197,8 +201,10 @@ def choose(
     slots = min(work.slots, work.batch_size)
     one_batch = replace(work, steps=1, in_step_max=work.batch_size, slots=slots, is_divided=True)
     gradients = replace(_best(one_batch, given, measured_batch, uses_all=False), is_gradient=True)
-    gain_min = {None: 1.0, False: SWITCH_GAIN_MIN, True: 1 / SWITCH_GAIN_MIN}[was_gradient]
-    return gradients if _cost(work, loops) > gain_min * _cost(work, gradients) else loops
+    expected_waste = (1 + _waste(work, loops)) / (1 + _waste(work, gradients)) - 1
+    loops_s = loops.seconds * (1 + ADAPTER_WASTE_SHARE * expected_waste)
+    gain_min = {None: 1.0, False: TO_GRADIENTS_GAIN_MIN, True: 1 / TO_LOOPS_GAIN_MIN}[was_gradient]
+    return gradients if loops_s > gain_min * gradients.seconds else loops
 
 
 def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all: bool) -> Choice:
@@ -257,8 +263,13 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
 
 def _cost(work: Workload, option: Choice) -> float:
     """The job's time, including what its rounds waste."""
+    return option.seconds * (1 + _waste(work, option))
+
+
+def _waste(work: Workload, option: Choice) -> float:
+    """The time that a job needs besides, as a share, to make up for the length of its rounds."""
     horizon_s = _horizon_s(work, option.trainers * option.batch, option.train_s / option.steps)
-    return option.seconds * (1 + option.train_s / horizon_s)
+    return option.train_s / horizon_s
 
 
 def _horizon_s(work: Workload, in_step: float, step_s: float) -> float:

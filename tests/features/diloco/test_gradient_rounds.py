@@ -150,7 +150,7 @@ def test_a_gradient_of_several_steps_is_refused() -> None:
 
 @pytest.mark.parametrize(
     ("overhead_s", "was_gradient", "is_gradient"),
-    [(2, None, True), (200, None, False), (200, True, False), (20, True, True), (20, False, False)],
+    [(2, None, True), (5, None, False), (5, True, True), (8, True, False), (2, False, False)],
 )
 def test_overhead_decides_the_kind_of_round(
     overhead_s: float, was_gradient: bool | None, is_gradient: bool
