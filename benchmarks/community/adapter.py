@@ -32,7 +32,8 @@ from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 
 NODES, SAMPLES = 8, 400
 SEEDS = 2  # each draws other samples, and takes up to an hour
-ALONE = [Experiment(batch=batch, lr=lr) for batch in (4, 8) for lr in (1e-3, 3e-3)]
+_RATES = {4: (5e-4, 1e-3, 3e-3), 8: (1e-3, 3e-3)}  # by batch size; the best lies between them
+ALONE = [Experiment(batch=batch, lr=lr) for batch in _RATES for lr in _RATES[batch]]
 _LOAD = 0.95  # of the cores, for all nodes
 
 

@@ -29,8 +29,8 @@ ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round 
 # rounds), and the work of a trainer that leaves is lost.
 DRIFT_STEPS, JOB_SHARE, UPTIME_S = 2000, 1 / 8, 4 * 3600.0
 GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
-# Against rounds of one step, an adapter's inner loops waste only this share of what `_waste`
-# expects (measured in jobs of 50 steps, with `benchmarks.community.adapter_loss`).
+# Against rounds of one step, an adapter's inner loops waste at most this share of what `_waste`
+# expects. In jobs of 50 steps, `benchmarks.community.adapter_loss` finds almost no waste.
 ADAPTER_WASTE_SHARE = 0.2
 # Changing the kind of round discards the outer optimizer's state. That costs more on the way to
 # gradients, since inner loops reset AdamW's moments anyway.
@@ -267,7 +267,7 @@ def _cost(work: Workload, option: Choice) -> float:
 
 
 def _waste(work: Workload, option: Choice) -> float:
-    """The time that a job needs besides, as a share, to make up for the length of its rounds."""
+    """The extra time that makes up for the length of a job's rounds, as a share of its time."""
     horizon_s = _horizon_s(work, option.trainers * option.batch, option.train_s / option.steps)
     return option.train_s / horizon_s
 
