@@ -166,7 +166,7 @@ class OuterStep:
         self.delta: dict[str, Array] = {}
         self.mean: dict[str, Array] = {}
         self.optimizer = optimizer
-        self._like = {vnode: _weights(vnode, like[vnode]) for vnode in trained(optimizer.graph)}
+        self._like = {vnode: weights_in(vnode, like[vnode]) for vnode in trained(optimizer.graph)}
         self._samples: dict[str, int] = {}
         self._norms: dict[str, float] = {}
         self._files: dict[str, StateFile] = {}
@@ -324,14 +324,14 @@ def weights_of(samples: Mapping[str, int], norms: Mapping[str, float]) -> dict[s
     return found
 
 
-def _weights(vnode: str, state: bytes) -> dict[str, Array]:
-    """The parameters and buffers of a state, named `VNODE/NAME`."""
+def weights_in(vnode: str, state: bytes) -> dict[str, Array]:
+    """The parameters and buffers of a state, as views named `VNODE/NAME`."""
     weights = without_optimizer(view_state(state)[0])
     return {f"{vnode}/{name}": array for name, array in weights.items()}
 
 
 def _all_weights(graph: CompiledGraph, states: States) -> dict[str, Array]:
-    each = (_weights(vnode, states[vnode]) for vnode in trained(graph))
+    each = (weights_in(vnode, states[vnode]) for vnode in trained(graph))
     return {key: array for own in each for key, array in own.items()}
 
 

@@ -19,7 +19,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
-from p2pnet.vnode.state import encode_state, view_state, without_optimizer
+from p2pnet.vnode.state import encode_state, view_state
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class RoundWeights:
             state = await self._blobs.fetch(
                 base.refs[vnode], net.network_id, net.state_url, net.guard
             )
-            own = await asyncio.to_thread(_weights_in, vnode, state)
+            own = await asyncio.to_thread(_copied_weights, vnode, state)
             own_bytes = sum(array.nbytes for array in own.values())
             if group and size_bytes + own_bytes > GROUP_BYTES:
                 yield group
@@ -167,7 +167,6 @@ class RoundWeights:
         return await self._blobs.store(data, net.network_id, (), "", net.guard)
 
 
-def _weights_in(vnode: str, state: bytes) -> dict[str, Array]:
+def _copied_weights(vnode: str, state: bytes) -> dict[str, Array]:
     """A state's weights, named `VNODE/NAME`. They are copies, which do not keep it in memory."""
-    weights = without_optimizer(view_state(state)[0])
-    return {f"{vnode}/{name}": each.copy() for name, each in weights.items()}
+    return {key: each.copy() for key, each in outer_step.weights_in(vnode, state).items()}
