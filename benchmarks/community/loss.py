@@ -25,7 +25,7 @@ import sysconfig
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +45,7 @@ from p2pnet.features.language.import_export import USUAL_CLIP_NORM, States, netw
 from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import MATRICES
+from p2pnet.graph.lr_schedule import usual_schedule
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.log.jobs import Job, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2
@@ -55,7 +56,6 @@ MODELS = {"small": SMALL, "large": llama(160, 448, 3, 5)}  # 0.26 and 1 million 
 # With verification in the next round, the trainers of successive rounds, by the machines.
 TRAINERS = {8: (4, 4, 4, 5), 64: (32,)}
 OVERHEAD_STEPS = 10  # what a round costs besides its inner steps
-WARMUP = 0.03  # of a job's steps, before a cosine decay
 BEST_ALONE: Mapping[str, Any] = {"type": "Muon"}
 HELD_OUT = 512  # samples
 
@@ -93,7 +93,7 @@ def train(experiment: Experiment) -> Outcome:
         graph, states = _network(experiment, Path(folder))
         data = _samples(experiment.corpus, Path(folder), experiment.steps * experiment.batch)
         held_out = _samples(experiment.corpus, Path(folder), HELD_OUT, held_out=True)
-    schedule = log_pb2.Schedule(kind="cosine", warmup=int(WARMUP * experiment.steps))
+    schedule = asdict(usual_schedule(experiment.steps, None))
     begin = log_pb2.JobBegin(batch_size=experiment.batch, steps=experiment.steps, schedule=schedule)
     signed = common_pb2.Signed(payload=log_pb2.JobTerms(begin=begin).SerializeToString())
     start = RoundStart(graph, 0, states, TrainingTerms((signed,)))
