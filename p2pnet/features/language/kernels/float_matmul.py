@@ -33,8 +33,9 @@ from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import GROUP
 
 _PANEL_TERMS, _PANEL_RESULTS = 3 * GROUP, 2 * GROUP  # 24 KiB
-_TOKEN_BLOCKS = 6, 2, 1  # the sums of six tokens fill three quarters of the registers
-_UNROLLED_TERMS = 2, 1
+_TOKEN_BLOCKS = 6, 4, 1  # the sums of six tokens fill three quarters of the registers
+_BLOCK_RESULTS = {8: 16, 16: 64}  # by lanes; CPUs with 16 also have twice the registers
+_UNROLLED_TERMS = 4, 1
 _LINE_VALUES = 16  # floats in a cache line
 
 
@@ -75,8 +76,6 @@ def _add_product(code: Code, layout: Layout, transposed: bool) -> None:
     tokens, x_stride, total_stride, first_term, end_term, first_result, end_result = (
         (sizes + at).load() for at in range(7)
     )
-    lanes = layout.lanes
-    width = lanes * (4 if lanes == 16 else 2)  # such CPUs also have twice the registers
     origin = first_result - first_result % GROUP
     for number in code.share((end_result - origin + (_PANEL_RESULTS - 1)) // _PANEL_RESULTS):
         result = origin + number * _PANEL_RESULTS
@@ -89,29 +88,33 @@ def _add_product(code: Code, layout: Layout, transposed: bool) -> None:
                 for row in inputs:
                     for line in range(0, _PANEL_TERMS, _LINE_VALUES):
                         (row + (x_stride * size + line)).prefetch(far=True)
-                for offset in code.range(0, _PANEL_RESULTS, width):
+                for offset in code.range(0, _PANEL_RESULTS, _BLOCK_RESULTS[code.cpu.lanes]):
                     at = result + offset
-                    masks = [
-                        code.below(end_result - at - lane, lanes)
-                        ^ code.below(first_result - at - lane, lanes)
-                        for lane in range(0, width, lanes)
-                    ]
                     outputs = [total + (each * total_stride + at - first_result) for each in own]
                     weights = panel.values + ((begin - term) * _PANEL_RESULTS + offset)
-                    _add_block(code, outputs, masks, inputs, weights, end - begin)
+                    wanted = first_result - at, end_result - at
+                    _add_block(code, outputs, wanted, inputs, weights, end - begin)
 
 
 def _add_block(
     code: Code,
     outputs: Sequence[Memory],
-    masks: Sequence[Value],
+    wanted: tuple[Value, Value],
     inputs: Sequence[Memory],
     weights: Memory,
     terms: Value,
 ) -> None:
-    """Adds a panel's terms to a few vectors of a few tokens, which stay in registers meanwhile."""
-    lanes = masks[0].lanes
-    vectors = [(number * lanes, only) for number, only in enumerate(masks)]
+    """Adds a panel's terms to a few vectors of a few tokens, which stay in registers meanwhile.
+
+    Args:
+        wanted: the first result and the end of those that `outputs` have.
+    """
+    lanes, (begin, end) = code.cpu.lanes, wanted
+    width = _BLOCK_RESULTS[lanes]
+    vectors = [
+        (at, code.below(end - at, lanes) ^ code.below(begin - at, lanes))
+        for at in range(0, width, lanes)
+    ]
     sums = [[Variable((row + at).load(lanes, only)) for at, only in vectors] for row in outputs]
     for first, count in code.blocks(code.value(0), terms, _UNROLLED_TERMS):
         for term in (first + each for each in range(count)):
@@ -120,9 +123,18 @@ def _add_block(
                 value = (row + term).load().spread(lanes)
                 for total, factor in zip(totals, factors, strict=True):
                     total.set(value.fma(factor, total.get()))
-    for row, totals in zip(outputs, sums, strict=True):
-        for total, (at, only) in zip(totals, vectors, strict=True):
-            (row + at).store(total.get(), only)
+
+    def store(*, is_masked: bool) -> None:
+        for row, totals in zip(outputs, sums, strict=True):
+            for total, (at, only) in zip(totals, vectors, strict=True):
+                (row + at).store(total.get(), only if is_masked else None)
+
+    # On AMD's CPUs, masked stores would take a quarter of the time.
+    is_whole = (begin < 1) & (end > width - 1)
+    with code.when(is_whole):
+        store(is_masked=False)
+    with code.when(is_whole ^ 1):
+        store(is_masked=True)
 
 
 class _Panel:
