@@ -409,7 +409,10 @@ class Host:
                 return await self._blobs.store(states[vnode], *where)
 
         try:
-            states = await hosted.save(request.step, request.norms, changed)
+            if net.graph.rounds and unchanged and request.step == net.base_step:
+                states = await hosted.base_states(changed)  # a base model takes long to load
+            else:
+                states = await hosted.save(request.step, request.norms, changed)
             refs = await asyncio.gather(*map(store, vnodes))
         except ResourceError as error:
             raise RefusedError(str(error), code=NO_MEMORY) from None

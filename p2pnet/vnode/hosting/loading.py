@@ -75,8 +75,8 @@ class LoadedVNodes:
         self.session_bytes = mode_of(net.graph).kv_cache_bytes(vnodes)
         self.net = net
         self._context = context
-        make = context.compute.make_runner or context.faults.make_runner or StageRunner
-        self._hosted: StageRunner = make(net.graph, vnodes, context.compute.device)
+        self._make = context.compute.make_runner or context.faults.make_runner or StageRunner
+        self._hosted: StageRunner = self._make(net.graph, vnodes, context.compute.device)
         self._hosted.terms = net.terms
         self._hosted.kernels = reserve_kernels(context.memory, context.compute.device, net)
         self._hosted.cores = context.compute.cores
@@ -113,6 +113,13 @@ class LoadedVNodes:
                 self._hosted.step = self.net.base_step  # even if all local VNodes are frozen
                 self._made = True
         return self._hosted
+
+    async def base_states(self, vnodes: Sequence[str]) -> dict[str, bytes]:
+        """The states that some VNodes begin with. It loads no others; raises P2PNetError."""
+        runner, step = self._make(self.net.graph, self.vnodes, CPU), self.net.base_step
+        await self._load(runner, vnodes)
+        runner.step = step
+        return await self._context.compute.run(runner.do_save, step, vnodes)
 
     async def _load(self, runner: StageRunner, vnodes: Sequence[str]) -> None:
         net, context = self.net, self._context
