@@ -27,8 +27,9 @@ from benchmarks.community.simulated import COMMUNITY, ONE
 from benchmarks.community.workload import docstrings
 from benchmarks.processes import Processes
 from benchmarks.runtime import models
-from benchmarks.runtime.home_links import HomeLinks
+from benchmarks.runtime.home_links import HomeLinks, Speed
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
+from benchmarks.runtime.rounds_at_home import FAST
 
 NODES, SAMPLES = 8, 400
 SEEDS = 2  # each draws other samples, and takes up to an hour
@@ -110,6 +111,8 @@ def in_community(
         members = found_community(join, nodes, is_registered=is_registered)
         trusted = members[0]
         log = EventLog(trusted)
+        for member in members:
+            member.change_link(FAST)
         trusted.start("import", model, "--name", "base").line(JOB_S)
         job = "train", "base", "--adapter", "r=8", "--data", data
         trusted.run(*job, "--name", "earlier", "--epochs", 100, "--detach")
@@ -117,6 +120,7 @@ def in_community(
         trusted.run("stop", "earlier")
 
         for member in members:
+            member.change_link(Speed())
             member.limit(share)
         began, before = time.time(), [each.node.cpu_s() for each in members]
         training = trusted.start(*job, "--name", "tuned", "--validate", unseen)

@@ -28,10 +28,13 @@ from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
 from p2pnet.features.diloco.outer_step import OuterStep
 from p2pnet.features.language.checkpoints.random_weights import RandomWeights
 from p2pnet.features.language.import_export import network_of
+from p2pnet.features.language.models.families import design
 from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer
 from p2pnet.features.sim.community.members import FINGERPRINT
+from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import trained_values
+from p2pnet.graph.spec import load_spec
 from p2pnet.testing.environment.bandwidth import SharedLink
 from p2pnet.testing.environment.event_loop import ProcessLoop, running
 from p2pnet.testing.environment.world import World
@@ -87,6 +90,13 @@ def graph_of(config: Mapping[str, Any]) -> CompiledGraph:
         training_version=TRAINING_VERSION,
     )
     return graph
+
+
+def adapter_of(config: Mapping[str, Any], weights: str) -> CompiledGraph:
+    """A community's default adapter of a model, whose frozen `weights` have this format."""
+    spec = design(config, config["max_position_embeddings"]).spec
+    base = load_spec({"name": "base", "weights": weights, **spec})
+    return with_adapters(base, Adaptation(rounds="auto", training_version=TRAINING_VERSION))
 
 
 def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:

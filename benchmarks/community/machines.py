@@ -70,6 +70,10 @@ class Machine:
         """Sets the node's share of a core; None lifts the limit."""
         self._shares.limit(self._group, cores)
 
+    def change_link(self, speed: Speed) -> None:
+        """Changes the bandwidth of its home link."""
+        self._internet.change(self._host, speed)
+
     def sent_bytes(self) -> int:
         """What it has sent so far."""
         return self._internet.sent_bytes([self._host])

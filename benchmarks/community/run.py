@@ -31,6 +31,7 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     REGISTERED: ("Registered nodes fine-tune it", partial(adapter.measure, is_registered=True)),
     NODES: ("A community of real nodes on 20 Mbit/s uplinks", real_nodes.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
+    "community-lab": ("A lab's adapter in the simulator", simulated.measure_lab),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),
     "community-needs": ("What a trusted node and a volunteer need", needs.measure),
     LOSS: ("Loss per step, without transfers", loss.measure),

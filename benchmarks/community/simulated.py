@@ -22,6 +22,7 @@ from benchmarks.community import costs
 from benchmarks.community.swarm import Computer, Setup, Swarm
 from benchmarks.community.workload import BATCH, llama
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
+from p2pnet.features.diloco.round_sizes import FROZEN_PASS_TOKENS
 from p2pnet.features.sim.scenarios.distribution import BLOCKS
 from p2pnet.features.sim.scenarios.distribution import SCENARIO as DISTRIBUTION
 
@@ -32,6 +33,17 @@ STEPS = 256_000  # 20 tokens per parameter
 STEPS_OF_MANY = 384_000  # so that their larger rounds number more than 40
 _MEASURED = llama(768, 2560, 1, 12)  # one of its layers, for the time per parameter
 _DAYS_S = 3 * 86400.0
+_WARMING_STEPS, _BETWEEN_JOBS_S = 10, 100.0
+
+# A lab fine-tunes Llama 3.2 1B. A core trains 14 tokens per second, according to `finetune-1b`.
+_LAB_TOKENS, _LAB_BATCH, _LAB_STEPS, _LAB_CORES = 256, 32, 200, 4
+_LAB_TOKEN_S = 1 / 14 / _LAB_CORES
+_LLAMA_1B = {
+    **llama(2048, 8192, 16, 32),
+    "vocab_size": 128256,
+    "num_key_value_heads": 8,
+    "max_position_embeddings": _LAB_TOKENS,
+}
 
 
 @dataclass(frozen=True)
@@ -85,6 +97,42 @@ def simulate(setup: Setup, job_steps: int, rounds: int | None = None, warmup: in
         f"any other node: {_shares(used[1], seconds * (len(setup.computers) - 1))}",
     ]
     return Span(seconds, steps, remarks, swarm.events)
+
+
+def time_job(setup: Setup, steps: int, *validation: int, is_warm: bool = True) -> Span:
+    """Measures a whole job, from its start to its last commit. Raises `processes.Failed`.
+
+    Args:
+        validation: the further arguments of `Swarm.begin_job`.
+        is_warm: an earlier job has brought the base model to all volunteers.
+    """
+    swarm = Swarm(setup)
+
+    def train(count: int, *options: int) -> float:
+        last, began = count + swarm.committed_step, swarm.world.now
+        swarm.do(swarm.begin_job(network, count, *options))
+        swarm.run(lambda: swarm.committed_step >= last, _DAYS_S, "the job does not end")
+        return swarm.steps("committed")[-1][0] - began
+
+    with swarm.running():
+        network = swarm.do(swarm.submit())
+        if is_warm:
+            with swarm.fast_links():
+                train(_WARMING_STEPS)
+                swarm.world.run_for(_BETWEEN_JOBS_S)
+        first, before = len(swarm.events), _usage(swarm)
+        seconds = train(steps, *validation)
+        used = [now - then for now, then in zip(_usage(swarm), before, strict=True)]
+    events = swarm.events[first:]
+    begun = [each for each in events if each["event"] == "round_begun"]
+    remarks = [
+        f"{len(begun)} rounds, with {statistics.mean(len(e['hosts']) for e in begun):.1f} trainers "
+        f"and {statistics.mean(e['steps'] for e in begun):.1f} inner steps each; "
+        f"{sum(e['event'] == 'repeated' for e in events)} updates were replayed",
+        f"the aggregator: {_shares(used[0], seconds)}",
+        f"any other node: {_shares(used[1], seconds * max(1, len(setup.computers) - 1))}",
+    ]
+    return Span(seconds, steps, remarks, events)
 
 
 def _usage(swarm: Swarm) -> list[Counter[str]]:
@@ -145,6 +193,32 @@ def measure(directory: Path, run: Run) -> Results:
         remarks += [f"{name}:", *(f"  {remark}" for remark in span.remarks)]
     events = {name: span.events for name, span in zip(names, spans, strict=True)}
     return Results(lines, remarks, {"costs": vars(rates), "events": events})
+
+
+def measure_lab(directory: Path, run: Run) -> Results:
+    """An adapter of a 1B model on 20 registered machines in a LAN, against a bare loop on one."""
+    measured = costs.measure(costs.graph_of(llama(80, 224, 1, 5)), 2)
+    rates = replace(
+        measured, step_s=FROZEN_PASS_TOKENS * _LAB_TOKEN_S, sample_s=_LAB_TOKENS * _LAB_TOKEN_S
+    )
+    machines, steps = run.size((20, _LAB_STEPS), (3, 10))
+    setup = Setup(
+        costs.adapter_of(_LLAMA_1B, "int4"),
+        [Computer(up_mbit=1000, down_mbit=1000)] * machines,
+        _LAB_BATCH,
+        rates,
+        _LAB_CORES,
+        scale=512,
+        coarseness=(2, 16),
+        round_trips_ms=(1, 1),
+        has_standing=True,
+        is_registered=True,
+    )
+    span, alone_s = time_job(setup, steps), steps * (rates.step_s + _LAB_BATCH * rates.sample_s)
+    times = {COMMUNITY: summarize([span.seconds]), ONE: summarize([alone_s])}
+    name = f"simulated, a 1B adapter on {machines} registered machines: {steps} steps"
+    line = Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=Goal(ratio_min=12))
+    return Results([line], list(span.remarks))
 
 
 def measure_base(directory: Path, run: Run) -> Results:

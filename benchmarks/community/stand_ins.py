@@ -106,11 +106,13 @@ async def _train(
     await asyncio.to_thread(meter.owe_per_parameter, "save")
 
     rng = np.random.default_rng((zlib.crc32(peer.encode()), start.step, progress.steps))
-    after = dict(start.states)
+    after, common = dict(start.states), np.random.default_rng(start.step)
     for vnode, state in start.states.items():
         if _VECTOR.encode() in state:
             weights = view_state(state)[0][_VECTOR]
             change = rng.standard_normal(weights.shape, np.float32) / 1024
+            if not assignment.is_gradient:  # gradients have too little in common to pass screens
+                change += common.standard_normal(weights.shape, np.float32) / 2048
             after[vnode] = encode_state({_VECTOR: weights + change}, 0)
     encode = outer_step.encode_pseudo_gradient
     update = await asyncio.to_thread(encode, start.graph, start.states, after, start.step)

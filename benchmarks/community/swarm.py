@@ -30,6 +30,7 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client import auto_settings, submission
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.data.token_samples import write_samples
+from p2pnet.features.diloco.community.orchestrator.trust import Trust
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.sim.community.members import DETECTION_S, FINGERPRINT
 from p2pnet.features.sim.community.users import MemberSession, User
@@ -63,6 +64,7 @@ T = TypeVar("T")
 
 _NAME = "bench"
 _PLENTY_BYTES = 1 << 42
+_FAST_BYTES_PER_S = 1e9
 _DAYS_S = 30 * 86400.0
 _DATASET_BATCHES, _SAMPLE_TOKENS = 10, 4  # the dataset is scaled like all blobs, so it is tiny
 _HOME = Speed()
@@ -89,6 +91,7 @@ class Setup:
         coarseness: the arguments of `coarse_time`.
         round_trips_ms: between the nearest machines, and the farthest.
         has_standing: the first volunteers need not earn it.
+        is_registered: all volunteers count as registered machines, whose updates are sampled.
         leaving: the share of the volunteers that are killed and replaced each hour.
     """
 
@@ -102,6 +105,7 @@ class Setup:
     coarseness: tuple[int, int] = 1, 1
     round_trips_ms: tuple[float, float] = _HOME.round_trip_ms, _HOME.round_trip_ms
     has_standing: bool = False
+    is_registered: bool = False
     leaving: float = 0.0
     seed: int = 0
 
@@ -150,6 +154,9 @@ class Swarm:
                 self.meter.charging(),
             ):
                 stack.enter_context(context)
+            if setup.is_registered:
+                always = {"samples_registered": True, "is_screened": lambda *_: True}
+                stack.enter_context(patch.multiple(Trust, **always))
             stack.callback(gc.set_threshold, *gc.get_threshold())
             # With the defaults, collections take a quarter of the time. Full ones must not become
             # rare, since every long call leaves reference cycles.
@@ -170,6 +177,26 @@ class Swarm:
     def steps(self, event: str) -> list[tuple[float, int]]:
         """The time and the step of each event of a kind."""
         return [(each["at"], each["step"]) for each in self.events if each["event"] == event]
+
+    @property
+    def committed_step(self) -> int:
+        """The step of the last commit; 0 without one."""
+        commits = (each for each in reversed(self.events) if each["event"] == "committed")
+        return int(next(commits, {"step": 0})["step"])
+
+    @contextmanager
+    def fast_links(self) -> Iterator[None]:
+        """Lifts the limits of all links, within the `with` block."""
+        links = [
+            (link, link.bytes_per_s)
+            for node in self.nodes.values()
+            for link in (node.machine.uplink, node.machine.downlink)
+        ]
+        for link, _ in links:
+            link.bytes_per_s = _FAST_BYTES_PER_S
+        yield
+        for link, bytes_per_s in links:
+            link.bytes_per_s = bytes_per_s
 
     def _found(self) -> None:
         setup, governors = self.setup, [OWNER_KEY.public_key]
@@ -221,8 +248,14 @@ class Swarm:
         info = await submission.submit(self.user.session, graph, OWNER_KEY, states)
         return AsyncNetwork(self.user, info)
 
-    async def begin_job(self, network: AsyncNetwork, steps: int, validate_every: int = 0) -> None:
-        """Starts a detached job, whose steps must be a multiple of 10."""
+    async def begin_job(
+        self, network: AsyncNetwork, steps: int, validate_every: int = 0, held_out: int = 0
+    ) -> None:
+        """Starts a detached job, whose steps must be a multiple of 10.
+
+        Args:
+            held_out: the samples of each validation; by default one batch.
+        """
 
         def samples(count: int) -> Any:
             tokens = np.arange(_SAMPLE_TOKENS)
@@ -231,7 +264,7 @@ class Swarm:
 
         batch, options = self.setup.batch, dict[str, Any]()
         if validate_every:
-            options = {"validate": samples(batch), "validate_every": validate_every}
+            options = {"validate": samples(held_out or batch), "validate_every": validate_every}
         data, epochs = samples(_DATASET_BATCHES * batch), steps // _DATASET_BATCHES
         await network.begin_job(data, epochs=epochs, batch_size=batch, **options)
 

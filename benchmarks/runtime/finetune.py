@@ -29,6 +29,7 @@ from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 PEFT, TORCH = "peft", "plain torch"
 RANK = 8
 _ADAPTER = ("--adapter", f"r={RANK}")
+_ROUND_STEPS = 4  # of an epoch that is a round
 _SPEED = "tokens/CPU s"
 _GIB = 1 << 30
 WAIT_S = 1800.0  # for an import or an epoch
@@ -101,28 +102,36 @@ class Trainers(OneCpu):
 
 
 def measure_small(directory: Path, run: Run) -> Results:
-    """An adapter of SmolLM2-135M, on batches of mixed and of equal lengths."""
+    """An adapter of SmolLM2-135M, on mixed and on equal lengths, and with a common prompt."""
     model, remark = smol(directory, run)
     mean, sigma = run.size(400, 20), 0.6
     quantiles = (statistics.NormalDist(-(sigma**2) / 2, sigma).inv_cdf(n / 8) for n in (1, 3, 5, 7))
     lengths = [round(mean * math.exp(quantile)) for quantile in quantiles]
     mixed, equal = _data(directory / "mixed", lengths), _data(directory / "equal", [mean] * 4)
+    chat = run.size(150, 18)
+    chats = _data(directory / "chats", [chat] * 8 * _ROUND_STEPS, 8, common=chat * 2 // 3)
+    in_rounds = "--adapter", f"r={RANK},rounds={_ROUND_STEPS},name=chats"
     with Processes(directory) as processes:
         rival = _rival(processes, model, RANK)
         swarm = Trainers(processes, directory, 1, 8)
         swarm.import_model(model)
         rival.line(WAIT_S)
         found = [
-            {P2PNET: swarm.train(data, run.rounds, *_ADAPTER), PEFT: _train(rival, data, run)}
-            for data in (mixed, equal)
+            {P2PNET: swarm.train(data, run.rounds, *adapter), PEFT: _train(rival, data, run)}
+            for data, adapter in ((mixed, _ADAPTER), (equal, _ADAPTER), (chats, in_rounds))
         ]
     return Results(
         [
             _speed("SmolLM2-135M, mixed lengths", found[0], Goal(ratio_min=1.8)),
             _peak("  peak memory", found[0], Goal(ratio_max=0.35)),
-            _speed("  equal lengths", found[1], Goal(ratio_min=1.2)),
+            _speed("  equal lengths", found[1], Goal(ratio_min=1.25)),
+            _speed("  in rounds, two thirds of each sample shared", found[2], Goal(ratio_min=2.2)),
         ],
-        [remark, f"A batch has samples of {lengths} tokens, or 4 of {mean}; half are trained on."],
+        [
+            remark,
+            f"A batch has samples of {lengths} tokens, or 4 of {mean}; half are trained on.",
+            f"With a shared prompt it has 8 of {chat}, and the rest of each is trained on.",
+        ],
     )
 
 
@@ -208,12 +217,24 @@ def smol(directory: Path, run: Run) -> tuple[Path, str]:
     return model, f"Random weights in the shape of {models.SMOL}, which was not downloaded."
 
 
-def _data(stem: Path, lengths: Sequence[int], batch_size: int = 0, *, prompts: bool = True) -> Data:
-    """Writes random samples, by default one batch. With `prompts`, first halves are not trained."""
+def _data(
+    stem: Path,
+    lengths: Sequence[int],
+    batch_size: int = 0,
+    *,
+    prompts: bool = True,
+    common: int = 0,
+) -> Data:
+    """Writes random samples, by default one batch. With `prompts`, first halves are not trained.
+
+    Args:
+        common: all samples begin with the same prompt of so many tokens.
+    """
     tokens = np.random.default_rng(0).integers(1, 500, (len(lengths), max(lengths) + 1))
+    tokens[:, :common] = tokens[0, :common]
     y = tokens[:, 1:].copy()
     for targets, length in zip(y, lengths, strict=True):
-        targets[: prompts * length // 2] = targets[length:] = IGNORED
+        targets[: common or prompts * length // 2] = targets[length:] = IGNORED
     np.savez(stem, x=tokens[:, :-1], y=y)
     return Data(stem.with_suffix(".npz"), batch_size or len(lengths), sum(lengths))
 

@@ -14,17 +14,13 @@ from benchmarks.community import costs, simulated
 from benchmarks.community.swarm import Computer, Setup, Swarm
 from benchmarks.processes import Failed
 from p2pnet.api.async_network import AsyncNetwork
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.errors import P2PNetError, UsageError
 from p2pnet.features.diloco.community.orchestrator.backoff import Backoffs
 from p2pnet.features.governance import releases
-from p2pnet.features.language.models.families import design
 from p2pnet.features.sim.sample_networks import OWNER_KEY
-from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import frozen_bytes, trusted_needs
-from p2pnet.graph.spec import load_spec
 
 ROUNDS, VALIDATIONS, BATCH, TOKENS = 40, 5, 8, 1024
 PRETRAINING_STEPS_MIN = 4000
@@ -61,10 +57,7 @@ def graph_of(model: Model) -> CompiledGraph:
     config = dict(
         zip(_KEYS, model.shape, strict=True), model_type="llama", max_position_embeddings=TOKENS
     )
-    if not model.weights:
-        return costs.graph_of(config)
-    base = load_spec({"name": "base", "weights": model.weights, **design(config, TOKENS).spec})
-    return with_adapters(base, Adaptation(rounds="auto", training_version=TRAINING_VERSION))
+    return costs.adapter_of(config, model.weights) if model.weights else costs.graph_of(config)
 
 
 def setup_of(model: Model, computers: list[Computer], **more: Any) -> Setup:
@@ -150,7 +143,7 @@ class Job:
             self.figures["refused"] = str(error)
             return
         self._disturb(steps, rounds["round_s"], 2 * forecast_s)
-        swarm.run(lambda: self._step >= steps, 2 * forecast_s, "the job does not end")
+        swarm.run(lambda: swarm.committed_step >= steps, 2 * forecast_s, "the job does not end")
         took = (swarm.world.now - began - self._stalled_s) / forecast_s
         self.figures |= {
             "of the forecast": round(took, 2),
@@ -175,11 +168,6 @@ class Job:
                 return steps, plan
             steps = 50 * math.ceil(steps / 50 * 1.15 * ROUNDS / rounds)
 
-    @property
-    def _step(self) -> int:
-        commits = (each for each in reversed(self.swarm.events) if each["event"] == "committed")
-        return int(next(commits, {"step": 0})["step"])
-
     def _disturb(self, steps: int, round_s: float, limit_s: float) -> None:
         """Runs most of the job, and lets things happen at random steps."""
         swarm, rng = self.swarm, self._rng
@@ -187,7 +175,9 @@ class Job:
         events += [(0.5, self._join), (rng.uniform(0.2, 0.8), lambda: self._fill_disk(round_s))]
         for share, happen in sorted(events, key=lambda each: each[0]):
             swarm.run(
-                lambda step=share * steps: self._step >= step, limit_s, "the job does not end"
+                lambda step=share * steps: swarm.committed_step >= step,
+                limit_s,
+                "the job does not end",
             )
             swarm.world.after(rng.uniform(0.0, round_s / 2), happen)
 
