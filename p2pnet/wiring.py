@@ -44,6 +44,7 @@ HOOKS: Mapping[str, str] = {
     "rounds": "p2pnet.features.diloco.client_strategy:DilocoStrategy",
     "language data": "p2pnet.features.language.training_data",
     "objective terms": "p2pnet.features.language.objectives.terms:objective_terms",
+    "objective presets": "p2pnet.features.language.objectives.terms:preset_objective",
     "objective check": "p2pnet.features.language.objectives.terms:check_network",
     "objective reference": "p2pnet.features.language.objectives.validation:score_reference",
     "objective validation": "p2pnet.features.language.objectives.validation:validate",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -87,3 +87,32 @@ def test_twenty_cpus_do_not_slow_three_gpus_down(rounds: int) -> None:
 
     # Verifiers are drawn at random, so each run may be a round ahead or behind.
     assert speed(23) >= speed(3) * (1 - 2 / rounds)
+
+
+def adapter_seconds(speedups: Sequence[float], steps: int) -> float:
+    """The time for a job of SmolLM2-135M on short samples, with home links and single cores."""
+    from benchmarks.community.costs import Costs, adapter_of
+    from benchmarks.community.simulated import time_job
+    from benchmarks.community.swarm import Computer, Setup
+    from benchmarks.community.workload import llama
+
+    config = llama(576, 1536, 30, 9) | {"vocab_size": 49152, "num_key_value_heads": 3}
+    setup = Setup(
+        adapter_of(config, "bfloat16"),
+        [Computer(speedup=speedup) for speedup in speedups],
+        8,
+        Costs(0.4, 0.4, defaultdict(lambda: 15e-9), 2e-9),
+        1,
+        scale=256,
+        coarseness=(1, 4),
+        has_standing=True,
+    )
+    return time_job(setup, steps).seconds
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("steps", [10, pytest.param(40, marks=pytest.mark.release)])
+def test_volunteers_never_slow_their_founder_down(steps: int) -> None:
+    alone_s = adapter_seconds([1], steps)
+    for volunteers in ([1], [1, 1], [0.25, 0.25]):
+        assert adapter_seconds([1, *volunteers], steps) <= 1.05 * alone_s, volunteers

@@ -71,7 +71,7 @@ def training_options(
         ),
         click.option(
             "--batch-size", type=Integer(1, 1024), default=None,
-            show_default="32, or as many as the network takes",
+            show_default="32, or as many as the network takes; for grpo 4",
             help="Samples per step. A last batch with fewer than `micro_batches` is dropped.",
         ),
         click.option(
@@ -132,7 +132,7 @@ _SECTIONS = {
     "it for a weighted mean, as in '0.2*json'.",
 )  # fmt: skip
 @click.option(
-    "--group-size", type=Integer(2), metavar="N", show_default="8",
+    "--group-size", type=Integer(2), metavar="N", show_default="4",
     help="For grpo: how many replies are sampled for each prompt.",
 )  # fmt: skip
 @click.option(
@@ -140,7 +140,7 @@ _SECTIONS = {
     help="For grpo: the temperature at which replies are sampled.",
 )  # fmt: skip
 @click.option(
-    "--reply-length", type=Integer(1), metavar="TOKENS", show_default="256",
+    "--reply-length", type=Integer(1), metavar="TOKENS", show_default="128",
     help="For grpo: the most tokens in a reply.",
 )  # fmt: skip
 @click.option(

@@ -16,6 +16,8 @@ class TrainingRules:
     Attributes:
         first_release: the version of p2pnet that introduced them.
         has_muon: the optimizer may be Muon.
+        scales_muon_by_batch: Muon's inner rate grows with the batches that a round's peers train
+            in a step. Otherwise it grows with the peers, even if they share one batch.
         has_planned_steps: the planner may choose the inner steps of each round.
         has_gradient_rounds: in a round of one step, peers may return their gradients, to which the
             outer step applies the network's AdamW.
@@ -24,6 +26,7 @@ class TrainingRules:
         fuses_products: in rounds, a short pack is multiplied by quantized weights in a CPU kernel
             that also dequantizes them. Its last bits differ from those of torch.
         has_objectives: a job may train by DPO or GRPO.
+        has_small_rollouts: GRPO's defaults sample fewer and shorter replies, which suits CPUs.
         has_tiles: a packed network computes in the tiles of `p2pnet.graph.tiles`.
         records_untrained: a commit lists the samples that are left, so that a new orchestrator
             neither skips nor repeats any.
@@ -43,12 +46,14 @@ class TrainingRules:
 
     first_release: str
     has_muon: bool
+    scales_muon_by_batch: bool
     has_planned_steps: bool
     has_gradient_rounds: bool
     has_wsd: bool
     shares_prefixes: bool
     fuses_products: bool
     has_objectives: bool
+    has_small_rollouts: bool
     has_tiles: bool
     records_untrained: bool
     quantizes_outer_step: bool
@@ -64,12 +69,14 @@ RULES = {
     1: TrainingRules(
         first_release="0.1.0",
         has_muon=False,
+        scales_muon_by_batch=False,
         has_planned_steps=False,
         has_gradient_rounds=False,
         has_wsd=False,
         shares_prefixes=False,
         fuses_products=False,
         has_objectives=False,
+        has_small_rollouts=False,
         has_tiles=False,
         records_untrained=False,
         quantizes_outer_step=False,
@@ -82,12 +89,14 @@ RULES = {
     2: TrainingRules(
         first_release="0.3.0",
         has_muon=True,
+        scales_muon_by_batch=False,
         has_planned_steps=True,
         has_gradient_rounds=False,
         has_wsd=False,
         shares_prefixes=False,
         fuses_products=False,
         has_objectives=True,
+        has_small_rollouts=False,
         has_tiles=True,
         records_untrained=True,
         quantizes_outer_step=True,
@@ -101,10 +110,12 @@ RULES = {
 RULES[3] = replace(
     RULES[2],
     first_release="0.4.0",
+    scales_muon_by_batch=True,
     has_gradient_rounds=True,
     has_wsd=True,
     shares_prefixes=True,
     fuses_products=True,
+    has_small_rollouts=True,
     quantizes_mean=True,
     resets_momentum=True,
 )

@@ -249,15 +249,17 @@ class NetworkTrainer(NetworkBase):
     ) -> int:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
         await self._steps.finish()
-        if terms.HasField("objective"):
-            wiring.load("objective check")(await self.graph(), terms.objective)
-            await check_trusted_nodes(self._network.session, await self.graph())
+        graph = await self.graph()
         if options.get("batch_size") is None:
-            terms.batch_size = mode_of(await self.graph()).default_batch_size
+            terms.batch_size = mode_of(graph).default_batch_size
+        if terms.HasField("objective"):
+            wiring.load("objective presets")(graph, terms, options)
+            wiring.load("objective check")(graph, terms.objective)
+            await check_trusted_nodes(self._network.session, graph)
         data = await self._data.open(data)
         data.read_for(terms.objective)
         terms.dataset, samples = await self._data.upload(data)
-        jobs.preset_schedule(await self.graph(), terms, samples, options)
+        jobs.preset_schedule(graph, terms, samples, options)
         if validation is not None:
             validation = await self._data.open(validation, held_out=True)
             validation.read_for(terms.objective)
@@ -283,7 +285,7 @@ class NetworkTrainer(NetworkBase):
                 In a community, the default is its training mix.
             after: another network's name. This job is queued until that one's job has ended.
             epochs, batch_size: by default 1 and 32, or the network's largest batch if smaller.
-                For a language model with a `max_length`, the default batch size is 8.
+                For a language model with a `max_length`, the default batch size is 8; for GRPO 4.
             seed: for shuffling the samples; by default 0.
             schedule: the learning rate schedule: `constant`, `cosine` and `wsd`, which decay to 0,
                 or `step:EVERY:FACTOR`. The default is as for `p2pnet train`.
@@ -297,7 +299,8 @@ class NetworkTrainer(NetworkBase):
             beta: for DPO, how close the model stays to the job's start; by default 0.1.
             reward: for GRPO, as for `p2pnet train --reward`; a list for a weighted sum.
             group_size, temperature, reply_length: for GRPO, how many replies are sampled for each
-                prompt, at which temperature, and their most tokens; by default 8, 1 and 256.
+                prompt, at which temperature, and their most tokens; by default 4, 1 and 128.
+                Before training version 3, the batch, group and length are twice as large.
 
         Raises:
             SpecError: the schedule is invalid.

@@ -73,7 +73,7 @@ class Assignment:
     Attributes:
         positions: in a packed network, its samples. The last steps may have one fewer.
         span: in a packed network, the job's steps that the whole round is expected to train.
-        peers: in a packed network, how many train in the round.
+        peers: in a packed network, how many train in the round, as far as that raises the rate.
         is_gradient: it has one step, and its update is that step's gradient.
         length: the mean length of its samples, relative to the round's. It is not sent.
     """

@@ -34,6 +34,7 @@ class OuterOptimizer:
         after, step: the steps of the states before and after the round.
         job_after: the step after which the round's job began.
         terms: if the updates are gradients, they give the learning rate.
+        is_single: the round has only one update.
     """
 
     graph: CompiledGraph
@@ -41,6 +42,7 @@ class OuterOptimizer:
     step: int
     job_after: int = 0
     terms: TrainingTerms | None = None
+    is_single: bool = False
 
     @property
     def takes_gradients(self) -> bool:
@@ -84,8 +86,14 @@ class OuterOptimizer:
 
     @cached_property
     def _momentum(self) -> float:
-        """It is 0 in the first round of its warm-up, which discards any earlier velocity."""
+        """It is 0 in the first round of its warm-up, which discards any earlier velocity.
+
+        So it is for an adapter's single update. No averaging has shortened that, so momentum would
+        overshoot, and a short job has too few rounds to recover.
+        """
         graph = self.graph
+        if self.is_single and graph.has_gradient_rounds:
+            return 0.0
         steps = self.step - self.after if graph.is_packed else graph.rounds
         warmup_after = self.job_after if graph.rules.resets_momentum else 0
         return outer_momentum(graph.round_momentum, steps, self.step - warmup_after)

@@ -181,6 +181,7 @@ class OuterStep:
         else:
             self._samples[peer] = samples
             self._files[peer] = StateFile(file)
+            self.optimizer = replace(self.optimizer, is_single=len(self._files) == 1)
 
     def apply(self, vnode: str, state: bytes) -> bytes:
         """Returns a VNode's new state. Raises MalformedError if no pseudo-gradient is valid."""

@@ -24,11 +24,20 @@ from p2pnet.features.diloco.assignments import (
     without,
 )
 from p2pnet.features.diloco.gradient_shares import divide_by_tokens
-from p2pnet.features.diloco.round_sizes import LIMITS, Choice, Conditions, Workload, choose
+from p2pnet.features.diloco.round_sizes import (
+    GRPO_WASTE_SHARE,
+    LIMITS,
+    Choice,
+    Conditions,
+    Workload,
+    choose,
+)
 from p2pnet.features.diloco.rounds import divide_batch
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import UNTRAINED_MAX
 from p2pnet.log.jobs import GRPO, Job
+from p2pnet.orchestrator.placement.cost_model import Samples
 from p2pnet.v1 import log_pb2, pnode_pb2
 
 BATCH_FACTOR_MAX = 2  # a fast peer's batch, relative to the job's batch size
@@ -53,6 +62,7 @@ class RoundPlanner(ABC):
         seconds_left: until the job ends, from the start of the current round; 0 if unknown.
         outlook: with `seconds_left`: how many machines help, and what limits the job.
         backlogs: set before `begin`: the samples that peers must replay before a round of one step.
+        expects_peers: set before `begin`: more peers will soon be ready, so it should be short.
     """
 
     wraps_up = False
@@ -62,11 +72,14 @@ class RoundPlanner(ABC):
         self._keeps_work = keeps_work
         self._after, self._conditions = -1, Conditions()
         self._work = Workload.of(graph, self._batch_size, int(job.begin.steps) * self._batch_size)
+        if job.begin.objective.kind == GRPO:
+            self._work = replace(self._work, waste_share=GRPO_WASTE_SHARE)
         self._measured_batch = 0.0  # of the last round that has ended
         self._was_gradient: bool | None = None  # likewise
         self._lengths: Mapping[int, int] = {}  # the tokens of the `upcoming` samples, by position
         self.seconds_left, self.outlook = 0.0, ""
         self.backlogs: Mapping[str, float] = {}
+        self.expects_peers = False
         self.steps = 0
         self.patience: float | None = None
         self.is_last = False
@@ -75,11 +88,10 @@ class RoundPlanner(ABC):
     @property
     def slots(self) -> int:
         """The most peers that can have a share of a round, or with `plans_steps` that help."""
-        if (
-            self._graph.plans_steps
-            and (best := self._choice().trainers) < self._conditions.trainers
-        ):
-            return math.ceil(best)
+        if self._graph.plans_steps:
+            best, given = self._choice().trainers, self._conditions
+            if best < given.trainers or best == 1 < given.machines:
+                return math.ceil(best)
         return self._work.slots
 
     @property
@@ -94,12 +106,20 @@ class RoundPlanner(ABC):
 
     @property
     def upcoming(self) -> list[int]:
-        """After `conclude`: the positions of the samples whose lengths the next plan needs."""
+        """At first, and after `conclude`: the samples whose lengths the next plan needs."""
         return []
 
     def measured(self, lengths: Sequence[int]) -> None:
-        """Takes the tokens of the `upcoming` samples."""
+        """Takes the tokens of the `upcoming` samples. The first ones stand for the whole job."""
         self._lengths = dict(zip(self.upcoming, lengths, strict=False))
+        if self._lengths and self._after < 0:
+            kind = Samples(max(1, round(statistics.fmean(self._lengths.values()))))
+            self._work = Workload.of(self._graph, self._batch_size, self._work.samples, kind)
+
+    @property
+    def usual_alone_s(self) -> float:
+        """The time that the whole job takes one slow machine, according to the cost model."""
+        return self._work.samples / self._work.usual_speed
 
     def adapt(self, conditions: Conditions) -> None:
         """Takes the conditions of the next round, before `slots` and `begin`."""
@@ -136,7 +156,12 @@ class RoundPlanner(ABC):
     @property
     def plans_gradients(self) -> bool:
         """Whether the next round is one step, in which the peers share a batch."""
-        return self._work.has_gradients and self._choice().is_gradient
+        return self._work.has_gradients and (self.expects_peers or self._choice().is_gradient)
+
+    @property
+    def longer_round_s(self) -> float:
+        """The next round's expected time, if it has more than one step and the last one had not."""
+        return self._choice().train_s if self._was_gradient and not self.plans_gradients else 0.0
 
     def micro_batches_max(self, assigned: Assignment) -> int:
         """The most progress that a peer can report, so that none can pretend for ever."""
@@ -246,10 +271,12 @@ class WholeBatches(RoundPlanner):
     @property
     def upcoming(self) -> list[int]:
         step, left, _ = self._next
-        if not self._was_gradient or step >= self._job.last_step:
-            return []
         if self._job.begin.objective.kind == GRPO:
             return []  # its time depends on replies that are yet to be sampled
+        if self._after < 0 and self._work.has_gradients:
+            return list(range(self._batch_size))
+        if not self._was_gradient or step >= self._job.last_step:
+            return []
         return self._next_batch(step, left)
 
     def _next_batch(self, after: int, untrained: Positions) -> list[int]:
@@ -340,15 +367,20 @@ class WholeBatches(RoundPlanner):
             rest = without(free, without(free, self._plan[peer].positions))
             taken[peer] = first(rest, shares[peer])
             free = without(free, taken[peer])
-        plan = dict(started)
+        plan, peers = dict(started), self._peers_for_rate(steps, shares)
         for peer, own in taken.items():
             positions = (*own, *first(free, shares[peer] - count(own)))[:RANGES_MAX]
             free = without(free, positions)
             if positions:
-                plan[peer] = Assignment.of(
-                    positions, min(steps, count(positions)), span, len(shares)
-                )
+                plan[peer] = Assignment.of(positions, min(steps, count(positions)), span, peers)
         return plan
+
+    def _peers_for_rate(self, steps: int, shares: Mapping[str, int]) -> int:
+        """The value of `Assignment.peers`."""
+        if self._graph.optimizer.type != MUON or not self._graph.rules.scales_muon_by_batch:
+            return len(shares)
+        batches = sum(shares.values()) / steps / self._batch_size
+        return min(len(shares), max(1, round(batches)))
 
     def _planned_gradients(
         self, after: int, untrained: Positions, speeds: Speeds, started: Plan

@@ -12,7 +12,13 @@ from dataclasses import dataclass, replace
 
 from p2pnet.features.diloco.assignments import RANGES_MAX, TRAINERS_MAX
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.round_needs import DELTA_BYTES, DELTA_COPIES, UPDATE_BYTES, trained_values
+from p2pnet.graph.round_needs import (
+    DELTA_BYTES,
+    DELTA_COPIES,
+    UPDATE_BYTES,
+    frozen_bytes,
+    trained_values,
+)
 from p2pnet.orchestrator.placement.cost_model import (
     USUAL_SAMPLES,
     VNODE_NS,
@@ -29,12 +35,14 @@ ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round 
 # rounds), and the work of a trainer that leaves is lost.
 DRIFT_STEPS, JOB_SHARE, UPTIME_S = 2000, 1 / 8, 4 * 3600.0
 GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
-# Against rounds of one step, an adapter's inner loops waste at most this share of what `_waste`
-# expects. In jobs of 50 steps, `benchmarks.community.adapter_loss` finds almost no waste.
-ADAPTER_WASTE_SHARE = 0.2
+# Against rounds of one step, an adapter's inner loops waste this share of what `_waste` expects. In
+# jobs of 50 steps, `benchmarks.community.adapter_loss` finds almost no waste. The share for GRPO,
+# whose replies age during a round, is a guess.
+ADAPTER_WASTE_SHARE, GRPO_WASTE_SHARE = 0.03, 0.2
 # Changing the kind of round discards the outer optimizer's state. That costs more on the way to
 # gradients, since inner loops reset AdamW's moments anyway.
 TO_LOOPS_GAIN_MIN, TO_GRADIENTS_GAIN_MIN = 1.1, 1.5
+FROZEN_PASS_TOKENS = 40  # a pass reads the frozen weights in about the time of so many tokens
 TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
 USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
@@ -63,6 +71,7 @@ class Conditions:
         has_aggregator: one peer applies the outer step for all, as in a community.
         copy_bytes: what the aggregator uploads per value for the other trusted nodes.
         trainer_up_bytes_per_s, trainer_down_bytes_per_s: with an aggregator, of the slowest peer.
+        lead: how many times as fast as the average trainer a single one would be.
     """
 
     machines: int = 1
@@ -76,6 +85,7 @@ class Conditions:
     copy_bytes: int = 0
     trainer_up_bytes_per_s: float = 0.0
     trainer_down_bytes_per_s: float = 0.0
+    lead: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +102,7 @@ class Workload:
         usual_speed: samples per second at `batch_size`, until a speed is measured.
         is_divided: the trainers share one batch, however long the job is.
         has_gradients: rounds of one step are possible, in which they share one batch too.
+        waste_share: see `ADAPTER_WASTE_SHARE`.
     """
 
     samples: int
@@ -104,6 +115,7 @@ class Workload:
     usual_speed: float = 1.0
     is_divided: bool = False
     has_gradients: bool = False
+    waste_share: float = ADAPTER_WASTE_SHARE
 
     @classmethod
     def of(
@@ -116,11 +128,14 @@ class Workload:
         if not graph.is_packed:
             slots = min(TRAINERS_MAX, max(1, batch_size // graph.micro_batches))
             return cls(samples, batch_size, batch_size, slots, steps, values, is_divided=True)
+        length = min(kind.tokens, graph.max_length)
         fixed_ns, one_ns = (
             sum(VNODE_NS + packed_work(graph, v, tokens, kind) / USUAL_GFLOPS for v in vnodes)
-            for tokens in (0, min(kind.tokens, graph.max_length))
+            for tokens in (0, length)
         )
         each_ns = max(1.0, one_ns - fixed_ns)
+        if frozen_bytes(graph):
+            fixed_ns += each_ns * FROZEN_PASS_TOKENS / length
         speed = 1e9 * batch_size / (fixed_ns + batch_size * each_ns)
         in_step_max = max(batch_size, samples / SEQUENTIAL_STEPS_MIN)
         # A single trainer must be able to take the whole batch.
@@ -202,7 +217,7 @@ def choose(
     one_batch = replace(work, steps=1, in_step_max=work.batch_size, slots=slots, is_divided=True)
     gradients = replace(_best(one_batch, given, measured_batch, uses_all=False), is_gradient=True)
     expected_waste = (1 + _waste(work, loops)) / (1 + _waste(work, gradients)) - 1
-    loops_s = loops.seconds * (1 + ADAPTER_WASTE_SHARE * expected_waste)
+    loops_s = loops.seconds * (1 + work.waste_share * expected_waste)
     gain_min = {None: 1.0, False: TO_GRADIENTS_GAIN_MIN, True: 1 / TO_LOOPS_GAIN_MIN}[was_gradient]
     return gradients if loops_s > gain_min * gradients.seconds else loops
 
@@ -238,6 +253,9 @@ def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all:
 def _option(work: Workload, given: Conditions, sample_s: float, trainers: float) -> Choice:
     """The best rounds for a number of trainers."""
     overhead_s, transfer_s = _overhead(work, given, trainers)
+    alone_s = work.samples * sample_s * (1 + work.step_cost / work.batch_size) / given.lead
+    if trainers == 1 < given.trainers:
+        sample_s /= given.lead
     batch, steps = min(work.batch_size, work.in_step_max / trainers), work.steps
     if not steps:
         batch = max(1.0, min(batch, ROUND_S_MAX / INNER_STEPS_MIN / sample_s - work.step_cost))
@@ -255,7 +273,6 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
     seconds += overhead_s * max(1.0, work.samples / in_step / steps)
     if given.has_aggregator and trainers > 1 and given.machines > given.trainers:
         seconds += min(seconds, train_s)  # no round overlaps the last one's verification
-    alone_s = work.samples * sample_s * (1 + work.step_cost / work.batch_size)
     return Choice(
         trainers, batch, steps, train_s, overhead_s, transfer_s, seconds, alone_s / seconds
     )

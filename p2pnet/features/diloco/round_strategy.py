@@ -18,7 +18,7 @@ from p2pnet.features.diloco.round_commits import serve_commit
 from p2pnet.features.diloco.round_status import mean_steps, report_end
 from p2pnet.features.diloco.round_times import RoundTimes
 from p2pnet.features.diloco.timings import BUSY_POLL_S, SILENT_PEER_S
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -64,6 +64,12 @@ class RoundStrategy(TrainingStrategy):
             f"{name} trains in rounds (DiLoCo), so it cannot be fed step by step: name its "
             f"dataset, as in `p2pnet train {name} --data REF`"
         )
+
+    def end(self, code: common_pb2.RefusalCode, reason: str) -> None:
+        """See `TrainingStrategy`. Another orchestrator may still want the peers' work."""
+        super().end(code, reason)
+        if code == CLOSED and self._job:
+            self._stop_peers(self._network.committed_step)
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """Handles a reply to a poll, or to a request to store or load states."""
@@ -226,6 +232,16 @@ class RoundStrategy(TrainingStrategy):
         """Ends the inner loops of the round after a step."""
         for peer in peers:
             self._workers.tell(peer, pnode_pb2.RoundRequest(after_step=after, wrap_up=True))
+
+    def _stop_peers(self, after: int) -> None:
+        """Frees the peers of a job that ends early, which would work on for a lease.
+
+        Earlier versions only wrap up their inner loop of the round after that step.
+        """
+        for peer, worker in self._workers.by_peer.items():
+            if worker.invited:
+                request = pnode_pb2.RoundRequest(after_step=after, wrap_up=True, stop=True)
+                self._workers.tell(peer, request)
 
     # Commits
 

@@ -122,6 +122,9 @@ class DilocoWorker(RoundWorker):
             RefusedError: this host does not take part, or not yet.
         """
         network_id = network_id_of(request.manifest)
+        if request.stop:
+            await self._stop(network_id, caller)
+            return pnode_pb2.RoundReply()
         if request.HasField("notice"):
             self._take_notice(request.notice, caller)
         if self._compute.paused:
@@ -142,6 +145,13 @@ class DilocoWorker(RoundWorker):
         entry.until = loop_time() + POLL_LEASE_S
         self._alarm.by(entry.until)
         return await entry.worker.round(request)
+
+    async def _stop(self, network_id: str, caller: str) -> None:
+        """Ends a lease early, if the network's orchestrator says so."""
+        if (entry := self._networks.get(network_id)) is not None:
+            await entry.trainer.check_caller(caller)
+            if self._networks.get(network_id) is entry:
+                self._end(network_id)
 
     def _take_notice(self, notice: common_pb2.Notice, caller: str) -> None:
         """Keeps a trusted node's notice, even if this node cannot read that network."""

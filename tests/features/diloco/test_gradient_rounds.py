@@ -18,16 +18,20 @@ from test_planners import AFTER, BATCH, peers, planner, unit
 from tiny_language import CONTEXT, language_graph
 from virtual_time import InlineCompute
 
+from p2pnet.client.inspection.explain import history_of
 from p2pnet.data.packing import pack, trained_tokens, with_shared_prefixes
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.features.diloco.assignments import Assignment
+from p2pnet.features.diloco.community.member.aggregator import Aggregator
 from p2pnet.features.diloco.gradient_shares import divide_by_tokens
 from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
+from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
 from p2pnet.features.language.models.families import design
 from p2pnet.features.verification import audit
 from p2pnet.graph.adapters import Adaptation, usual_lr, with_adapters
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.lr_schedule import Schedule, usual_schedule
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import quantize_int8, through
@@ -45,6 +49,15 @@ ONE_STEP = replace(PLAIN, rounds=1)
 
 def texts(count: int) -> list[dict[str, str]]:
     return [{"text": f"{number} " + "ab" * (2 + number % 7 * 3)} for number in range(count)]
+
+
+def llama(width: int) -> CompiledGraph:
+    config = {
+        "model_type": "llama", "hidden_size": width, "intermediate_size": 3 * width,
+        "num_hidden_layers": 1, "num_attention_heads": 4, "vocab_size": 64,
+        "max_position_embeddings": 64,
+    }  # fmt: skip
+    return load_spec({"name": "base", **design(config).spec})
 
 
 def gradient_of(packs: list[Any]) -> np.ndarray:
@@ -88,6 +101,34 @@ def test_a_new_job_and_a_longer_round_discard_the_moments() -> None:
     longer, _ = OuterOptimizer(ONE_STEP, 1, 11).apply("v", state, lambda key: quantize(other))
     assert list(view_state(longer)[0]) == ["opt.w.momentum_buffer", "param.w"]
     assert "opt.w.momentum_buffer" not in view_state(outer_step(longer, one, 11))[0]
+
+
+@pytest.mark.parametrize(("is_single", "factor"), [(True, 1), (False, 2.25)])
+def test_an_adapters_single_update_gets_no_momentum(is_single: bool, factor: float) -> None:
+    adapter = with_adapters(PLAIN, Adaptation(rounds="auto", training_version=3))
+    ones = np.ones((4, 64), np.float32)
+    state = encode_state({"param.w": 0 * ones, "opt.w.momentum_buffer": 3 * ones}, 10)
+    optimizer = OuterOptimizer(adapter, 10, 20, is_single=is_single)
+    new, _ = optimizer.apply("v", state, lambda key: quantize(ones))
+    np.testing.assert_allclose(view_state(new)[0]["param.w"], -factor * ones, rtol=1e-3)
+
+
+async def test_trusted_nodes_repeat_the_outer_step_of_a_single_update(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RoundPlanner, "plans_gradients", False)
+    monkeypatch.setattr(RoundPlanner, "slots", 1)
+    repeated, repeat = [], Aggregator._repeat
+
+    async def recorded(self: Aggregator, base: Any, result: Any) -> Any:
+        made = await repeat(self, base, result)  # which compares the digests
+        repeated.append(result.is_single)
+        return made
+
+    monkeypatch.setattr(Aggregator, "_repeat", recorded)
+    async with imported(tmp_path, "ab", trusted="ab") as (_, base):
+        await (await base.adapter(2)).train(texts(30), batch_size=1)
+    assert repeated == [True] * 3
 
 
 def test_the_gradients_of_unequal_shares_add_up_to_the_batchs() -> None:
@@ -137,6 +178,15 @@ def test_the_next_plan_uses_the_measured_lengths() -> None:
     assert [each.samples for each in rounds.begin(AFTER + 1, peers(2)).values()] == [1, 7]
 
 
+def test_the_first_samples_tell_the_planner_their_length() -> None:
+    adapter = with_adapters(llama(576), Adaptation(rounds="auto", training_version=3))
+    rounds = planner(4, adapter, keeps_work=False)
+    assumed_s = rounds.usual_alone_s
+    assert rounds.upcoming == list(range(BATCH))
+    rounds.measured([1] * BATCH)
+    assert rounds.usual_alone_s < assumed_s
+
+
 def test_earlier_versions_keep_their_rounds_of_one_inner_step() -> None:
     plan = planner(4, replace(ONE_STEP, training_version=2)).begin(AFTER, peers(2))
     assert [each.is_gradient for each in plan.values()] == [False, False]
@@ -150,7 +200,7 @@ def test_a_gradient_of_several_steps_is_refused() -> None:
 
 @pytest.mark.parametrize(
     ("overhead_s", "was_gradient", "is_gradient"),
-    [(2, None, True), (5, None, False), (5, True, True), (8, True, False), (2, False, False)],
+    [(1, None, True), (3, None, False), (3, True, True), (4, True, False), (1, False, False)],
 )
 def test_overhead_decides_the_kind_of_round(
     overhead_s: float, was_gradient: bool | None, is_gradient: bool
@@ -188,13 +238,7 @@ async def test_only_a_new_network_gets_that_schedule(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("width", "lr"), [(64, 1e-3), (576, 1e-3), (2048, 3e-4), (4096, 2e-4)])
 def test_a_wider_model_gets_a_lower_rate(width: int, lr: float) -> None:
-    config = {
-        "model_type": "llama", "hidden_size": width, "intermediate_size": 3 * width,
-        "num_hidden_layers": 1, "num_attention_heads": 4, "vocab_size": 64,
-        "max_position_embeddings": 64,
-    }  # fmt: skip
-    base = load_spec({"name": "base", **design(config).spec})
-    assert usual_lr(with_adapters(base, Adaptation(rounds=1, training_version=3))) == lr
+    assert usual_lr(with_adapters(llama(width), Adaptation(rounds=1, training_version=3))) == lr
 
 
 @pytest.mark.more
@@ -254,6 +298,24 @@ async def test_objectives_train_in_rounds_of_one_step(
         grpo = await base.adapter(2, lr=0.05, rounds=1, name="grpo")
         first, _, last = await grpo.train(prompts(range(16)), epochs=3, **GRPO)
         assert last["reward"] > first["reward"] + 0.1
+
+
+@pytest.mark.parametrize(
+    ("version", "given", "sizes"),
+    [
+        (3, {}, (4, 4, 128)),
+        (2, {}, (8, 8, 256)),
+        (3, {"group_size": 8, "batch_size": 2}, (2, 8, 128)),
+    ],
+)
+async def test_grpo_samples_less_by_default_in_new_networks(
+    tmp_path: Path, version: int, given: dict[str, int], sizes: tuple[int, ...]
+) -> None:
+    async with imported(tmp_path) as (_, base):
+        adapter = await base.adapter(2, rounds=2, training_version=version)
+        await adapter.begin_job(prompts(range(8)), objective="grpo", reward="json", **given)
+        begin = (await history_of(adapter._network.session, adapter._network.info)).job.begin
+    assert (begin.batch_size, begin.objective.group_size, begin.objective.reply_tokens) == sizes
 
 
 def test_a_peer_that_must_first_finish_a_replay_gets_less() -> None:

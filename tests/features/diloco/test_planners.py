@@ -252,3 +252,14 @@ def test_each_epoch_has_every_sample_in_a_new_order() -> None:
     assert at(range(20, 26), range(3, 4)) == [*both[20:26], both[3]]
     with pytest.raises(MalformedError, match="not in the job"):
         at(range(40, 49))
+
+
+@pytest.mark.parametrize(
+    ("version", "steps", "for_rate"), [(3, 100, 1), (3, 2000, 2), (3, 10_000, 4), (2, 100, 4)]
+)
+def test_muons_rate_grows_with_whole_batches(version: int, steps: int, for_rate: int) -> None:
+    graph = replace(
+        GRAPH, optimizer=replace(GRAPH.optimizer, type="Muon"), training_version=version
+    )
+    plan = planner(steps, graph).begin(AFTER, peers(4))
+    assert [each.peers for each in plan.values()] == [for_rate] * 4

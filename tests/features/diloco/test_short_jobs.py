@@ -15,6 +15,7 @@ from tiny_language import CONTEXT, language_graph
 
 from p2pnet.client.training.small_jobs import warn_if_small
 from p2pnet.features.diloco.round_strategy import GATHER_S
+from p2pnet.features.diloco.timings import POLL_WAIT_S
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.log.jobs import DONE
 from p2pnet.v1.log_pb2 import JobBegin
@@ -59,3 +60,16 @@ async def test_a_small_job_names_the_flags_to_use(
     graph = with_adapters(language_graph(max_length=CONTEXT), Adaptation(rounds=30))
     warn_if_small(graph, terms, is_first=is_first)
     assert re.findall("`(.*)`", caplog.text) == [advice] * bool(advice)
+
+
+@pytest.mark.parametrize("command", ["stop_job", "cancel"])
+async def test_members_drop_their_work_when_a_job_is_ended(tmp_path: Path, command: str) -> None:
+    async with community(tmp_path, "a", "xy") as swarm:
+        for name in "axy":
+            slow_down(swarm[name], 2.0)
+        network = await packed(swarm, training_version=3)
+        await network.begin_job(data(), batch_size=4, epochs=100)
+        await swarm.until(lambda: len(swarm.emitted("round_begun")) >= 3)
+        await getattr(network, command)()
+        await asyncio.sleep(POLL_WAIT_S)
+        assert [swarm[name].host._worker.activities() for name in "axy"] == [{}] * 3

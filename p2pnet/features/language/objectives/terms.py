@@ -19,6 +19,8 @@ _DEFAULTS: Mapping[str, Mapping[str, Any]] = {
     DPO: {"beta": 0.1},
     GRPO: {"reward": (), "group_size": 8, "temperature": 1.0, "reply_length": 256},
 }
+# From training version 3 on. With TRL's defaults above, a CPU's step takes eight times as long.
+GRPO_BATCH, GRPO_GROUP_SIZE, GRPO_REPLY_TOKENS = 4, 4, 128
 
 
 def objective_terms(options: Mapping[str, Any]) -> log_pb2.Objective:
@@ -42,6 +44,17 @@ def objective_terms(options: Mapping[str, Any]) -> log_pb2.Objective:
         raise UsageError(f"the settings of {kind} must be positive numbers: {given}") from None
     _check_settings(terms)
     return terms
+
+
+def preset_objective(
+    graph: CompiledGraph, terms: log_pb2.JobBegin, options: Mapping[str, Any]
+) -> None:
+    """Gives a job the sizes that suit its objective, except those that its `options` name."""
+    if terms.objective.kind != GRPO or not graph.rules.has_small_rollouts:
+        return
+    terms.batch_size = options.get("batch_size") or GRPO_BATCH
+    terms.objective.group_size = options.get("group_size") or GRPO_GROUP_SIZE
+    terms.objective.reply_tokens = options.get("reply_length") or GRPO_REPLY_TOKENS
 
 
 def _check_settings(terms: log_pb2.Objective) -> None:

@@ -151,6 +151,7 @@ class Aggregator:
         """Repeats the outer step that has led from `base` to `result` on the aggregator."""
         net = base.net
         optimizer = base.outer_optimizer(result.step, is_gradient=result.is_gradient)
+        optimizer = replace(optimizer, is_single=result.is_single)
         await self._blobs.hold(result.mean, net.network_id, net.guard)
         with await self._blobs.open(result.mean, net.network_id, net.guard) as file:
             mean = await asyncio.to_thread(StateFile, file)

@@ -76,6 +76,7 @@ class RoundWeights:
 
         if outer is not None:
             start.is_gradient = outer.optimizer.takes_gradients
+            start.is_single = outer.optimizer.is_single
             start.delta.CopyFrom(await store(outer.delta))
             if outer.mean:
                 start.mean.CopyFrom(await store(outer.mean))

@@ -391,7 +391,9 @@ class CommunityWorker:
     async def _aggregate(self, request: RoundRequest) -> RoundReply:
         await self._prepare()  # the log says who may fetch the new weights
         if request.publish:
-            return RoundReply(start=await self._weights.publish(await self._find(request.base)))
+            base = await self._find(request.base)
+            tokens = await self._trainer.sample_lengths(base, request.upcoming)
+            return RoundReply(start=await self._weights.publish(base), upcoming_tokens=tokens)
         digest = Unit.FromString(request.units[0].payload).base
         base, like = await self._find(digest), await self._any_weights(digest)
         base = base.at(base.start.step, digest, like.start.states)

@@ -35,7 +35,7 @@ from p2pnet.features.diloco.community.orchestrator.trust import TrustRecords
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
 from p2pnet.features.diloco.participants import Participant
 from p2pnet.features.diloco.round_status import report_end, round_detail, round_status
-from p2pnet.features.diloco.round_strategy import RoundStrategy
+from p2pnet.features.diloco.round_strategy import GATHER_S, RoundStrategy
 from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
 from p2pnet.graph.round_needs import UNCOMMITTED_MAX
 from p2pnet.graph.training_mode import mode_of
@@ -195,9 +195,9 @@ class CommunityTraining(RoundStrategy):
                 each.postpone(stalled_s)
 
     def _end_job(self) -> None:
-        """Stops the inner loops of a job that has ended, which would run on for a lease."""
-        for each in self._chain.rounds:
-            self._wrap_up(each.trainers.working, each.after)
+        """Drops the work of a job that has ended."""
+        if self._chain.rounds:
+            self._stop_peers(self._chain.rounds[-1].after)
         self._job = b""
         self._chain.rounds.clear()
         self._verification.queue.clear()
@@ -243,7 +243,7 @@ class CommunityTraining(RoundStrategy):
         self._begin_round()
 
         # 6. Tell the members. They are polled even during a validation, or their leases would end.
-        work_of = partial(requests.work_of, may_commit=self._may_commit)
+        work_of = partial(requests.work_of, planner=self._planner, may_commit=self._may_commit)
         self._polls.send(requests.involved(), work_of, requests.add_starts)
 
         self._seen_slot = network.history.next_slot
@@ -305,9 +305,11 @@ class CommunityTraining(RoundStrategy):
         start = chain.next_start(network.job, may_commit=self._may_commit)
         if start is None or not chain.aggregator:
             return
-        if not self._may_begin(self._is_anybody_coming):
+        if not self._may_begin(self._should_wait_for_peers):
             return
         planner = copy(self._planner)  # the last round keeps its own, in case this one is discarded
+        is_early = network.now < (self._gather_until or 0.0)
+        planner.expects_peers = is_early and not self._is_brief and self._is_anybody_coming()
         roster.round += 1
         plan = self._scheduler.plan(planner, int(start.step), chain, self._times)
         if not plan:
@@ -333,8 +335,19 @@ class CommunityTraining(RoundStrategy):
     def _slack_s(self) -> float:
         return self._slack.seconds(self._chain.aggregator, self._scheduler.prefetching)
 
+    def _should_wait_for_peers(self) -> bool:
+        """The planner's first rounds are short, so the trusted nodes need not be idle meanwhile."""
+        if self._network.graph.plans_steps and not self._is_brief:
+            return False
+        return self._chain.last_begun is None and self._is_anybody_coming()
+
+    @property
+    def _is_brief(self) -> bool:
+        """Whether the job could be over before any volunteer is ready."""
+        return self._planner.usual_alone_s < GATHER_S
+
     def _is_anybody_coming(self) -> bool:
-        return self._chain.last_begun is None and any(map(self._is_coming, self._roster.by_peer))
+        return any(map(self._is_coming, self._roster.by_peer))
 
     def _is_coming(self, peer: str) -> bool:
         """Whether a peer cannot train yet, but probably soon."""
@@ -513,6 +526,7 @@ class CommunityTraining(RoundStrategy):
         chain = self._chain
         if request.publish and chain.lacks_start and reply.start.base == chain.committed.base:
             chain.continue_from(reply.start)
+            self._planner.measured(reply.upcoming_tokens)
         for each in list(chain.rounds):
             if each.phase is Phase.OUTER_STEP and list(request.units) == each.units:
                 self._take_outer_step(each, reply)

@@ -12,6 +12,7 @@ from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.community.orchestrator.scheduler import Scheduler
 from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
+from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.commits import trusted_holders
@@ -48,7 +49,7 @@ class Requests:
             involved.add(chain.aggregator)
         return involved
 
-    def work_of(self, peer: str, *, may_commit: bool) -> RoundRequest:
+    def work_of(self, peer: str, *, planner: RoundPlanner, may_commit: bool) -> RoundRequest:
         """All that an involved peer should be doing now. This starts its time for new work."""
         chain = self._chain
         request = RoundRequest(after_step=(chain.newest or chain.committed).step)
@@ -61,7 +62,7 @@ class Requests:
         elif chain.rounds:
             self._ask_trainer(peer, request, is_trainer=is_trainer, is_replaying=is_replaying)
         if peer == chain.aggregator:
-            self._ask_aggregator(request, may_commit=may_commit)
+            self._ask_aggregator(request, planner, may_commit=may_commit)
         elif (uncommitted := chain.first_provisional) and peer in self.repeating(uncommitted):
             request.commit = uncommitted.result_digest
         return request
@@ -85,12 +86,15 @@ class Requests:
         elif not self._publishes_weights and current.phase is not Phase.COMMITTING:
             request.base = current.start.base
 
-    def _ask_aggregator(self, request: RoundRequest, *, may_commit: bool) -> None:
+    def _ask_aggregator(
+        self, request: RoundRequest, planner: RoundPlanner, *, may_commit: bool
+    ) -> None:
         chain = self._chain
         request.inspect.extend(self._inspections())
         if chain.lacks_start:
             request.publish = bool(chain.committed.base)
             request.base = chain.committed.base
+            request.upcoming.extend(planner.upcoming)
         for each in chain.rounds:
             if each.phase is Phase.OUTER_STEP:
                 request.MergeFrom(each.planner.request(None, None))

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import random
 import statistics
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from dataclasses import replace
 
 from p2pnet.base.core import keep_latest
 from p2pnet.features.diloco.assignments import TRAINERS_MAX
@@ -126,12 +127,24 @@ class Scheduler:
         replays = self._replays_per_update(volunteers)
         trainers = trainer_slots.average_trainers(exempt, len(volunteers), replays)
         link = [self._network.hosts.members.get(chain.aggregator)]
-        planner.adapt(times.conditions(len(able), trainers, link, has_aggregator=True))
+        conditions = times.conditions(len(able), trainers, link, has_aggregator=True)
+        leader = self._leader(able)
+        if not leader:
+            return {}
+        expected = trainer_slots.expected_speeds(self._speeds(able), self._advertised(able), leader)
+        lead = expected[leader] / statistics.fmean(trainer_slots.capped(expected, ()).values())
+        planner.adapt(replace(conditions, lead=max(1.0, lead)))
+        slots = planner.slots
+        if slots == 1:  # its updates need no replay
+            self._prefetching_max = 0
+            self._choose_prefetching([leader], volunteers)
+            self._reconsider_volunteers(volunteers, leader)
+            return self._assign(planner, after, {leader: expected[leader]}, math.floor(trainers))
 
         # 2. Who has time for this round?
         known = self._roster.speeds.values()
         backlog_s = self._verification.backlog_s(statistics.median(known)) if known else {}
-        free = self._free_shares(able, chain, backlog_s)
+        free = self._free_shares(able, chain, backlog_s, planner)
         drawn = self._least_busy_first(free)
         if planner.plans_gradients and self._roster.timekeeper_speed:
             # It also has a commit after every step, so the others would wait for it.
@@ -140,43 +153,63 @@ class Scheduler:
             return {}
         if drawn[0] not in self._trust.timekeepers and not self._roster.timekeeper_speed:
             return {}  # nothing would set the round's deadlines
-        slots = planner.slots
         if self._are_too_few(free, able, min(trainers, slots)):
             return {}
 
         # 3. With more trainers than this, their verifiers would be missing from the next round.
         machines_per_trainer = 1 + replays if self.overlaps else 1
         drawn = drawn[: min(slots, exempt + math.ceil(len(volunteers) / machines_per_trainer))]
-        self._prefetching_max = math.ceil(slots * (1 + replays)) if slots > 1 else 0
+        self._prefetching_max = math.ceil(slots * (1 + replays))
         self._choose_prefetching(drawn, volunteers)
 
         # 4. A trainer that must first finish a replay simply does fewer steps, since smaller
         # batches would distort its speed. Only if all steps are needed does it get a smaller share.
-        speeds = trainer_slots.capped(self._speeds(drawn), ())
+        speeds = trainer_slots.capped({peer: expected[peer] for peer in drawn}, ())
         planner.backlogs = {peer: backlog_s.get(peer, 0.0) * speeds[peer] for peer in drawn}
         plan = self._assign(planner, after, speeds, math.floor(trainers))
         if planner.plans_gradients:
-            self._reconsider(peer for peer in drawn if peer not in plan and peer not in backlog_s)
+            for peer in drawn:
+                if peer not in plan and peer not in backlog_s and known:
+                    self._reconsider(peer, statistics.median(known))
         elif planner.waits_for_all_steps:
             speeds = trainer_slots.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
             plan = self._assign(planner, after, speeds, math.floor(trainers))
         return plan
 
-    def _reconsider(self, passed_over: Iterable[str]) -> None:
-        """Raises the assumed speed of peers that seemed too slow for even one sample.
+    def _reconsider_volunteers(self, volunteers: list[str], leader: str) -> None:
+        """Like `_reconsider`, while a trusted node trains alone."""
+        advertised, speed = self._advertised([*volunteers, leader]), self._speeds([leader])[leader]
+        for peer in volunteers:
+            self._reconsider(peer, speed * trainer_slots.advertised_share(advertised, peer, leader))
+
+    def _reconsider(self, peer: str, speed_max: float) -> None:
+        """Raises the assumed speed of a peer that seemed too slow to help in a round.
 
         Otherwise a single slow round would exclude a peer for good. The speed grows with the root
         of the rounds missed, so a peer that really is slow delays a round ever more rarely.
         """
         speeds = self._roster.speeds
-        for peer in filter(speeds.__contains__, passed_over):
+        if peer in speeds:
             times = self._passed_over.get(peer, 0) + 1
             keep_latest(self._passed_over, peer, times, SPEEDS_MAX)
-            if speeds[peer] < (usual := statistics.median(speeds.values())):
-                speeds[peer] = min(usual, speeds[peer] * math.sqrt((times + 1) / times))
+            if speeds[peer] < speed_max:
+                speeds[peer] = min(speed_max, speeds[peer] * math.sqrt((times + 1) / times))
 
     def _speeds(self, peers: list[str]) -> dict[str, float]:
         return {peer: self._roster.speeds.get(peer, 0.0) for peer in peers}
+
+    def _advertised(self, peers: list[str]) -> dict[str, float]:
+        members = self._network.hosts.members
+        return {
+            peer: members[peer].gflops * members[peer].workers if peer in members else 0.0
+            for peer in peers
+        }
+
+    def _leader(self, able: list[str]) -> str:
+        """The fastest timekeeper; "" if none can train."""
+        timekeepers = [peer for peer in able if peer in self._trust.timekeepers]
+        observed, advertised = self._speeds(timekeepers), self._advertised(timekeepers)
+        return max(timekeepers, key=lambda peer: (observed[peer], advertised[peer]), default="")
 
     def _replays_per_update(self, volunteers: list[str]) -> float:
         """The average for the updates of these peers."""
@@ -185,25 +218,26 @@ class Scheduler:
 
     def _without_too_slow(self, able: list[str]) -> list[str]:
         """Leaves out the slow machines, as trainers and as verifiers, if that gains much."""
-        members, exempt = self._network.hosts.members, self._trust.exempt
-        advertised = {
-            peer: members[peer].gflops * members[peer].workers if peer in members else 0.0
-            for peer in able
-        }
+        exempt = self._trust.exempt
         replays = self._replays_per_update([peer for peer in able if peer not in exempt])
         trainers, verifiers = trainer_slots.fast_machines(
-            self._speeds(able), advertised, exempt, replays
+            self._speeds(able), self._advertised(able), exempt, replays
         )
         self._roster.fast = frozenset(verifiers)
         self._too_slow = frozenset(able).difference(trainers or able)
         return [peer for peer in able if peer not in self._too_slow]
 
     def _free_shares(
-        self, able: list[str], chain: RoundChain, backlog_s: Mapping[str, float]
+        self,
+        able: list[str],
+        chain: RoundChain,
+        backlog_s: Mapping[str, float],
+        planner: RoundPlanner,
     ) -> dict[str, float]:
         """The share of a round that each peer has left after its replays, if it can begin soon."""
         recent = chain.recent()
         round_s = math.inf if chain.last_begun is None else chain.last_begun.clock.round_s
+        round_s = max(round_s, planner.longer_round_s)
         free = {
             peer: 1 - backlog_s.get(peer, 0.0) / max(1e-3, round_s)
             for peer in able
