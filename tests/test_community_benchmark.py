@@ -50,7 +50,7 @@ def test_simulated_volunteers_shorten_a_job() -> None:
 
     costs = Costs(0.0, 0.1, defaultdict(float), 0.0)
     setup = Setup(graph_of(llama(16, 16, 1, 1)), [Computer()] * 5, 2, costs, 1, has_standing=True)
-    span = simulate(setup, 3000, rounds=4)
+    span = simulate(setup, 3000, rounds=12)
     speedup = span.steps * setup.batch * costs.sample_s / span.seconds
     assert 2 < speedup <= (len(setup.computers) + 1) / 2
 

@@ -92,6 +92,13 @@ def test_r32_joining(others: int, figure: Figure) -> None:
     assert max(times) <= SLOWER_MAX
 
 
+@pytest.mark.more
+@pytest.mark.parametrize("seed", [2, 3])
+def test_a_slow_newcomer_that_is_first_drawn_as_a_verifier(seed: int) -> None:
+    before_s = job_seconds([10.0] * 4, 1000, seed, last_pauses=False)
+    assert job_seconds([*[10.0] * 4, 1], 1000, seed, last_pauses=True) <= SLOWER_MAX * before_s
+
+
 def test_r32_mutant_that_waits_for_slow_verifiers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(verification, "OVERLAPPED_REPLAY_LIMIT", math.inf)
     assert joining_s(4, 1, pauses=True) > SLOWER_MAX * joining_s(4)

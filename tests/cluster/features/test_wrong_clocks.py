@@ -39,7 +39,9 @@ def test_a_volunteer_uses_the_time_of_the_trusted_nodes(tmp_path: Path, hours: i
         until(lambda: told in process.err, START_S, "it says that it corrects its time")
 
         job = "train", "lm", "--data", str(data), "--epochs", "100000", "--detach"
-        for command in (("import", str(tmp_path / "model"), "--name", "lm", "--train", "*"), job):
+        # With planned rounds, a single volunteer would stay idle.
+        model = "import", str(tmp_path / "model"), "--name", "lm", "--train", "*", "--rounds", "10"
+        for command in (model, job):
             assert (done := swarm.cli(*command, node=founder)).rc == 0, done.err
 
         def share() -> float:

@@ -45,7 +45,7 @@ async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
             if name == "whole":
                 first, *_, last = rounds = (await adapter.status()).job.rollouts
                 assert [(r.step, r.groups, r.replies) for r in rounds] == [
-                    (step, 8, 64) for step in range(4, 21, 4)
+                    (step, 8, 32) for step in range(4, 21, 4)
                 ]
                 assert last.reward > 1.5 * first.reward
     assert digests[0] == digests[1]

@@ -27,6 +27,7 @@ class Roster(Participants):
         rejected: by peer, why its last update did not count.
         round: the number of the current round.
         weights_held: by peer, the digest of the newest starting weights that it says it has.
+        trial_speeds: by peer, the most samples per second that its slow trial suggests.
         fast: the only peers that verify, if a few are much faster than all others together.
     """
 
@@ -37,6 +38,7 @@ class Roster(Participants):
         self.rejected: dict[str, str] = {}
         self.round = 0
         self.weights_held: dict[str, bytes] = {}
+        self.trial_speeds: dict[str, float] = {}
         self.fast: Container[str] = ()
         self._backoffs = Backoffs()
         self._excused_until = -1  # the last round in which missing work is not held against anybody
@@ -48,6 +50,7 @@ class Roster(Participants):
         assert self._ready_at.keys() == live
         assert self.rejected.keys() <= live
         assert self.weights_held.keys() <= live
+        assert self.trial_speeds.keys() <= live
         assert self.builds.declared.keys() <= live
         self.trust.check()
         self.builds.check()
@@ -114,6 +117,7 @@ class Roster(Participants):
         del self.by_peer[peer]
         self.rejected.pop(peer, None)
         self.weights_held.pop(peer, None)
+        self.trial_speeds.pop(peer, None)
         self._ready_at.pop(peer, None)
         self.builds.forget(peer)
         self.trust.forget(peer)

@@ -8,14 +8,13 @@ import statistics
 from collections.abc import Mapping
 from dataclasses import replace
 
-from p2pnet.base.core import keep_latest
 from p2pnet.features.diloco.assignments import TRAINERS_MAX
 from p2pnet.features.diloco.community.orchestrator import trainer_slots
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
+from p2pnet.features.diloco.community.orchestrator.speed_estimates import SpeedEstimates
 from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
-from p2pnet.features.diloco.participants import SPEEDS_MAX
 from p2pnet.features.diloco.planners import Plan, RoundPlanner
 from p2pnet.features.diloco.round_times import RoundTimes
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -63,7 +62,7 @@ class Scheduler:
         self._prefetching_max = 2 * TRAINERS_MAX
         self._rejected_share = 0.0
         self._too_slow: frozenset[str] = frozenset()
-        self._passed_over: dict[str, int] = {}  # by peer, the rounds without a sample for it
+        self._speeds = SpeedEstimates(network, roster)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -113,7 +112,7 @@ class Scheduler:
             for status in (Status.TRUSTED, Status.STANDING, Status.NEWCOMER)
         )
         drawn = trainer_slots.draw_trainers(trusted, standing, newcomers, planner.slots, self._rng)
-        speeds = trainer_slots.capped(self._speeds(drawn), newcomers)
+        speeds = trainer_slots.capped(self._speeds.observed(drawn), newcomers)
         return self._assign(planner, after, speeds, len(free))
 
     def _plan_beside_replays(
@@ -121,24 +120,24 @@ class Scheduler:
     ) -> Plan:
         """Plans a round in which some train while the others verify the last one."""
         # 1. How many can train on average, since volunteers' updates must be replayed?
-        able = self._without_too_slow(list(filter(self._can_train, self._roster.by_peer)))
+        able = list(filter(self._can_train, self._roster.by_peer))
+        if not (leader := self._speeds.leader(able)):
+            return {}
+        able = self._without_too_slow(able, leader)
         volunteers = [peer for peer in able if peer not in self._trust.exempt]
         exempt = len(able) - len(volunteers)
         replays = self._replays_per_update(volunteers)
         trainers = trainer_slots.average_trainers(exempt, len(volunteers), replays)
         link = [self._network.hosts.members.get(chain.aggregator)]
         conditions = times.conditions(len(able), trainers, link, has_aggregator=True)
-        leader = self._leader(able)
-        if not leader:
-            return {}
-        expected = trainer_slots.expected_speeds(self._speeds(able), self._advertised(able), leader)
+        expected = self._speeds.expected(able, leader)
         lead = expected[leader] / statistics.fmean(trainer_slots.capped(expected, ()).values())
         planner.adapt(replace(conditions, lead=max(1.0, lead)))
         slots = planner.slots
         if slots == 1:  # its updates need no replay
             self._prefetching_max = 0
             self._choose_prefetching([leader], volunteers)
-            self._reconsider_volunteers(volunteers, leader)
+            self._speeds.trained_alone(leader, volunteers)
             return self._assign(planner, after, {leader: expected[leader]}, math.floor(trainers))
 
         # 2. Who has time for this round?
@@ -169,59 +168,27 @@ class Scheduler:
         plan = self._assign(planner, after, speeds, math.floor(trainers))
         if planner.plans_gradients:
             for peer in drawn:
-                if peer not in plan and peer not in backlog_s and known:
-                    self._reconsider(peer, statistics.median(known))
+                if peer not in plan and peer not in backlog_s:
+                    self._speeds.got_no_sample(peer)
         elif planner.waits_for_all_steps:
             speeds = trainer_slots.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
             plan = self._assign(planner, after, speeds, math.floor(trainers))
         return plan
-
-    def _reconsider_volunteers(self, volunteers: list[str], leader: str) -> None:
-        """Like `_reconsider`, while a trusted node trains alone."""
-        advertised, speed = self._advertised([*volunteers, leader]), self._speeds([leader])[leader]
-        for peer in volunteers:
-            self._reconsider(peer, speed * trainer_slots.advertised_share(advertised, peer, leader))
-
-    def _reconsider(self, peer: str, speed_max: float) -> None:
-        """Raises the assumed speed of a peer that seemed too slow to help in a round.
-
-        Otherwise a single slow round would exclude a peer for good. The speed grows with the root
-        of the rounds missed, so a peer that really is slow delays a round ever more rarely.
-        """
-        speeds = self._roster.speeds
-        if peer in speeds:
-            times = self._passed_over.get(peer, 0) + 1
-            keep_latest(self._passed_over, peer, times, SPEEDS_MAX)
-            if speeds[peer] < speed_max:
-                speeds[peer] = min(speed_max, speeds[peer] * math.sqrt((times + 1) / times))
-
-    def _speeds(self, peers: list[str]) -> dict[str, float]:
-        return {peer: self._roster.speeds.get(peer, 0.0) for peer in peers}
-
-    def _advertised(self, peers: list[str]) -> dict[str, float]:
-        members = self._network.hosts.members
-        return {
-            peer: members[peer].gflops * members[peer].workers if peer in members else 0.0
-            for peer in peers
-        }
-
-    def _leader(self, able: list[str]) -> str:
-        """The fastest timekeeper; "" if none can train."""
-        timekeepers = [peer for peer in able if peer in self._trust.timekeepers]
-        observed, advertised = self._speeds(timekeepers), self._advertised(timekeepers)
-        return max(timekeepers, key=lambda peer: (observed[peer], advertised[peer]), default="")
 
     def _replays_per_update(self, volunteers: list[str]) -> float:
         """The average for the updates of these peers."""
         rates = [self._trust.verification_rate(peer) for peer in volunteers]
         return self._trust.verifiers_per_update * statistics.fmean(rates or [1.0])
 
-    def _without_too_slow(self, able: list[str]) -> list[str]:
+    def _without_too_slow(self, able: list[str], leader: str) -> list[str]:
         """Leaves out the slow machines, as trainers and as verifiers, if that gains much."""
         exempt = self._trust.exempt
         replays = self._replays_per_update([peer for peer in able if peer not in exempt])
         trainers, verifiers = trainer_slots.fast_machines(
-            self._speeds(able), self._advertised(able), exempt, replays
+            self._speeds.observed_or_slow(able, leader),
+            self._speeds.advertised(able),
+            exempt,
+            replays,
         )
         self._roster.fast = frozenset(verifiers)
         self._too_slow = frozenset(able).difference(trainers or able)
@@ -259,7 +226,7 @@ class Scheduler:
         """Whether a round should wait for verifiers: the free peers would take far longer."""
         if not any(map(self._verification.queue.is_busy, able)):
             return False
-        speeds = trainer_slots.capped(self._speeds(able), ())
+        speeds = trainer_slots.capped(self._speeds.observed(able), ())
         usual = trainers * statistics.fmean(speeds.values())
         return sum(speeds[peer] * share for peer, share in free.items()) < CAPACITY_MIN * usual
 

@@ -92,30 +92,6 @@ def fast_machines(
     return list(dict.fromkeys((*fast, *said_fast))), fast
 
 
-def expected_speeds(
-    observed: Mapping[str, float], advertised: Mapping[str, float], leader: str
-) -> dict[str, float]:
-    """Replaces the unknown speeds, which are 0, by the median of the known ones.
-
-    A machine that advertises too little for that, compared with a trusted `leader`, gets less.
-    """
-    usual = statistics.median([speed for speed in observed.values() if speed] or [1.0])
-    return {
-        peer: speed
-        or min(usual, (observed[leader] or usual) * advertised_share(advertised, peer, leader))
-        for peer, speed in observed.items()
-    }
-
-
-def advertised_share(advertised: Mapping[str, float], peer: str, leader: str) -> float:
-    """A peer's advertised speed as a share of the leader's; 1 if that is more, or unknown."""
-    return (
-        min(1.0, advertised[peer] / advertised[leader])
-        if advertised[peer] and advertised[leader]
-        else 1.0
-    )
-
-
 def newcomers_max(trusted: int) -> int:
     """How many first updates this many trusted nodes repeat in one round."""
     return NEWCOMERS_PER_TRUSTED * trusted

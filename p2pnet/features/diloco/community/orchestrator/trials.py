@@ -26,6 +26,8 @@ TRIAL_STEPS = 2  # of one sample each
 # No round waits for a trial, so its download may take this many times what a round allows.
 FETCH_PATIENCE = 8
 TRIAL_STARTS_MAX = 2
+# A trial understates a machine's speed: it includes polls and loading, and its batches are tiny.
+OVERHEAD_S, SPEED_FACTOR = 10.0, 2.0
 PER_REFEREE = 16  # in one round, so that a flood of newcomers cannot keep the referees busy
 
 
@@ -138,8 +140,15 @@ class Trials:
             raise MalformedError("sent an update for the wrong share")
         update = result_of(signed, unit, peer, self._roster.trust.group_of(peer))
         del self.running[peer]
+        self._measure_speed(peer, trial, update.load)
         task = Task(update, int(trial.start.step), trial.patience_s, Kind.TRIAL)
         self._queue.open(task)
+
+    def _measure_speed(self, peer: str, trial: Trial, load: float) -> None:
+        """Keeps a very slow newcomer from holding up a commit with its first replay."""
+        took_s = self._network.now - (trial.due - trial.patience_s) - OVERHEAD_S
+        if took_s > 0 and not trial.is_fetching:
+            self._roster.trial_speeds[peer] = SPEED_FACTOR * load / took_s
 
     def postpone(self, seconds: float) -> None:
         """Moves all deadlines."""

@@ -159,7 +159,7 @@ class CommunityVerification:
         return pool
 
     def _replay_s(self, peer: str, task: Task) -> float:
-        """A peer's time for a replay, by its observed speed; infinite if it cannot do it."""
+        """A peer's time for a replay, by its updates or its trial; infinite if it cannot do it."""
         roster, builds = self._roster, self._roster.builds
         if not roster.is_ready(peer):
             return math.inf
@@ -169,7 +169,7 @@ class CommunityVerification:
             builds.declared[peer], builds.of(task.update)
         ):
             return math.inf
-        return task.update.load / roster.speeds.get(peer, math.inf)
+        return task.update.load / roster.speeds.get(peer, roster.trial_speeds.get(peer, math.inf))
 
     def _agrees(self, referee: str, result: Result) -> bool:
         builds = self._roster.builds
@@ -274,6 +274,7 @@ class CommunityVerification:
         verifiers = (peer for task in self.queue for peer in task.verifiers)
         ready = self._roster.ready((*self._trust.referees, *verifiers))
         rulings = []
+        self._time_late_verifiers()
         for effect in self.queue.advance(ready, self._network.now):
             match effect:
                 case DroppedOut(peer, is_gone=True):
@@ -286,6 +287,20 @@ class CommunityVerification:
                     self._enforce(effect)
                     rulings.append(effect)
         return rulings
+
+    def _time_late_verifiers(self) -> None:
+        """Gives a speed to late verifiers that have never trained, and spares them further replays.
+
+        A slow one would otherwise be drawn again and again, and so never be free to train.
+        """
+        roster, now = self._roster, self._network.now
+        for task in self.queue:
+            for peer in task.awaited:
+                if peer not in roster.speeds and now >= task.due.get(peer, math.inf):
+                    busy_s = self.queue.busy_s(task, peer, now)
+                    if busy_s > task.limit_s:
+                        roster.too_slow(peer, task.update.load, busy_s)
+                        self.queue.excuse(peer)
 
     def _enforce(self, ruling: Ruling) -> None:
         """Penalizes the peers that were wrong, and credits those that were right."""

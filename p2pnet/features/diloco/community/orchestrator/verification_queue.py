@@ -302,6 +302,12 @@ class VerificationQueue:
         if peer in task.awaited:
             task.due[peer] = -math.inf
 
+    def excuse(self, peer: str) -> None:
+        """Has a verifier replaced in the tasks that it has not begun, since it is too slow."""
+        for task in self._tasks:
+            if peer in task.verifiers and peer not in (*task.began, *task.unable):
+                task.unable = (*task.unable, peer)
+
     def comparisons(self) -> list[tuple[Task, Result, Result]]:
         """The results that the aggregator should compare, each with its task and its reference."""
         return [(task, *pair) for task in self._tasks for pair in task.pairs_with(None)]
