@@ -192,7 +192,7 @@ class InnerLoop:
         for number, rows in enumerate(batches):
             terms = _terms(start, assignment, number)
             lent = self._spare.lent_to(trainer.runner, len(rows)) if self._spare else nullcontext(1)
-            with _refusing(), lent:
+            with _refusing(), _stopping(trainer), lent:
                 if objective is None:
                     batch = WeightedBatch(await run_for(self, _micro_batches, graph, data, rows))
                     trainer.runner.shares_prefixes = graph.rules.shares_prefixes
@@ -342,6 +342,16 @@ def _refusing() -> Iterator[None]:
         yield
     except (MalformedError, UsageError) as error:
         raise RefusedError(clip(str(error)), code=BAD_REQUEST) from None
+
+
+@contextmanager
+def _stopping(trainer: LocalTrainer) -> Iterator[None]:
+    """Ends the pass in progress if the inner loop is cancelled, since it holds up other work."""
+    try:
+        yield
+    except asyncio.CancelledError:
+        trainer.stop()
+        raise
 
 
 def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
