@@ -27,7 +27,7 @@ TRIAL_STEPS = 2  # of one sample each
 FETCH_PATIENCE = 8
 TRIAL_STARTS_MAX = 2
 # A trial understates a machine's speed: it includes polls and loading, and its batches are tiny.
-OVERHEAD_S, SPEED_FACTOR = 10.0, 2.0
+TRIAL_OVERHEAD_S, TRIAL_SPEED_FACTOR = 10.0, 2.0
 PER_REFEREE = 16  # in one round, so that a flood of newcomers cannot keep the referees busy
 
 
@@ -146,9 +146,9 @@ class Trials:
 
     def _measure_speed(self, peer: str, trial: Trial, load: float) -> None:
         """Keeps a very slow newcomer from holding up a commit with its first replay."""
-        took_s = self._network.now - (trial.due - trial.patience_s) - OVERHEAD_S
+        took_s = self._network.now - (trial.due - trial.patience_s) - TRIAL_OVERHEAD_S
         if took_s > 0 and not trial.is_fetching:
-            self._roster.trial_speeds[peer] = SPEED_FACTOR * load / took_s
+            self._roster.trial_speeds[peer] = TRIAL_SPEED_FACTOR * load / took_s
 
     def postpone(self, seconds: float) -> None:
         """Moves all deadlines."""
