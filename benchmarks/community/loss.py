@@ -9,7 +9,8 @@ loss of 1.413; one machine reaches 1.433 in 2,250 steps, and 1.375 in 3,375. So 
 times fewer sequential steps, or 1.9 times less time if a round costs 10 more steps.
 
 On one machine, Muon takes that model to 2.25 in 250 steps, and AdamW to 2.57, each at its default
-rate. With `--batch 4`, the small model reaches these losses on 256 held-out samples:
+rate. All those jobs had a cosine schedule. With the default one and `--batch 4`, the small model
+reaches these losses on 256 held-out samples:
 
                             python, seed 2          prose, seed 3
     750 steps               1.730; 1.713            1.801; 1.814      Muon's default rate; half

@@ -99,12 +99,13 @@ def simulate(setup: Setup, job_steps: int, rounds: int | None = None, warmup: in
     return Span(seconds, steps, remarks, swarm.events)
 
 
-def time_job(setup: Setup, steps: int, *validation: int, is_warm: bool = True) -> Span:
+def time_job(setup: Setup, steps: int, *validation: int) -> Span:
     """Measures a whole job, from its start to its last commit. Raises `processes.Failed`.
+
+    An earlier job brings the base model to all volunteers.
 
     Args:
         validation: the further arguments of `Swarm.begin_job`.
-        is_warm: an earlier job has brought the base model to all volunteers.
     """
     swarm = Swarm(setup)
 
@@ -116,10 +117,9 @@ def time_job(setup: Setup, steps: int, *validation: int, is_warm: bool = True) -
 
     with swarm.running():
         network = swarm.do(swarm.submit())
-        if is_warm:
-            with swarm.fast_links():
-                train(_WARMING_STEPS)
-                swarm.world.run_for(_BETWEEN_JOBS_S)
+        with swarm.fast_links():
+            train(_WARMING_STEPS)
+            swarm.world.run_for(_BETWEEN_JOBS_S)
         first, before = len(swarm.events), _usage(swarm)
         seconds = train(steps, *validation)
         used = [now - then for now, then in zip(_usage(swarm), before, strict=True)]
