@@ -1,4 +1,4 @@
-"""Locates the Go libp2p daemon. Tests that need it are skipped if it is missing."""
+"""Fixtures for tests with stock peers. Those that need the Go daemon are skipped without it."""
 
 from __future__ import annotations
 
@@ -9,6 +9,15 @@ from pathlib import Path
 
 import pytest
 from p2pd import Daemon, daemon
+
+from p2pnet.dht import routing_table
+
+
+@pytest.fixture(autouse=True)
+def patient_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Waits for every reply. On loopback, a pause of 30 ms would otherwise leave a peer out."""
+    for limit in ("PATIENCE_S_MIN", "PATIENCE_S_MAX", "TIMEOUT_S_MIN"):
+        monkeypatch.setattr(routing_table, limit, routing_table.TIMEOUT_S_MAX)
 
 
 def find_p2pd() -> Path | None:
