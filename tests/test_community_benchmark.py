@@ -21,7 +21,7 @@ def benchmarks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.parametrize(("loss", "seconds"), [(4.0, 10), (2 * 2**0.5, 20), (2.0, 40), (1.0, 160)])
 def test_time_to_a_loss_follows_a_power_law(loss: float, seconds: float) -> None:
-    from benchmarks.community.real_nodes import seconds_to
+    from benchmarks.community.time_to_loss import seconds_to
 
     assert seconds_to(loss, [(10.0, 4.0), (40.0, 2.0)]) == pytest.approx(seconds)
 
@@ -89,7 +89,7 @@ def test_twenty_cpus_do_not_slow_three_gpus_down(rounds: int) -> None:
     assert speed(23) >= speed(3) * (1 - 2 / rounds)
 
 
-def adapter_seconds(speedups: Sequence[float], steps: int) -> float:
+def adapter_seconds(speedups: Sequence[float], steps: int, **options: bool) -> float:
     """The time for a job of SmolLM2-135M on short samples, with home links and single cores."""
     from benchmarks.community.costs import Costs, adapter_of
     from benchmarks.community.simulated import time_job
@@ -106,6 +106,7 @@ def adapter_seconds(speedups: Sequence[float], steps: int) -> float:
         scale=256,
         coarseness=(1, 4),
         has_standing=True,
+        **options,
     )
     return time_job(setup, steps).seconds
 
@@ -116,3 +117,13 @@ def test_volunteers_never_slow_their_founder_down(steps: int) -> None:
     alone_s = adapter_seconds([1], steps)
     for volunteers in ([1], [1, 1], [0.25, 0.25]):
         assert adapter_seconds([1, *volunteers], steps) <= 1.05 * alone_s, volunteers
+
+
+@pytest.mark.more
+def test_registering_costs_little_if_honest_updates_fail_the_screens() -> None:
+    machines = [0.1] * 8
+    verified_s = adapter_seconds(machines, 100)
+    assert adapter_seconds(machines, 100, is_registered=True) < 0.8 * verified_s
+    assert (
+        adapter_seconds(machines, 100, is_registered=True, fails_screens=True) < 1.05 * verified_s
+    )

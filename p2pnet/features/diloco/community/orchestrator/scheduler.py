@@ -126,7 +126,7 @@ class Scheduler:
         able = self._without_too_slow(able, leader)
         volunteers = [peer for peer in able if peer not in self._trust.exempt]
         exempt = len(able) - len(volunteers)
-        replays = self._replays_per_update(volunteers)
+        replays = self._verification.replays_per_update(volunteers)
         trainers = trainer_slots.average_trainers(exempt, len(volunteers), replays)
         link = [self._network.hosts.members.get(chain.aggregator)]
         conditions = times.conditions(len(able), trainers, link, has_aggregator=True)
@@ -175,15 +175,10 @@ class Scheduler:
             plan = self._assign(planner, after, speeds, math.floor(trainers))
         return plan
 
-    def _replays_per_update(self, volunteers: list[str]) -> float:
-        """The average for the updates of these peers."""
-        rates = [self._trust.verification_rate(peer) for peer in volunteers]
-        return self._trust.verifiers_per_update * statistics.fmean(rates or [1.0])
-
     def _without_too_slow(self, able: list[str], leader: str) -> list[str]:
         """Leaves out the slow machines, as trainers and as verifiers, if that gains much."""
         exempt = self._trust.exempt
-        replays = self._replays_per_update([peer for peer in able if peer not in exempt])
+        replays = self._verification.replays_per_update([p for p in able if p not in exempt])
         trainers, verifiers = trainer_slots.fast_machines(
             self._speeds.observed_or_slow(able, leader),
             self._speeds.advertised(able),

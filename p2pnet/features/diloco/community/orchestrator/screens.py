@@ -45,9 +45,14 @@ class Sketch:
 
 
 class Screens:
-    """Screens the rounds of one network, and remembers their most recent updates."""
+    """Screens the rounds of one network, and remembers their most recent updates.
+
+    Attributes:
+        failed_share: of the updates in the last round that allowed a comparison.
+    """
 
     def __init__(self) -> None:
+        self.failed_share = 0.0
         self._earlier = deque[Sketch](maxlen=SKETCHES_REMEMBERED)
 
     def screen_round(self, sketches: Mapping[str, Sketch]) -> list[str]:
@@ -71,6 +76,7 @@ class Screens:
                 and is_original(sketch, (*others[peer], *earlier))
             ):
                 passed.append(peer)
+        self.failed_share = 1 - len(passed) / len(sketches)
         return passed
 
 

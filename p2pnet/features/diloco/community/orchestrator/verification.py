@@ -193,6 +193,16 @@ class CommunityVerification:
         # On probation, an update still counts if a referee has reproduced it.
         return penalty.quarantined or update not in self._refereed
 
+    def replays_per_update(self, volunteers: Sequence[str]) -> float:
+        """The expected average for the next updates of these peers."""
+        rates = []
+        for peer in volunteers:
+            rate = self._trust.verification_rate(peer)
+            if self._trust.is_screened(peer):  # in some jobs, most honest updates fail
+                rate += (1 - rate) * self.screens.failed_share
+            rates.append(rate)
+        return self._trust.verifiers_per_update * statistics.fmean(rates or [1.0])
+
     def backlog_s(self, usual_speed: float) -> dict[str, float]:
         """How long each verifier will still be busy, by its speed as a trainer."""
         backlog: dict[str, float] = {}
