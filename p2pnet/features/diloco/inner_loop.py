@@ -192,7 +192,7 @@ class InnerLoop:
         for number, rows in enumerate(batches):
             terms = _terms(start, assignment, number)
             lent = self._spare.lent_to(trainer.runner, len(rows)) if self._spare else nullcontext(1)
-            with _refusing(), _stopping(trainer), lent:
+            with _refusing(), _stopping(trainer), _stopping(fixed), lent:
                 if objective is None:
                     batch = WeightedBatch(await run_for(self, _micro_batches, graph, data, rows))
                     trainer.runner.shares_prefixes = graph.rules.shares_prefixes

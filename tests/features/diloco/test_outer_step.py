@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import tracemalloc
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -13,7 +16,7 @@ import torch
 from small_network import batch, small_graph
 
 from p2pnet.base.keys import sha256
-from p2pnet.errors import MalformedError
+from p2pnet.errors import CancelledByUs, MalformedError
 from p2pnet.features.diloco import inner_loop
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.outer_step import (
@@ -30,6 +33,7 @@ from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.optimizers import COUPLED_STEP_MAX, Optimizer
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 GRAPH = small_graph(rounds={"steps": 3}, cut_every=3)
 
@@ -187,6 +191,36 @@ def test_inner_loop_warms_up_adam_in_each_round(
         torch.nn.functional.cross_entropy(layer(torch.tensor(x)), torch.tensor(y)).backward()
         adam.step()
     np.testing.assert_allclose(weights(made[0])["fc.weight"], layer.weight.detach(), atol=1e-5)
+
+
+def test_cancelling_an_inner_loop_ends_its_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    graph, (x, y) = small_graph(rounds={}, cut_every=30), batch(1)
+    start = inner_loop.RoundStart(graph, 0, LocalTrainer(local_graph(graph, "", 0), {}, 0).states())
+    has_begun, is_cancelled, ends = threading.Event(), threading.Event(), []
+    forward = StageRunner.do_forward
+
+    def held_up(*arguments: Any) -> Any:
+        has_begun.set()
+        assert is_cancelled.wait(60)
+        try:
+            return forward(*arguments)
+        except CancelledByUs:
+            ends.append("interrupted")
+            raise
+
+    async def cancel(compute: ComputePool) -> None:
+        loop = inner_loop.InnerLoop(compute)
+        training = asyncio.create_task(loop.train(start, "a", (x, y), Assignment(2, len(x))))
+        assert await asyncio.to_thread(has_begun.wait, 60)
+        training.cancel()
+        await asyncio.wait([training])
+        is_cancelled.set()
+        await compute.run(ends.append, "next work")
+
+    monkeypatch.setattr(StageRunner, "do_forward", held_up)
+    with closing(ComputePool()) as compute:
+        asyncio.run(cancel(compute))
+    assert ends == ["interrupted", "next work"]
 
 
 def test_rare_tokens_get_small_steps_and_frequent_ones_bounded_steps() -> None:
