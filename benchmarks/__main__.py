@@ -26,6 +26,7 @@ from benchmarks.systems import ALL, HIVEMIND, P2PNET, why_no_hivemind
 
 _RUNTIME, _COMMUNITY = "runtime", "community"
 _DHT_ROUNDS, _RUNTIME_ROUNDS = 2, 3  # the runtime's rounds are shorter
+_COMMUNITY_SEEDS = 2
 SMOKE_ROW_S = 600.0  # the time limit of each row
 _PLOTTED = "delays"  # the row that `--plot` draws
 
@@ -61,7 +62,8 @@ def main() -> None:
             )
             figures[_RUNTIME] = runtime.run(console, rows, how, directory, outcomes)
         if parts:
-            how = Run(1, hivemind=False, smoke=options.smoke, quick=options.quick)
+            seeds = options.rounds or (1 if once else _COMMUNITY_SEEDS)
+            how = Run(seeds, hivemind=False, smoke=options.smoke, quick=options.quick)
             figures[_COMMUNITY] = community.run(console, parts, how, directory, outcomes)
             if options.plot or not options.smoke:
                 community.draw(console, figures[_COMMUNITY], options.plot or community.PLOT)

@@ -10,11 +10,15 @@ times fewer sequential steps, or 1.9 times less time if a round costs 10 more st
 
 On one machine, Muon takes that model to 2.25 in 250 steps, and AdamW to 2.57, each at its default
 rate. All those jobs had a cosine schedule. With the default one and `--batch 4`, the small model
-reaches these losses on 256 held-out samples:
+reaches the following on 256 held-out samples. These figures and the ones above leave out each
+sample's last target, which cannot be predicted, so the program prints slightly higher ones.
 
                             python, seed 2          prose, seed 3
     750 steps               1.730; 1.713            1.801; 1.814      Muon's default rate; half
     1500 --machines 8       1.646; 1.676            1.688; 1.741      the default; twice that
+
+With `4000 --machines 8`, half of the rate ends at 1.411, and an outer momentum of 0.3 at 1.423. The
+defaults reach 1.399 on real nodes.
 """
 
 from __future__ import annotations
@@ -34,8 +38,17 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 
-from benchmarks.community.workload import BATCH, LENGTH, SMALL, llama, write_corpus, write_model
+from benchmarks.community.workload import (
+    BATCH,
+    LENGTH,
+    SMALL,
+    VOCABULARY,
+    llama,
+    write_corpus,
+    write_model,
+)
 from benchmarks.processes import Skipped
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from p2pnet.base.versions import TRAINING_VERSION
@@ -84,34 +97,44 @@ class Experiment:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The final loss per token, and the sequential steps and rounds that it took."""
+    """The final loss per token, and the CPU time, sequential steps and rounds that it took."""
 
     loss: float
+    cpu_s: float
     steps: int
     rounds: int = 0
 
 
 def train(experiment: Experiment) -> Outcome:
     """Runs a job, and evaluates its final weights."""
+    torch.set_num_threads(1)  # as in a node; waiting for a second thread would count as work
+    corpus, count = experiment.corpus, experiment.steps * experiment.batch
     with tempfile.TemporaryDirectory() as folder:
         graph, states = _network(experiment, Path(folder))
-        data = _samples(experiment.corpus, Path(folder), experiment.steps * experiment.batch)
-        held_out = _samples(experiment.corpus, Path(folder), HELD_OUT, held_out=True)
+        data = _samples(corpus, Path(folder), count, experiment.seed)
+        held_out = _samples(corpus, Path(folder), HELD_OUT, held_out=True)
     schedule = asdict(usual_schedule(experiment.steps, None))
     begin = log_pb2.JobBegin(batch_size=experiment.batch, steps=experiment.steps, schedule=schedule)
     signed = common_pb2.Signed(payload=log_pb2.JobTerms(begin=begin).SerializeToString())
     start = RoundStart(graph, 0, states, TrainingTerms((signed,)))
+    began = time.process_time()
     if experiment.machines == 1:
         states, lengths = _alone(start, data, experiment.batch), []
     else:
         job = Job("", signed, begin)
         states, lengths = asyncio.run(_in_rounds(start, job, data, experiment.machines))
-    return Outcome(_loss(graph, states, held_out), sum(lengths) or experiment.steps, len(lengths))
+    cpu_s, steps = time.process_time() - began, sum(lengths) or experiment.steps
+    return Outcome(_loss(graph, states, held_out), cpu_s, steps, len(lengths))
+
+
+def packed_config(model: str) -> dict[str, Any]:
+    """The config of one of `MODELS` in which several samples share a pack, which saves time."""
+    return {**MODELS[model], "max_position_embeddings": PACK_TOKENS}
 
 
 def _network(experiment: Experiment, folder: Path) -> tuple[CompiledGraph, dict[str, bytes]]:
-    """As `import --from-scratch`, but several samples share a pack, which only saves time."""
-    config = {**MODELS[experiment.model], "max_position_embeddings": PACK_TOKENS}
+    """As `import --from-scratch`."""
+    config = packed_config(experiment.model)
     files = {file.name: file.read_text() for file in write_model(folder / "m", config).iterdir()}
     model = RandomWeights(pretraining_files(config, files), experiment.seed)
     settings: dict[str, Any] = {"seed": experiment.seed, "clip_norm": USUAL_CLIP_NORM}
@@ -124,14 +147,17 @@ def _network(experiment: Experiment, folder: Path) -> tuple[CompiledGraph, dict[
     return graph, LocalTrainer(graph, States(graph, model, plan), 0).states()
 
 
-def _samples(corpus: str, folder: Path, count: int, *, held_out: bool = False) -> Data:
+def _samples(
+    corpus: str, folder: Path, count: int, seed: int = 0, *, held_out: bool = False
+) -> Data:
+    """Cuts a corpus as `train` does: a sample's last target is the next one's first token."""
     write = write_corpus if corpus == "python" else _write_prose
-    text = write(folder / "corpus", count, held_out=held_out).read_bytes()
-    tokens = np.frombuffer(text, np.uint8).astype(np.int64).reshape(count, LENGTH)
-    return tokens[:, :-1], tokens[:, 1:]
+    text = write(folder / "corpus", count, seed, held_out=held_out).read_bytes()
+    tokens = np.append(np.frombuffer(text, np.uint8).astype(np.int64), VOCABULARY - 1)
+    return tokens[:-1].reshape(count, LENGTH), tokens[1:].reshape(count, LENGTH)
 
 
-def _write_prose(path: Path, samples: int, *, held_out: bool) -> Path:
+def _write_prose(path: Path, samples: int, seed: int, *, held_out: bool) -> Path:
     """Like `write_corpus`, with the distinct lines of the installed packages' descriptions."""
     files = sorted(Path(sysconfig.get_path("purelib")).glob("*.dist-info/METADATA"))
     bodies = (file.read_text("ascii", errors="ignore").partition("\n\n")[2] for file in files)
@@ -140,7 +166,7 @@ def _write_prose(path: Path, samples: int, *, held_out: bool) -> Path:
     chosen = [start for start in starts if (start // (32 * LENGTH) % 20 == 0) == held_out]
     if len(chosen) < samples:
         raise Skipped(f"packages' descriptions have only {len(chosen):,} samples, not {samples:,}")
-    random.Random(0).shuffle(chosen)
+    random.Random(seed).shuffle(chosen)
     path.write_text("".join(text[start : start + LENGTH] for start in chosen[:samples]))
     return path
 
@@ -239,7 +265,7 @@ def main() -> None:
     found = train(Experiment(**vars(parser.parse_args())))
     print(
         f"loss {found.loss:.4f} after {found.steps} sequential steps in {found.rounds} rounds "
-        f"({time.process_time():.0f} s of CPU)"
+        f"({found.cpu_s:.0f} s of CPU)"
     )
 
 

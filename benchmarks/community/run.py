@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,25 +10,22 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.community import adapter, loss, needs, plot, real_nodes, simulated
+from benchmarks.community import adapter, loss, needs, plot, pretraining, simulated
 from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
 
-ADAPTER, REGISTERED = "community-adapter", "community-registered"
-NODES, LOSS = "community-nodes", "community-loss"
+ADAPTER, NODES, LOSS = "community-adapter", "community-nodes", "community-loss"
 PLOT = Path("build", "community.svg")
 _TIME_AXES = {
-    ADAPTER: "seconds, an adapter on real nodes",
-    REGISTERED: "seconds, an adapter on registered nodes",
-    NODES: "seconds, real nodes",
+    ADAPTER: "seconds to fine-tune SmolLM2-135M",
+    NODES: "seconds to pre-train 0.26M parameters",
     LOSS: "time, in steps of one machine",
 }
 
 ROWS: dict[str, tuple[str, runtime.Measure]] = {
     ADAPTER: ("Real nodes fine-tune SmolLM2-135M", adapter.measure),
-    REGISTERED: ("Registered nodes fine-tune it", partial(adapter.measure, is_registered=True)),
-    NODES: ("A community of real nodes on 20 Mbit/s uplinks", real_nodes.measure),
+    NODES: ("Real nodes pre-train a small Llama", pretraining.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
     "community-lab": ("A lab's adapter in the simulator", simulated.measure_lab),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),

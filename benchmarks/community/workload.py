@@ -45,7 +45,7 @@ def write_model(path: Path, config: Mapping[str, Any] = SMALL) -> Path:
     return path
 
 
-def write_corpus(path: Path, samples: int, *, held_out: bool = False) -> Path:
+def write_corpus(path: Path, samples: int, seed: int = 0, *, held_out: bool = False) -> Path:
     """Writes random samples of Python's standard library; held-out ones are from other files.
 
     A smaller corpus is a prefix of a larger one.
@@ -57,7 +57,7 @@ def write_corpus(path: Path, samples: int, *, held_out: bool = False) -> Path:
     starts = list(range(0, len(text) - LENGTH, LENGTH))
     if len(starts) < samples:
         raise Skipped(f"Python has only {len(starts):,} samples of source code, not {samples:,}")
-    random.Random(0).shuffle(starts)
+    random.Random(seed).shuffle(starts)
     path.write_text("".join(text[start : start + LENGTH] for start in starts[:samples]))
     return path
 

@@ -54,7 +54,7 @@ def test_muon_has_a_higher_inner_rate_and_less_outer_momentum() -> None:
 
 
 def test_one_machines_steps_are_interpolated_but_not_extrapolated() -> None:
-    alone = [loss.Outcome(3.0, 100), loss.Outcome(2.0, 400)]
+    alone = [loss.Outcome(3.0, 1.0, 100), loss.Outcome(2.0, 4.0, 400)]
     assert [loss.steps_alone(each, alone) for each in (3.1, 2.5, 2.0, 1.9)] == [
         None,
         200,
