@@ -74,10 +74,6 @@ class Machine:
         """Changes the bandwidth of its home link."""
         self._internet.change(self._host, speed)
 
-    def sent_bytes(self) -> int:
-        """What it has sent so far."""
-        return self._internet.sent_bytes([self._host])
-
     def traffic_bytes(self) -> int:
         """What it has sent and received so far."""
         return self._internet.traffic_bytes(self._host)
