@@ -65,20 +65,22 @@ pytestmark = pytest.mark.usefixtures("rare_collections")
 
 
 @pytest.mark.parametrize(
-    ("version", "verifiers", "nodes", "rounds"),
+    ("version", "steps", "verifiers", "nodes", "rounds"),
     [
-        (2, 1, 15, 1),
-        pytest.param(2, 3, 29, 2, marks=pytest.mark.release),
-        pytest.param(1, 1, 15, 1, marks=pytest.mark.release),
+        (3, 2, 1, 15, 1),
+        (3, 1, 1, 15, 2),
+        pytest.param(3, 2, 3, 29, 2, marks=pytest.mark.release),
+        pytest.param(2, 2, 1, 15, 1, marks=pytest.mark.release),
+        pytest.param(1, 2, 1, 15, 1, marks=pytest.mark.release),
     ],
 )
 @pytest.mark.more
 def test_r30(
-    version: int, verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure
+    version: int, steps: int, verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure
 ) -> None:
     if scale.as_written:
         nodes, rounds = 205, 3
-    options = {"version": version, "verifiers": verifiers, "rounds": rounds}
+    options = {"version": version, "steps": steps, "verifiers": verifiers, "rounds": rounds}
     report = community.SCENARIO.play(nodes, SEED, options)
     figure(report.text())
     assert report.failures == []
@@ -95,10 +97,11 @@ def test_r30_with_sampling(figure: Figure) -> None:
 
 
 @pytest.mark.release
-def test_r30_excuses(figure: Figure) -> None:
+@pytest.mark.parametrize("steps", [1, 2])
+def test_r30_excuses(steps: int, figure: Figure) -> None:
     """The short form has too few colluders to reach these tactics."""
     options = {"first_tactic": Tactic.CHEAT_AND_PAUSE.value, "rounds": 2, "sybils": 0}
-    report = community.SCENARIO.play(26, SEED, options)
+    report = community.SCENARIO.play(26, SEED, options | {"steps": steps})
     figure(report.text())
     assert report.failures == []
     assert report.figures["caught"], "nobody has attacked"
@@ -244,7 +247,7 @@ class Mutant:
     nodes: int = 29
     rounds: int = 10
     sybils: int = 0
-    version: int = 2
+    version: int = 3
     tactic: Tactic | None = None  # of all colluders
 
 

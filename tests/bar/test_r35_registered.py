@@ -42,7 +42,7 @@ MODEL = SPEC | {
     "max_length": CONTEXT,
     "rounds": {"steps": 4},
     "cut_every": 4,
-    "training_version": 2,
+    "training_version": 3,
 }
 CHANGES = {
     "zero": np.zeros_like,
@@ -81,11 +81,11 @@ class Lab:
             tensors[key] = np.frombuffer(pack(flat(CHANGES[self.fault](values)), INT8_CODEC), "u1")
         return encode_state(tensors, step)
 
-    async def train(self, samples: int = 320) -> None:
+    async def train(self, samples: int = 320, batch_size: int = 2) -> None:
         """Trains on samples that count upwards from random tokens."""
         starts = np.random.default_rng(samples).integers(100, size=samples)
         data = write_samples(((np.arange(start, start + 14), None) for start in starts), 256)
-        await self.network.begin_job((data.x, data.y), epochs=1, batch_size=2, lr=0.002)
+        await self.network.begin_job((data.x, data.y), epochs=1, batch_size=batch_size, lr=0.002)
         assert (await ended(self.network))["state"] == DONE
 
     def named_in(self, event: str) -> Counter[str]:
@@ -106,7 +106,7 @@ class Lab:
 
 
 @asynccontextmanager
-async def lab_in(path: Path, **step_s: float) -> AsyncIterator[Lab]:
+async def lab_in(path: Path, model: dict[str, Any] = MODEL, **step_s: float) -> AsyncIterator[Lab]:
     names = "a" + REGISTERED + INVITED + STRANGER
     async with FedSwarm(path, names) as swarm:
         lab = Lab(swarm)
@@ -120,7 +120,7 @@ async def lab_in(path: Path, **step_s: float) -> AsyncIterator[Lab]:
             host = swarm[name].host
             host.faults.pseudo_gradient = partial(lab.send, name)
             host.compute.run = partial(_slowly, host.compute.run, step_s.get(name, 1.0))
-        lab.network = await submitted(swarm, **MODEL, hosts_min=1)
+        lab.network = await submitted(swarm, **model, hosts_min=1)
         yield lab
 
 
@@ -149,6 +149,16 @@ async def test_a_single_false_update_does_not_count(tmp_path: Path, fault: str) 
         await lab.train()
         assert (list(lab.named_in("condemned")), lab.counted["x"]) == (["x"], 2), "it counts"
         assert await lab.unverified()
+
+
+@pytest.mark.usefixtures("no_sample")
+@pytest.mark.parametrize("fault", [*CHANGES, "stale", "copied"])
+@pytest.mark.release
+async def test_nor_does_a_false_gradient_in_rounds_of_one_step(tmp_path: Path, fault: str) -> None:
+    async with lab_in(tmp_path, MODEL | {"rounds": {"steps": 1}, "cut_every": 1}) as lab:
+        lab.fault = fault
+        await lab.train(batch_size=14)
+        assert (list(lab.named_in("condemned")), lab.counted["x"]) == (["x"], 2), "it counts"
 
 
 @pytest.mark.release

@@ -12,6 +12,7 @@ import numpy as np
 
 from p2pnet.errors import NotFoundError, P2PNetError
 from p2pnet.features.sim.community.colluders import Tactic
+from p2pnet.features.sim.community.jobs import MODEL, classifier, language_model
 from p2pnet.features.sim.community.swarm import COMMUNITY_NAME, TRUSTED_NODES, CommunitySwarm
 from p2pnet.features.sim.community.users import User
 from p2pnet.features.sim.scenario import Report, share
@@ -19,19 +20,8 @@ from p2pnet.graph.draft import ALL, SOME
 from p2pnet.records.keyspace import network_key
 from p2pnet.testing.environment.world import World
 
-MODEL = "model"
-INNER_STEPS = 2  # of a round
-SPEC = {
-    "name": MODEL,
-    "inputs": {"x": {"shape": [8], "dtype": "float32"}},
-    "nodes": [{"id": "fc", "type": "Linear", "config": {"in_features": 8, "out_features": 4}}],
-    "loss": {"id": "loss", "type": "CrossEntropyLoss"},
-    "optimizer": {"type": "SGD", "lr": 0.05},
-    "rounds": {"steps": INNER_STEPS},
-    "batch_max": 1024,
-}
 COMMIT_GAP_S_MAX = 180.0
-_SAMPLES, _SHARE, _SLOTS = 1024, 4, 64
+_SHARE, _SLOTS = 4, 64
 _READERS, _READ_S = 16, 10.0
 _ASK_S = 5.0  # between a user's questions
 _ACT_S = 300.0  # for one of the governor's commands
@@ -52,7 +42,9 @@ class Story:
     def __init__(self, world: World, untrusted: int, options: Mapping[str, float]) -> None:
         self._verifiers, self._rounds = int(options["verifiers"]), int(options["rounds"])
         self._check = SOME if options["sampled"] else ALL
-        self._version = int(options["version"])
+        steps, version = int(options["steps"]), int(options["version"])
+        spec, self._data = language_model() if steps == 1 else classifier()
+        self._spec = spec | {"rounds": {"steps": steps}, "training_version": version}
         self._swarm = CommunitySwarm(
             world,
             untrusted,
@@ -64,11 +56,6 @@ class Story:
         )
         self._world, self._observer = world, self._swarm.observer
         self._batch_size = _SHARE * min(_SLOTS, TRUSTED_NODES + untrusted)
-        rng = np.random.default_rng(0)
-        y = rng.integers(0, 4, _SAMPLES)
-        x = rng.standard_normal((_SAMPLES, 8)).astype(np.float32)
-        x[np.arange(_SAMPLES), y] += 1
-        self._data = x, y
         self._has_majority = True
         self._released: tuple[str, bytes] | None = None  # its digest, and its answer
         self._answered: list[bool] = []
@@ -96,7 +83,7 @@ class Story:
         swarm = self._swarm
         async with self._step("the governor cannot start training"):
             await user.choose_charter(swarm.community_id)
-            network = await user.submit(SPEC | {"training_version": self._version})
+            network = await user.submit(self._spec)
             await network.begin_job(self._data, epochs=10_000, batch_size=self._batch_size)
         async with self._step("an eclipsed record cannot be read"):
             key = network_key(network.info.network_id)

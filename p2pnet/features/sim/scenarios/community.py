@@ -25,6 +25,8 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
         raise UsageError("sampled is 0 or 1")
     if options["version"] not in RULES:
         raise UsageError("version is that of training: 1, 2 or 3")
+    if not 1 <= options["steps"] <= 10:
+        raise UsageError("steps is the count of a round's inner steps, from 1 to 10")
     if options["rounds"] < 1 or not 0 <= options["sybils"] <= 100:
         raise UsageError("rounds is a count from 1 on, and sybils one from 0 to 100")
     if not 1 <= options["first_tactic"] <= options["last_tactic"] <= len(Tactic):
@@ -49,6 +51,7 @@ SCENARIO = Scenario(
         "sampled": 0.0,  # 1: the charter has `check: auto`
         "sybils": 20.0,  # around each DHT key
         "version": float(TRAINING_VERSION),  # of training
+        "steps": 2.0,  # of a round; with 1, a language model trains, and peers return gradients
         "rounds": 20.0,  # before the deaths, between them, and after the revival
     },
 )

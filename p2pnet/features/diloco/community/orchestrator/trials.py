@@ -1,7 +1,7 @@
-"""Trials: the short inner loops by which newcomers gain standing in training version 2. Sans-I/O.
+"""Trials: short inner loops by which newcomers gain standing, from training version 2. Sans-I/O.
 
 A trusted node replays a trial, and its update never counts. So no round waits for a newcomer, or
-builds on its work. In both versions, a trial also admits a build that no trusted node has.
+builds on its work. In all versions, a trial also admits a build that no trusted node has.
 """
 
 from __future__ import annotations
