@@ -89,17 +89,23 @@ def test_twenty_cpus_do_not_slow_three_gpus_down(rounds: int) -> None:
     assert speed(23) >= speed(3) * (1 - 2 / rounds)
 
 
-def adapter_seconds(speedups: Sequence[float], steps: int, **options: bool) -> float:
-    """The time for a job of SmolLM2-135M on short samples, with home links and single cores."""
+def adapter_seconds(
+    speedups: Sequence[float], steps: int, link: tuple[float, ...] = (), **options: bool
+) -> float:
+    """The time for a job of SmolLM2-135M on short samples, with single cores.
+
+    `link`: the volunteers' Mbit/s up and down; by default a home link's.
+    """
     from benchmarks.community.costs import Costs, adapter_of
     from benchmarks.community.simulated import time_job
     from benchmarks.community.swarm import Computer, Setup
     from benchmarks.community.workload import llama
 
     config = llama(576, 1536, 30, 9) | {"vocab_size": 49152, "num_key_value_heads": 3}
+    founder, *volunteers = speedups
     setup = Setup(
         adapter_of(config, "bfloat16"),
-        [Computer(speedup=speedup) for speedup in speedups],
+        [Computer(speedup=founder), *(Computer(*link, speedup=each) for each in volunteers)],
         8,
         Costs(0.4, 0.4, defaultdict(lambda: 15e-9), 2e-9),
         1,
@@ -117,6 +123,11 @@ def test_volunteers_never_slow_their_founder_down(steps: int) -> None:
     alone_s = adapter_seconds([1], steps)
     for volunteers in ([1], [1, 1], [0.25, 0.25]):
         assert adapter_seconds([1, *volunteers], steps) <= 1.05 * alone_s, volunteers
+
+
+@pytest.mark.more
+def test_nor_do_volunteers_on_slow_links() -> None:
+    assert adapter_seconds([1, 1, 1], 40, link=(0.3, 2)) <= 1.05 * adapter_seconds([1], 40)
 
 
 @pytest.mark.more

@@ -31,6 +31,16 @@ def test_r33(seed: int, figure: Callable[[str], None]) -> None:
     assert job.failures == []
 
 
+@pytest.mark.more
+def test_the_transfers_of_a_short_first_round_do_not_leave_one_machine_to_train() -> None:
+    swarm = drawn_job(2, FEW_VOLUNTEERS).swarm  # three trusted nodes pre-train 100M parameters
+    with swarm.running():
+        swarm.do(swarm.begin_job(swarm.do(swarm.submit()), 30_000))
+        swarm.run(lambda: len(swarm.steps("round_begun")) >= 3, 86_400.0, "rounds do not begin")
+    trainers = [len(each["hosts"]) for each in swarm.events if each["event"] == "round_begun"]
+    assert min(trainers) >= 3, trainers
+
+
 def test_r33_mutant_that_blames_volunteers_for_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     fetch_ended = PendingRound.fetch_ended
 

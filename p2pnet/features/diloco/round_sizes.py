@@ -70,7 +70,7 @@ class Conditions:
         up_bytes_per_s, down_bytes_per_s: of the aggregator, or without one of the slowest peer.
         has_aggregator: one peer applies the outer step for all, as in a community.
         copy_bytes: what the aggregator uploads per value for the other trusted nodes.
-        trainer_up_bytes_per_s, trainer_down_bytes_per_s: with an aggregator, of the slowest peer.
+        trainer_up_bytes_per_s, trainer_down_bytes_per_s: with an aggregator, of the other peers.
         lead: how many times as fast as the average trainer a single one would be.
     """
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 
 from p2pnet.features.diloco.round_sizes import Conditions
@@ -30,10 +30,15 @@ class RoundTimes:
         self._reports: list[tuple[float, float]] = []  # speed, and the time besides training
         self._rounds: deque[_Round] = deque(maxlen=ROUNDS_TIMED)
 
-    def reported(self, samples: float, seconds: float, elapsed_s: float) -> None:
-        """Takes a peer's inner loop, which took `seconds` of the `elapsed_s` until its report."""
+    def reported(self, samples: float, seconds: float, elapsed_s: float) -> float:
+        """Takes a peer's inner loop, which took `seconds` of the `elapsed_s` until its report.
+
+        Returns its samples per second.
+        """
         seconds = min(seconds, elapsed_s) if seconds > 0 else elapsed_s
-        self._reports.append((samples / max(1e-6, seconds), elapsed_s - seconds))
+        speed = samples / max(1e-6, seconds)
+        self._reports.append((speed, elapsed_s - seconds))
+        return speed
 
     def ended(self, outer_s: float) -> None:
         """Ends a round, which needed this long to collect its updates and apply the outer step."""
@@ -62,6 +67,18 @@ class RoundTimes:
             down_bytes_per_s=slowest(each.down_bytes_per_s for each in known),
             has_aggregator=has_aggregator,
         )
+
+
+def with_trainer_links(given: Conditions, links: Iterable[MemberView | None]) -> Conditions:
+    """Adds the median volunteer's bandwidth, which rounds of an aggregator alone do not show."""
+    known = list(filter(None, links))
+    up = [each.up_bytes_per_s for each in known if each.up_bytes_per_s]
+    down = [each.down_bytes_per_s for each in known if each.down_bytes_per_s]
+    return replace(
+        given,
+        trainer_up_bytes_per_s=median(up or [0]),
+        trainer_down_bytes_per_s=median(down or [0]),
+    )
 
 
 def slowest(rates: Iterable[int]) -> int:

@@ -560,7 +560,8 @@ class CommunityTraining(RoundStrategy):
         if reply.HasField("unit"):
             unit = self._open_update(peer, reply.unit, current.start.base, assigned)
             took_s = current.reported(peer, reply.unit, unit)
-            self._times.reported(samples_of(unit) * assigned.length, reply.seconds, took_s)
+            load = samples_of(unit) * assigned.length
+            self._roster.claimed_speeds[peer] = self._times.reported(load, reply.seconds, took_s)
             return
         current.progressed(peer, reply)
         if current.has_wrapped_up:  # it may not have begun when it was first told

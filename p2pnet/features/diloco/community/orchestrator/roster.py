@@ -28,6 +28,8 @@ class Roster(Participants):
         round: the number of the current round.
         weights_held: by peer, the digest of the newest starting weights that it says it has.
         trial_speeds: by peer, the most samples per second that its slow trial suggests.
+        claimed_speeds: by peer, the samples per second of its last inner loop, by its own word.
+            Unlike `speeds`, they do not include its transfers.
         fast: the only peers that verify, if a few are much faster than all others together.
     """
 
@@ -39,6 +41,7 @@ class Roster(Participants):
         self.round = 0
         self.weights_held: dict[str, bytes] = {}
         self.trial_speeds: dict[str, float] = {}
+        self.claimed_speeds: dict[str, float] = {}
         self.fast: Container[str] = ()
         self._backoffs = Backoffs()
         self._excused_until = -1  # the last round in which missing work is not held against anybody
@@ -51,6 +54,7 @@ class Roster(Participants):
         assert self.rejected.keys() <= live
         assert self.weights_held.keys() <= live
         assert self.trial_speeds.keys() <= live
+        assert self.claimed_speeds.keys() <= live
         assert self.builds.declared.keys() <= live
         self.trust.check()
         self.builds.check()
@@ -118,6 +122,7 @@ class Roster(Participants):
         self.rejected.pop(peer, None)
         self.weights_held.pop(peer, None)
         self.trial_speeds.pop(peer, None)
+        self.claimed_speeds.pop(peer, None)
         self._ready_at.pop(peer, None)
         self.builds.forget(peer)
         self.trust.forget(peer)
@@ -184,6 +189,10 @@ class Roster(Participants):
         return max(self.speeds.get(peer, 0.0) for peer in self.trust.timekeepers)
 
     # Work that was not delivered
+
+    def too_slow(self, peer: str, samples: float, elapsed_s: float) -> None:
+        super().too_slow(peer, samples, elapsed_s)
+        self.claimed_speeds.pop(peer, None)
 
     def backoff(self, peer: str) -> Backoff | None:
         """The failures of a peer's group, if it must sit out the current round for them."""

@@ -16,7 +16,7 @@ from p2pnet.features.diloco.community.orchestrator.speed_estimates import SpeedE
 from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
 from p2pnet.features.diloco.planners import Plan, RoundPlanner
-from p2pnet.features.diloco.round_times import RoundTimes
+from p2pnet.features.diloco.round_times import RoundTimes, with_trainer_links
 from p2pnet.orchestrator.controller_state import ControllerState
 
 FREE_MIN = 0.25  # the share of a round that a verifier must have left to train in it too
@@ -128,16 +128,16 @@ class Scheduler:
         exempt = len(able) - len(volunteers)
         replays = self._verification.replays_per_update(volunteers)
         trainers = trainer_slots.average_trainers(exempt, len(volunteers), replays)
-        link = [self._network.hosts.members.get(chain.aggregator)]
+        members = self._network.hosts.members
+        link = [members.get(chain.aggregator)]
         conditions = times.conditions(len(able), trainers, link, has_aggregator=True)
-        expected = self._speeds.expected(able, leader)
-        lead = expected[leader] / statistics.fmean(trainer_slots.capped(expected, ()).values())
-        planner.adapt(replace(conditions, lead=max(1.0, lead)))
-        slots = planner.slots
+        conditions = with_trainer_links(conditions, map(members.get, volunteers))
+        planner.adapt(replace(conditions, lead=self._speeds.lead(able, leader)))
+        slots, expected = planner.slots, self._speeds.expected(able, leader)
         if slots == 1:  # its updates need no replay
             self._prefetching_max = 0
             self._choose_prefetching([leader], volunteers)
-            self._speeds.trained_alone(leader, volunteers)
+            self._speeds.trained_alone(able, leader)
             return self._assign(planner, after, {leader: expected[leader]}, math.floor(trainers))
 
         # 2. Who has time for this round?

@@ -7,7 +7,7 @@ import statistics
 
 from p2pnet.base.core import keep_latest
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
-from p2pnet.features.diloco.community.orchestrator.trainer_slots import FAST_SHARE
+from p2pnet.features.diloco.community.orchestrator.trainer_slots import FAST_SHARE, capped
 from p2pnet.features.diloco.participants import SPEEDS_MAX
 from p2pnet.orchestrator.controller_state import ControllerState
 
@@ -44,13 +44,21 @@ class SpeedEstimates:
 
     def expected(self, peers: list[str], leader: str) -> dict[str, float]:
         """Like `observed`, but an unknown speed is the median, or less if advertised so."""
-        observed = self.observed(peers)
-        usual = statistics.median([speed for speed in observed.values() if speed] or [1.0])
-        fastest = observed[leader] or usual
-        return {
-            peer: speed or min(usual, fastest * self._advertised_share(peer, leader))
-            for peer, speed in observed.items()
+        return self._with_unknown(self.observed(peers), leader)
+
+    def lead(self, peers: list[str], leader: str) -> float:
+        """How many times as fast as the average trainer the leader computes; at least 1.
+
+        The planner counts transfers as a round's overhead. They make up most of a short round, so
+        the observed speeds would suggest that the leader is better off alone. A false claim can
+        only keep it from training alone.
+        """
+        claimed = self._roster.claimed_speeds
+        known = {
+            peer: max(speed, claimed.get(peer, 0.0)) for peer, speed in self.observed(peers).items()
         }
+        speeds = self._with_unknown(known, leader)
+        return max(1.0, speeds[leader] / statistics.fmean(capped(speeds, ()).values()))
 
     def observed_or_slow(self, peers: list[str], leader: str) -> dict[str, float]:
         """Like `observed`, but a machine that advertises to be far slower is believed."""
@@ -64,11 +72,20 @@ class SpeedEstimates:
         """Notes that a peer seemed too slow for even one sample of a round."""
         self._raise(peer, statistics.median(self._roster.speeds.values() or [0.0]))
 
-    def trained_alone(self, leader: str, volunteers: list[str]) -> None:
-        """Notes that all volunteers seemed too slow to help in a round."""
+    def trained_alone(self, peers: list[str], leader: str) -> None:
+        """Notes that all others seemed too slow to help in a round."""
         fastest = self._roster.speeds.get(leader, 0.0)
-        for peer in volunteers:
-            self._raise(peer, fastest * self._advertised_share(peer, leader))
+        for peer in peers:
+            if peer != leader:
+                self._raise(peer, fastest * self._advertised_share(peer, leader))
+
+    def _with_unknown(self, known: dict[str, float], leader: str) -> dict[str, float]:
+        usual = statistics.median([speed for speed in known.values() if speed] or [1.0])
+        fastest = known[leader] or usual
+        return {
+            peer: speed or min(usual, fastest * self._advertised_share(peer, leader))
+            for peer, speed in known.items()
+        }
 
     def _raise(self, peer: str, speed_max: float) -> None:
         """Raises the assumed speed of a peer that was passed over.
