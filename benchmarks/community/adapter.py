@@ -29,6 +29,8 @@ def measure(directory: Path, run: Run) -> Results:
     model = Path(models.checkpoint(run.size(models.SMOL, models.TINY), directory, run))
     nodes, samples, held_out = run.size((NODES, SAMPLES, HELD_OUT), (2, 32, 4))
     settings, seeds = run.size(ALONE, ALONE[:1]), []
+    if run.quick:
+        samples, settings = samples // 2, [Experiment(batch=4)]
     for seed in range(run.rounds):
         folder = directory / f"seed{seed}"
         folder.mkdir()
