@@ -78,6 +78,7 @@ class CommunityTraining(RoundStrategy):
         self._could_commit = False  # the value of `_may_commit` at that time
         self._ran_at = network.now  # when this node last handled an event of the job
         self._batch_at = -math.inf  # until then, replies without a result wait
+        self._has_waiting_replies = False
 
     def _start_chain(self) -> None:
         """Creates the parts that last for one job."""
@@ -158,9 +159,10 @@ class CommunityTraining(RoundStrategy):
         network, now = self._network, self._network.now
         if not self._has_active_job:
             return self.commits.retry_at
+        polls_at = now if self._has_waiting_replies else self._polls.deadline()
         times = [
             self._ran_at + IDLE_POLL_S,
-            self._batch_at if now < self._batch_at else self._polls.deadline(),
+            max(polls_at, self._batch_at),
             self._verification.queue.deadline(),
             self._trials.deadline(),
             *(each.deadline() for each in self._chain.rounds),
@@ -210,6 +212,7 @@ class CommunityTraining(RoundStrategy):
     def _advance(self) -> None:
         """Does everything that has become possible or due."""
         network = self._network
+        self._has_waiting_replies = False
         if not network.ready or not self._has_active_job:
             return
 
@@ -454,6 +457,8 @@ class CommunityTraining(RoundStrategy):
         is_urgent = peer in self._trust.aggregators or (has_news and has_work(event.call.request))
         if is_urgent or self._polls.was_woken(peer) or self._network.now >= self._batch_at:
             self._advance()
+        else:
+            self._has_waiting_replies = True
 
     def _refused(self, peer: str, request: RoundRequest, code: int, reason: str) -> None:
         pending = self._chain.rounds
