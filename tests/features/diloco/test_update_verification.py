@@ -100,6 +100,19 @@ def test_a_disputed_sample_blocks_its_own_commit_until_the_ruling() -> None:
     assert core.blocks_commit(0, [task.update]), "the referee's result is not compared yet"
 
 
+def test_an_idle_referee_replaces_a_slow_one_however_it_rounds() -> None:
+    def replay_s(peer: str, task: Task) -> float:
+        return 9.0 if peer == "V" else 1.0
+
+    core = VerificationQueue("TUV", random.Random(1), REFEREE_S, replay_s=replay_s)
+    same, other = "0" * 16, "0" * 15 + "1"
+    update = result("a", fingerprint=same)
+    core.open(Task(replace(update, peer="b"), 0, PATIENCE_S, referee="T"))
+    core.draw([task := Task(update, 0, PATIENCE_S, limit_s=1.5)], "V", 1)
+    core.advance({"T": same, "U": other, "V": other}, 0.0)
+    assert task.referee == "U"
+
+
 def test_a_referee_is_late_only_without_progress() -> None:
     core, task = opened(result("a"), "T")
     core.task_for("T", 0.0)

@@ -373,7 +373,9 @@ class VerificationQueue:
 
     # Verifiers that drop out
 
-    def _replace_dropouts(self, task: Task, ready: Container[str], now: float) -> list[DroppedOut]:
+    def _replace_dropouts(
+        self, task: Task, ready: Mapping[str, str], now: float
+    ) -> list[DroppedOut]:
         """Gives up on the peers that are gone, late or too slow, or withhold their results.
 
         Returns those that had been told of their replay, which will sit out a round or more.
@@ -400,6 +402,7 @@ class VerificationQueue:
                 continue
             if peer in self._referees:
                 # It was too slow as a verifier, but may be the only referee, so it is not dropped.
+                task.referee = task.referee or self._pick_referee(task, task.update, ready, now)
                 task.verifiers = task.unable = ()
                 break
             task.dropped[peer] = None  # from now on, `Task.needs_referee` is true
