@@ -402,6 +402,7 @@ class VerificationQueue:
                 continue
             if peer in self._referees:
                 # It was too slow as a verifier, but may be the only referee, so it is not dropped.
+                # Picked while the task has verifiers, so that load decides, and not rounding.
                 task.referee = task.referee or self._pick_referee(task, task.update, ready, now)
                 task.verifiers = task.unable = ()
                 break
