@@ -85,8 +85,9 @@ def _write(port: int, prompt: list[int], tokens: int) -> dict[str, Any]:
         body = json.dumps({**asked, "ignore_eos": True, "cache_prompt": False})
         connection.request("POST", "/completion", body)
         answer = connection.getresponse()
-        answer.read()
-    if answer.status != http.HTTPStatus.OK:
+        reply = answer.read()
+    # Random weights write invalid UTF-8, which the server refuses only after the last token.
+    if answer.status != http.HTTPStatus.OK and b"Failed to parse input" not in reply:
         raise ConnectionError(f"{SERVER} answers with {answer.status}")
     return {"took_s": time.perf_counter() - began}
 

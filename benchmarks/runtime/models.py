@@ -39,6 +39,7 @@ def _llama(vocabulary: int, width: int, hidden: int, layers: int, *heads: int) -
 
 _CONFIGS: dict[str, dict[str, Any]] = {
     SMOL: _LLAMA,
+    SMOL_LARGE: _llama(49152, 2048, 8192, 24, 32, 32),
     GPT2: _GPT2,
     DISTILGPT2: {**_GPT2, "n_layer": 6},
     LLAMA_8B: _llama(128256, 4096, 14336, 32, 32, 8),
