@@ -11,7 +11,7 @@ from typing import Any
 from p2pnet.features.diloco.community.orchestrator.trainer_slots import average_trainers
 from p2pnet.features.diloco.planners import batch_sizes
 from p2pnet.features.diloco.round_sizes import Choice, Conditions, Workload, choose, distribution_s
-from p2pnet.features.diloco.round_times import slowest
+from p2pnet.features.diloco.round_times import with_trainer_links
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import copy_bytes, trusted_needs, volunteer_needs
 from p2pnet.graph.training_mode import mode_of
@@ -78,12 +78,9 @@ def forecast(
         has_aggregator=job.in_community,
     )
     if job.in_community:
-        given = replace(
-            given,
-            copy_bytes=copy_bytes(graph, len(own) - 1, max(0, job.trusted - len(own))),
-            trainer_up_bytes_per_s=slowest(host.up_bytes_per_s for host in able),
-            trainer_down_bytes_per_s=slowest(host.down_bytes_per_s for host in able),
-        )
+        copies = copy_bytes(graph, len(own) - 1, max(0, job.trusted - len(own)))
+        volunteers = [host for host in able if host not in own]
+        given = with_trainer_links(replace(given, copy_bytes=copies), volunteers)
     choice = choose(work, given)
     rate = work.samples / choice.seconds
     return {

@@ -9,6 +9,7 @@ from statistics import median
 
 from p2pnet.features.diloco.round_sizes import Conditions
 from p2pnet.hops.peers import MemberView
+from p2pnet.orchestrator.placement.cost_model import HostView
 
 ROUNDS_TIMED = 5
 
@@ -63,15 +64,17 @@ class RoundTimes:
             speed=median(each.speed for each in rounds),
             overhead_s=median(each.overhead_s for each in rounds),
             overhead_trainers=median(each.trainers for each in rounds),
-            up_bytes_per_s=slowest(each.up_bytes_per_s for each in known),
-            down_bytes_per_s=slowest(each.down_bytes_per_s for each in known),
+            up_bytes_per_s=_slowest(each.up_bytes_per_s for each in known),
+            down_bytes_per_s=_slowest(each.down_bytes_per_s for each in known),
             has_aggregator=has_aggregator,
         )
 
 
-def with_trainer_links(given: Conditions, links: Iterable[MemberView | None]) -> Conditions:
+def with_trainer_links(
+    given: Conditions, links: Iterable[MemberView | HostView | None]
+) -> Conditions:
     """Adds the median volunteer's bandwidth, which rounds of an aggregator alone do not show."""
-    known = list(filter(None, links))
+    known = [each for each in links if each is not None]
     up = [each.up_bytes_per_s for each in known if each.up_bytes_per_s]
     down = [each.down_bytes_per_s for each in known if each.down_bytes_per_s]
     return replace(
@@ -81,6 +84,6 @@ def with_trainer_links(given: Conditions, links: Iterable[MemberView | None]) ->
     )
 
 
-def slowest(rates: Iterable[int]) -> int:
+def _slowest(rates: Iterable[int]) -> int:
     """The lowest of the rates that have been measured; 0 if none has."""
     return min(filter(None, rates), default=0)
