@@ -89,21 +89,18 @@ def test_twenty_cpus_do_not_slow_three_gpus_down(rounds: int) -> None:
     assert speed(23) >= speed(3) * (1 - 2 / rounds)
 
 
-def adapter_seconds(
-    speedups: Sequence[float], steps: int, link: tuple[float, ...] = (), **options: bool
-) -> float:
-    """The time for a job of SmolLM2-135M on short samples, with single cores.
+def adapter_setup(speedups: Sequence[float], link: tuple[float, ...] = (), **options: bool):
+    """A community that trains SmolLM2-135M on short samples, with single cores.
 
     `link`: the volunteers' Mbit/s up and down; by default a home link's.
     """
     from benchmarks.community.costs import Costs, adapter_of
-    from benchmarks.community.simulated import time_job
     from benchmarks.community.swarm import Computer, Setup
     from benchmarks.community.workload import llama
 
     config = llama(576, 1536, 30, 9) | {"vocab_size": 49152, "num_key_value_heads": 3}
     founder, *volunteers = speedups
-    setup = Setup(
+    return Setup(
         adapter_of(config, "bfloat16"),
         [Computer(speedup=founder), *(Computer(*link, speedup=each) for each in volunteers)],
         8,
@@ -111,10 +108,26 @@ def adapter_seconds(
         1,
         scale=256,
         coarseness=(1, 4),
-        has_standing=True,
         **options,
     )
-    return time_job(setup, steps).seconds
+
+
+def adapter_seconds(
+    speedups: Sequence[float], steps: int, link: tuple[float, ...] = (), **options: bool
+) -> float:
+    from benchmarks.community.simulated import time_job
+
+    return time_job(adapter_setup(speedups, link, has_standing=True, **options), steps).seconds
+
+
+@pytest.mark.more
+def test_newcomers_train_right_after_their_trials() -> None:
+    from benchmarks.community.simulated import simulate
+
+    events = simulate(adapter_setup([1, 1, 1]), 80).events
+    _, admitted_at = (each["at"] for each in events if each["event"] == "standing_gained")
+    shared = (each for each in events if each["event"] == "round_begun" and each["hosts"][1:])
+    assert next(shared)["at"] - admitted_at < 1  # the founder's own round would take 36 s
 
 
 @pytest.mark.more

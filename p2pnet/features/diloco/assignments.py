@@ -75,7 +75,7 @@ class Assignment:
         span: in a packed network, the job's steps that the whole round is expected to train.
         peers: in a packed network, how many train in the round, as far as that raises the rate.
         is_gradient: it has one step, and its update is that step's gradient.
-        length: the mean length of its samples, relative to the round's. It is not sent.
+        length: the mean length of its samples, relative to the job's. It is not sent.
     """
 
     steps: int

@@ -23,7 +23,6 @@ from p2pnet.features.diloco.assignments import (
     samples_of,
     without,
 )
-from p2pnet.features.diloco.gradient_shares import divide_by_tokens
 from p2pnet.features.diloco.round_sizes import (
     GRPO_WASTE_SHARE,
     LIMITS,
@@ -33,6 +32,7 @@ from p2pnet.features.diloco.round_sizes import (
     choose,
 )
 from p2pnet.features.diloco.rounds import divide_batch
+from p2pnet.features.diloco.token_shares import divide_by_tokens
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import UNTRAINED_MAX
@@ -41,6 +41,8 @@ from p2pnet.orchestrator.placement.cost_model import Samples
 from p2pnet.v1 import log_pb2, pnode_pb2
 
 BATCH_FACTOR_MAX = 2  # a fast peer's batch, relative to the job's batch size
+# Rounds of up to so many samples are divided by tokens. In larger ones, the lengths average out.
+MEASURED_MAX = RANGES_MAX
 
 Speeds = Mapping[str, float]  # of the peers that can train now; 0 means unknown
 Plan = dict[str, Assignment]  # by peer
@@ -76,7 +78,8 @@ class RoundPlanner(ABC):
             self._work = replace(self._work, waste_share=GRPO_WASTE_SHARE)
         self._measured_batch = 0.0  # of the last round that has ended
         self._was_gradient: bool | None = None  # likewise
-        self._lengths: Mapping[int, int] = {}  # the tokens of the `upcoming` samples, by position
+        self._usual_tokens = 1.0  # of a sample
+        self._lengths: Mapping[int, float] = {}  # of the `upcoming` samples, relative to that
         self.seconds_left, self.outlook = 0.0, ""
         self.backlogs: Mapping[str, float] = {}
         self.expects_peers = False
@@ -111,10 +114,12 @@ class RoundPlanner(ABC):
 
     def measured(self, lengths: Sequence[int]) -> None:
         """Takes the tokens of the `upcoming` samples. The first ones stand for the whole job."""
-        self._lengths = dict(zip(self.upcoming, lengths, strict=False))
-        if self._lengths and self._after < 0:
-            kind = Samples(max(1, round(statistics.fmean(self._lengths.values()))))
+        tokens = dict(zip(self.upcoming, lengths, strict=False))
+        if tokens and self._after < 0:
+            self._usual_tokens = max(1.0, statistics.fmean(tokens.values()))
+            kind = Samples(round(self._usual_tokens))
             self._work = Workload.of(self._graph, self._batch_size, self._work.samples, kind)
+        self._lengths = {at: max(1, each) / self._usual_tokens for at, each in tokens.items()}
 
     @property
     def usual_alone_s(self) -> float:
@@ -157,6 +162,11 @@ class RoundPlanner(ABC):
     def plans_gradients(self) -> bool:
         """Whether the next round is one step, in which the peers share a batch."""
         return self._work.has_gradients and (self.expects_peers or self._choice().is_gradient)
+
+    @property
+    def is_faster_without_replays(self) -> bool:
+        """Whether the current round ends the job, and sooner if nobody must verify it."""
+        return self.is_last and self._graph.plans_steps and self._choice().ends_alone
 
     @property
     def longer_round_s(self) -> float:
@@ -273,16 +283,18 @@ class WholeBatches(RoundPlanner):
         step, left, _ = self._next
         if self._job.begin.objective.kind == GRPO:
             return []  # its time depends on replies that are yet to be sampled
-        if self._after < 0 and self._work.has_gradients:
-            return list(range(self._batch_size))
-        if not self._was_gradient or step >= self._job.last_step:
+        if not self._work.has_gradients or step >= self._job.last_step:
             return []
-        return self._next_batch(step, left)
+        if self._after < 0:
+            return list(range(min(MEASURED_MAX, self._end)))
+        if self._was_gradient or self._assigned <= MEASURED_MAX:
+            return list(chain.from_iterable(first(left, MEASURED_MAX)))
+        return []
 
-    def _next_batch(self, after: int, untrained: Positions) -> list[int]:
-        """The samples of one step. What stragglers have left is spread over the remaining ones."""
-        size = math.ceil(count(untrained) / max(1, self._job.last_step - after))
-        return list(chain.from_iterable(first(untrained, size)))
+    @property
+    def _assigned(self) -> int:
+        """The samples of the current round."""
+        return sum(count(each.positions) for each in self._plan.values())
 
     def begin(self, after: int, speeds: Speeds) -> Plan:
         """See `RoundPlanner`. Peers keep the inner loops that they may have started."""
@@ -298,9 +310,8 @@ class WholeBatches(RoundPlanner):
             after, self._untrained, speeds, started if self._keeps_work else {}
         )
         self.steps = max(each.steps for each in self._plan.values())
-        assigned = sum(count(each.positions) for each in self._plan.values())
         # What the last round leaves would need a round of its own, so it waits for stragglers.
-        self.is_last = assigned == count(self._untrained)
+        self.is_last = self._assigned == count(self._untrained)
         # So does a round of gradients, which cannot end early.
         is_gradient = any(each.is_gradient for each in self._plan.values())
         self.patience = float(self.is_last or is_gradient)
@@ -359,6 +370,22 @@ class WholeBatches(RoundPlanner):
         steps, shares = self._shares(count(untrained), speeds)
         # Beyond the job's last step, its schedule would not apply.
         span = min(math.ceil(sum(shares.values()) / self._batch_size), self._job.last_step - after)
+        total = sum(shares.values())
+        lengths = self._lengths_of(first(untrained, total)) if total <= MEASURED_MAX else {}
+        if not started and len(set(lengths.values())) > 1:
+            samples_max = steps * BATCH_FACTOR_MAX * self._batch_size
+            taken = divide_by_tokens(lengths, shares, samples_max, {})
+        else:
+            taken = self._divided_by_count(untrained, shares, started)
+        plan, peers = dict(started), self._peers_for_rate(steps, shares)
+        for peer, positions in taken.items():
+            own = Assignment.of(positions, min(steps, count(positions)), span, peers)
+            plan[peer] = self._with_length(own)
+        return plan
+
+    def _divided_by_count(
+        self, untrained: Positions, shares: Mapping[str, int], started: Plan
+    ) -> dict[str, Positions]:
         free = without(untrained, chain.from_iterable(each.positions for each in started.values()))
         others = [peer for peer in shares if peer not in started][: TRAINERS_MAX - len(started)]
         taken: dict[str, Positions] = dict.fromkeys(others, ())
@@ -367,13 +394,20 @@ class WholeBatches(RoundPlanner):
             rest = without(free, without(free, self._plan[peer].positions))
             taken[peer] = first(rest, shares[peer])
             free = without(free, taken[peer])
-        plan, peers = dict(started), self._peers_for_rate(steps, shares)
         for peer, own in taken.items():
-            positions = (*own, *first(free, shares[peer] - count(own)))[:RANGES_MAX]
-            free = without(free, positions)
-            if positions:
-                plan[peer] = Assignment.of(positions, min(steps, count(positions)), span, peers)
-        return plan
+            taken[peer] = (*own, *first(free, shares[peer] - count(own)))[:RANGES_MAX]
+            free = without(free, taken[peer])
+        return {peer: positions for peer, positions in taken.items() if positions}
+
+    def _lengths_of(self, positions: Positions) -> dict[int, float]:
+        """A sample that has not been measured counts as a usual one."""
+        return {at: self._lengths.get(at, 1.0) for at in chain.from_iterable(positions)}
+
+    def _with_length(self, assigned: Assignment) -> Assignment:
+        if not self._lengths or count(assigned.positions) > MEASURED_MAX:
+            return assigned
+        lengths = self._lengths_of(assigned.positions)
+        return replace(assigned, length=statistics.fmean(lengths.values()))
 
     def _peers_for_rate(self, steps: int, shares: Mapping[str, int]) -> int:
         """The value of `Assignment.peers`."""
@@ -388,10 +422,16 @@ class WholeBatches(RoundPlanner):
         """Like `_planned`, for a round in which the peers share the job's next batch."""
         if started:
             return started
-        lengths = {at: self._lengths.get(at) or 1 for at in self._next_batch(after, untrained)}
+        # What stragglers have left is spread over the remaining steps.
+        size = math.ceil(count(untrained) / max(1, self._job.last_step - after))
+        lengths = self._lengths_of(first(untrained, size))
         shares = batch_sizes(1, speeds, self.slots)
         samples_max = min(RANGES_MAX, BATCH_FACTOR_MAX * self._batch_size)
-        return divide_by_tokens(lengths, shares, samples_max, self.backlogs)
+        taken = divide_by_tokens(lengths, shares, samples_max, self.backlogs)
+        return {
+            peer: self._with_length(replace(Assignment.of(own, 1, span=1), is_gradient=True))
+            for peer, own in taken.items()
+        }
 
     def note_for(self, peers: int) -> str:
         if self._graph.plans_steps:

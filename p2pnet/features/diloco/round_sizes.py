@@ -165,6 +165,7 @@ class Choice:
         train_s, overhead_s: the two parts of a round; `transfer_s` is a part of the overhead.
         seconds: of the whole job.
         speedup: over one trainer without rounds.
+        ends_alone: one trainer does the last round sooner than all with its verification.
         machines: how many of them help, as trainers or verifiers.
         limit: what keeps the job from ending sooner; a key of `LIMITS`.
         is_gradient: see `Assignment`.
@@ -178,6 +179,7 @@ class Choice:
     transfer_s: float
     seconds: float
     speedup: float
+    ends_alone: bool = False
     machines: int = 1
     limit: str = "machines"
     is_gradient: bool = False
@@ -271,10 +273,15 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
     train_s = steps * step_s
     seconds = work.samples / in_step * step_s
     seconds += overhead_s * max(1.0, work.samples / in_step / steps)
+    ends_alone = False
     if given.has_aggregator and trainers > 1 and given.machines > given.trainers:
-        seconds += min(seconds, train_s)  # no round overlaps the last one's verification
+        # No round overlaps the last one's verification.
+        replay_s = min(seconds, train_s) * min(1.0, given.machines - given.trainers)
+        seconds += replay_s
+        ends_alone = alone_s * steps * in_step / work.samples < train_s + transfer_s + replay_s
+    speedup = alone_s / seconds
     return Choice(
-        trainers, batch, steps, train_s, overhead_s, transfer_s, seconds, alone_s / seconds
+        trainers, batch, steps, train_s, overhead_s, transfer_s, seconds, speedup, ends_alone
     )
 
 

@@ -22,12 +22,12 @@ from p2pnet.client.inspection.explain import history_of
 from p2pnet.data.packing import pack, trained_tokens, with_shared_prefixes
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.features.diloco.assignments import Assignment
+from p2pnet.features.diloco.assignments import Assignment, count
 from p2pnet.features.diloco.community.member.aggregator import Aggregator
-from p2pnet.features.diloco.gradient_shares import divide_by_tokens
 from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
 from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
+from p2pnet.features.diloco.token_shares import divide_by_tokens
 from p2pnet.features.language.models.families import design
 from p2pnet.features.verification import audit
 from p2pnet.graph.adapters import Adaptation, usual_lr, with_adapters
@@ -153,12 +153,8 @@ def test_a_common_prompt_is_computed_once_and_gives_the_same_gradient() -> None:
 def test_a_batch_is_divided_by_tokens_and_speed() -> None:
     lengths = dict(enumerate([100, 400, 100, 200, 200, 200]))
     plan = divide_by_tokens(lengths, {"fast": 2, "usual": 1, "crawling": 0.1}, 16, {})
-    tokens = {
-        peer: sum(lengths[at] for some in each.positions for at in some)
-        for peer, each in plan.items()
-    }
+    tokens = {peer: sum(lengths[at] for some in own for at in some) for peer, own in plan.items()}
     assert tokens == {"fast": 800, "usual": 400}
-    assert [each.samples * each.length for each in plan.values()] == pytest.approx([4, 2])
 
 
 def test_a_stragglers_samples_go_to_the_others() -> None:
@@ -172,17 +168,34 @@ def test_a_stragglers_samples_go_to_the_others() -> None:
 
 def test_the_next_plan_uses_the_measured_lengths() -> None:
     rounds = planner(4, ONE_STEP, keeps_work=False)
+    rounds.measured([10] * 4 * BATCH)
     rounds.conclude(list(map(unit, rounds.begin(AFTER, peers(2)).values())), {})
-    assert rounds.upcoming == list(range(BATCH, 2 * BATCH))
+    assert rounds.upcoming == list(range(BATCH, 4 * BATCH))
     rounds.measured([10] * (BATCH - 1) + [70])
-    assert [each.samples for each in rounds.begin(AFTER + 1, peers(2)).values()] == [1, 7]
+    plan = rounds.begin(AFTER + 1, peers(2))
+    assert [(each.samples, each.length) for each in plan.values()] == [(1, 7), (7, 1)]
+
+
+def test_a_small_round_of_several_steps_is_divided_by_tokens_too() -> None:
+    adapter = with_adapters(llama(576), Adaptation(rounds="auto", training_version=3))
+    rounds = planner(30, adapter, keeps_work=False)
+    tokens = [60 if at < 10 else 4 for at in rounds.upcoming]
+    rounds.measured(tokens)
+    rounds.adapt(Conditions(machines=2, trainers=2, speed=1.0))
+    plan = rounds.begin(AFTER, peers(2)).values()
+    assert [each.steps for each in plan] == [10, 10]
+    trained = [[at for some in each.positions for at in some] for each in plan]
+    assert sorted(trained[0] + trained[1]) == list(range(10 * BATCH))
+    assert [sum(tokens[at] for at in own) for own in trained] == [440, 440]
+    # Their speeds will not depend on these samples' being longer than the job's others.
+    assert [each.length for each in plan] == pytest.approx([11 / (1520 / 240)] * 2)
 
 
 def test_the_first_samples_tell_the_planner_their_length() -> None:
     adapter = with_adapters(llama(576), Adaptation(rounds="auto", training_version=3))
     rounds = planner(4, adapter, keeps_work=False)
     assumed_s = rounds.usual_alone_s
-    assert rounds.upcoming == list(range(BATCH))
+    assert rounds.upcoming == list(range(4 * BATCH))
     rounds.measured([1] * BATCH)
     assert rounds.usual_alone_s < assumed_s
 
@@ -319,6 +332,6 @@ async def test_grpo_samples_less_by_default_in_new_networks(
 
 
 def test_a_peer_that_must_first_finish_a_replay_gets_less() -> None:
-    lengths, speeds = dict.fromkeys(range(4), 100), dict.fromkeys("abc", 1.0)
+    lengths, speeds = dict.fromkeys(range(4), 1.0), dict.fromkeys("abc", 1.0)
     plan = divide_by_tokens(lengths, speeds, 16, {"a": 2.5, "b": 1.5})
-    assert {peer: each.samples for peer, each in plan.items()} == {"b": 1, "c": 3}
+    assert {peer: count(own) for peer, own in plan.items()} == {"b": 1, "c": 3}

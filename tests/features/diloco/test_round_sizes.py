@@ -86,3 +86,10 @@ def test_observed_overhead_replaces_the_assumed_links() -> None:
 def test_slow_aggregator_trains_alone() -> None:
     choice = chosen(MEDIUM, 10_000, 64, up_bytes_per_s=1e4, down_bytes_per_s=1e4)
     assert (choice.trainers, choice.machines, choice.limit) == (1, 1, "bandwidth")
+
+
+@pytest.mark.parametrize(("machines", "ends_alone"), [(3, True), (8, False)])
+def test_two_trainers_gain_nothing_in_the_last_round(machines: int, ends_alone: bool) -> None:
+    choice = chosen(MEDIUM, 200_000, machines)
+    assert choice.trainers > 1
+    assert choice.ends_alone == ends_alone

@@ -136,7 +136,9 @@ def test_many_trials_hold_up_a_round_no_longer_than_two() -> None:
         core.open(Task(replace(result(f"new{number}"), samples=2), 0, PATIENCE_S, Kind.TRIAL))
     core.advance(READY, 0.0)
     core.allow_trials(4)
+    assert core.has_urgent_trial("T")
     *_, third = answer(core, *[result("T")] * 3)
+    assert not core.has_urgent_trial("T")
     assert isinstance(third, Ruling)
     assert third.task is required
     assert core.task_for("T", 0.0, is_trainer=True) is None

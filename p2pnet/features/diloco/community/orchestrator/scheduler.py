@@ -98,7 +98,7 @@ class Scheduler:
         return RESERVE if is_full and peer not in self.prefetching else ""
 
     def plan(self, planner: RoundPlanner, after: int, chain: RoundChain, times: RoundTimes) -> Plan:
-        """Plans the round after a step. The plan is empty if too many are still verifying."""
+        """Plans the round after a step. The plan is empty if it should wait for replays."""
         if self._rules.publishes_weights:
             return self._plan_beside_replays(planner, after, chain, times)
         return self._plan_before_replays(planner, after)
@@ -134,6 +134,8 @@ class Scheduler:
         conditions = with_trainer_links(conditions, map(members.get, volunteers))
         planner.adapt(replace(conditions, lead=self._speeds.lead(able, leader)))
         slots, expected = planner.slots, self._speeds.expected(able, leader)
+        if trainers <= 1 and self._verification.queue.has_urgent_trial(leader):
+            return {}  # or the newcomer would have to wait for a whole round
         if slots == 1:  # its updates need no replay
             self._prefetching_max = 0
             self._choose_prefetching([leader], volunteers)
@@ -166,7 +168,11 @@ class Scheduler:
         speeds = trainer_slots.capped({peer: expected[peer] for peer in drawn}, ())
         planner.backlogs = {peer: backlog_s.get(peer, 0.0) * speeds[peer] for peer in drawn}
         plan = self._assign(planner, after, speeds, math.floor(trainers))
-        if planner.plans_gradients:
+        idle_trusted = [p for p in drawn if p in self._trust.exempt and p not in backlog_s]
+        if planner.is_faster_without_replays and leader in idle_trusted:
+            speeds = {peer: expected[peer] for peer in idle_trusted}
+            plan = self._assign(planner, after, speeds, math.floor(trainers))
+        elif planner.plans_gradients:
             for peer in drawn:
                 if peer not in plan and peer not in backlog_s:
                     self._speeds.got_no_sample(peer)

@@ -240,6 +240,17 @@ class VerificationQueue:
         self._trial_samples_max = samples
         self._trial_samples.clear()
 
+    def has_urgent_trial(self, referee: str) -> bool:
+        """Whether a referee will decide a trial before it does any other work."""
+        trials = (task for task in self._tasks if task.kind is Kind.TRIAL)
+        return any(
+            task.referee == referee and not self._is_deferred(task, referee) for task in trials
+        )
+
+    def _is_deferred(self, task: Task, peer: str) -> bool:
+        is_new_trial = task.kind is Kind.TRIAL and peer not in task.due
+        return is_new_trial and self._trial_samples[peer] >= self._trial_samples_max
+
     def task_for(self, peer: str, now: float, *, is_trainer: bool = False) -> Task | None:
         """The task that a peer should replay now, if any. Its time starts with the first call.
 
@@ -247,18 +258,14 @@ class VerificationQueue:
             is_trainer: a round is waiting for the peer's own update.
         """
 
-        def is_deferred(task: Task) -> bool:
-            is_new_trial = task.kind is Kind.TRIAL and peer not in task.due
-            return is_new_trial and self._trial_samples[peer] >= self._trial_samples_max
-
         def order(task: Task) -> tuple[bool, bool, bool]:
             has_begun = peer in task.due
             # A machine is idle until its trial or its spot check is decided.
             is_urgent = task.kind in (Kind.TRIAL, Kind.SPOT_CHECK)
-            return not has_begun, is_deferred(task), not is_urgent
+            return not has_begun, self._is_deferred(task, peer), not is_urgent
 
         task = min((task for task in self._tasks if task.awaits(peer)), key=order, default=None)
-        if task is None or (is_trainer and is_deferred(task)):
+        if task is None or (is_trainer and self._is_deferred(task, peer)):
             return None
         if task.kind is Kind.TRIAL and peer not in task.began:
             self._trial_samples[peer] += task.update.samples
