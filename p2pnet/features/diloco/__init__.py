@@ -9,7 +9,7 @@ the update may be a plain gradient instead.
 Read what all rounds share first, which is in this folder:
 
 1. `assignments`, `inner_loop`, `outer_step`, `outer_optimizer` and `buckets`: the arithmetic.
-2. `planners`, `round_sizes` and `token_shares`: who trains which samples, and for how long.
+2. `planners`, `round_sizes` and `sample_shares`: who trains which samples, and for how long.
 3. `round_strategy` and `worker`: the orchestrator's polls, and the host that answers them.
 
 For a community, where strangers train and may cheat, continue in `community.orchestrator`:

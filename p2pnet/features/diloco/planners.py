@@ -32,7 +32,7 @@ from p2pnet.features.diloco.round_sizes import (
     choose,
 )
 from p2pnet.features.diloco.rounds import divide_batch
-from p2pnet.features.diloco.token_shares import divide_by_tokens
+from p2pnet.features.diloco.sample_shares import divide_by_count, divide_by_tokens
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import UNTRAINED_MAX
@@ -376,28 +376,16 @@ class WholeBatches(RoundPlanner):
             samples_max = steps * BATCH_FACTOR_MAX * self._batch_size
             taken = divide_by_tokens(lengths, shares, samples_max, {})
         else:
-            taken = self._divided_by_count(untrained, shares, started)
+            begun = chain.from_iterable(each.positions for each in started.values())
+            others = [peer for peer in shares if peer not in started][: TRAINERS_MAX - len(started)]
+            before = {peer: each.positions for peer, each in self._plan.items()}
+            wanted = {peer: shares[peer] for peer in others}
+            taken = divide_by_count(without(untrained, begun), wanted, before)
         plan, peers = dict(started), self._peers_for_rate(steps, shares)
         for peer, positions in taken.items():
             own = Assignment.of(positions, min(steps, count(positions)), span, peers)
             plan[peer] = self._with_length(own)
         return plan
-
-    def _divided_by_count(
-        self, untrained: Positions, shares: Mapping[str, int], started: Plan
-    ) -> dict[str, Positions]:
-        free = without(untrained, chain.from_iterable(each.positions for each in started.values()))
-        others = [peer for peer in shares if peer not in started][: TRAINERS_MAX - len(started)]
-        taken: dict[str, Positions] = dict.fromkeys(others, ())
-        # A peer first continues with the rest of its last assignment, whose shards it has.
-        for peer in filter(self._plan.__contains__, others):
-            rest = without(free, without(free, self._plan[peer].positions))
-            taken[peer] = first(rest, shares[peer])
-            free = without(free, taken[peer])
-        for peer, own in taken.items():
-            taken[peer] = (*own, *first(free, shares[peer] - count(own)))[:RANGES_MAX]
-            free = without(free, taken[peer])
-        return {peer: positions for peer, positions in taken.items() if positions}
 
     def _lengths_of(self, positions: Positions) -> dict[int, float]:
         """A sample that has not been measured counts as a usual one."""

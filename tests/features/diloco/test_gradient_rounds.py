@@ -27,7 +27,7 @@ from p2pnet.features.diloco.community.member.aggregator import Aggregator
 from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
 from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
-from p2pnet.features.diloco.token_shares import divide_by_tokens
+from p2pnet.features.diloco.sample_shares import divide_by_tokens
 from p2pnet.features.language.models.families import design
 from p2pnet.features.verification import audit
 from p2pnet.graph.adapters import Adaptation, usual_lr, with_adapters

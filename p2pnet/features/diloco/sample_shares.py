@@ -1,10 +1,35 @@
-"""Divides the samples of a small round, so that its trainers finish together. Sans-I/O."""
+"""Divides the samples of a round among its trainers. Sans-I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from p2pnet.features.diloco.assignments import Positions, ranges_of
+from p2pnet.features.diloco.assignments import (
+    RANGES_MAX,
+    Positions,
+    count,
+    first,
+    ranges_of,
+    without,
+)
+
+
+def divide_by_count(
+    free: Positions, shares: Mapping[str, int], before: Mapping[str, Positions]
+) -> dict[str, Positions]:
+    """Gives each peer its number of samples, as far as there are any.
+
+    A peer first continues with the rest of what it was assigned `before`, whose shards it has.
+    """
+    taken: dict[str, Positions] = dict.fromkeys(shares, ())
+    for peer in filter(before.__contains__, shares):
+        rest = without(free, without(free, before[peer]))
+        taken[peer] = first(rest, shares[peer])
+        free = without(free, taken[peer])
+    for peer, own in taken.items():
+        taken[peer] = (*own, *first(free, shares[peer] - count(own)))[:RANGES_MAX]
+        free = without(free, taken[peer])
+    return {peer: positions for peer, positions in taken.items() if positions}
 
 
 def divide_by_tokens(
