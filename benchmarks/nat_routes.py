@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import secrets
 import statistics
 import subprocess
@@ -29,6 +30,7 @@ from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 from p2pnet.net.rpc.channel import target_uri
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.local import SWITCH
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import vnode_pb2
@@ -164,6 +166,7 @@ def _start(*arguments: str) -> subprocess.Popen[str]:
 
 def main() -> None:
     """Starts the relay and the peer, and measures."""
+    os.environ[SWITCH] = "0"  # or the direct connection alone would use shared memory
     started = [_start("relay")]
     try:
         relay_info = json.loads(started[0].stdout.readline())
