@@ -24,8 +24,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from p2pnet.features.diloco.outer_optimizer import outer_momentum
-from p2pnet.features.diloco.outer_step import GRAIN, inner_beta1, warmup_factor
+from p2pnet.features.diloco.algorithm.outer_optimizer import outer_momentum
+from p2pnet.features.diloco.algorithm.outer_step import GRAIN, inner_beta1, warmup_factor
 from p2pnet.graph.draft import ROUND_STEPS, Settings, usual_warmup
 from p2pnet.hops.tensors import through
 

@@ -22,10 +22,9 @@ from benchmarks.runtime import models
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.data.token_samples import IGNORED
-from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
-from p2pnet.features.diloco.planners import planner_for
-from p2pnet.features.diloco.round_samples import Data
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, RoundStart
+from p2pnet.features.diloco.planning.planners import planner_for
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.checkpoints.hub import download
 from p2pnet.features.language.import_export import States, network_of

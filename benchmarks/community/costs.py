@@ -23,9 +23,9 @@ import zstandard
 from benchmarks.community.workload import LENGTH, VOCABULARY, write_model
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
-from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
-from p2pnet.features.diloco.outer_step import OuterStep
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
+from p2pnet.features.diloco.algorithm.outer_step import OuterStep
 from p2pnet.features.language.checkpoints.random_weights import RandomWeights
 from p2pnet.features.language.import_export import network_of
 from p2pnet.features.language.models.families import design

@@ -53,10 +53,9 @@ from benchmarks.processes import Skipped
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
-from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
-from p2pnet.features.diloco.planners import Conditions, planner_for
-from p2pnet.features.diloco.round_samples import Data
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, RoundStart
+from p2pnet.features.diloco.planning.planners import Conditions, planner_for
 from p2pnet.features.language.checkpoints.random_weights import RandomWeights
 from p2pnet.features.language.import_export import USUAL_CLIP_NORM, States, network_of
 from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer

@@ -22,7 +22,7 @@ from benchmarks.community import costs
 from benchmarks.community.swarm import Computer, Setup, Swarm
 from benchmarks.community.workload import BATCH, llama
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
-from p2pnet.features.diloco.round_sizes import FROZEN_PASS_TOKENS
+from p2pnet.features.diloco.planning.round_sizes import FROZEN_PASS_TOKENS
 from p2pnet.features.sim.scenarios.distribution import BLOCKS
 from p2pnet.features.sim.scenarios.distribution import SCENARIO as DISTRIBUTION
 

@@ -20,11 +20,12 @@ import numpy as np
 
 from benchmarks.community.costs import TRAINING, Meter, MeteredCompute
 from p2pnet.base.driver import loop_time
-from p2pnet.features.diloco import inner_loop, outer_step, round_samples
-from p2pnet.features.diloco.assignments import Assignment, Positions, first
-from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
-from p2pnet.features.diloco.round_samples import locate
-from p2pnet.features.diloco.round_trainer import RoundTrainer
+from p2pnet.features.diloco.algorithm import inner_loop, outer_step
+from p2pnet.features.diloco.algorithm.assignments import Assignment, Positions, first
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress, RoundStart
+from p2pnet.features.diloco.host import round_samples
+from p2pnet.features.diloco.host.round_samples import locate
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.features.language.export import frozen_network
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import WEIGHT_BYTES, trained_values

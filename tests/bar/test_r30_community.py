@@ -22,10 +22,7 @@ import pytest
 from scale import Scale
 
 from p2pnet.client.inference.recipients import Recipients
-from p2pnet.features.diloco.community.orchestrator import (
-    trainer_slots,
-    verification_queue,
-)
+from p2pnet.features.diloco.community.orchestrator import verification_queue
 from p2pnet.features.diloco.community.orchestrator.coordinator import CommunityTraining
 from p2pnet.features.diloco.community.orchestrator.penalties import Penalties
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound
@@ -43,6 +40,7 @@ from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Ruling,
     Task,
 )
+from p2pnet.features.diloco.planning import trainer_slots
 from p2pnet.features.governance import migration, succession
 from p2pnet.features.sim.community.colluders import Tactic
 from p2pnet.features.sim.community.odds import Rounds

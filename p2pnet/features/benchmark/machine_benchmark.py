@@ -26,9 +26,9 @@ from p2pnet.base.units import CPU, Device
 from p2pnet.client.inspection.doctor import Finding
 from p2pnet.data.packing import pack
 from p2pnet.errors import P2PNetError, ResourceError
-from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, RoundStart
 from p2pnet.features.language.checkpoints.random_weights import RandomWeights
 from p2pnet.features.language.import_export import States, network_of
 from p2pnet.features.language.inference.decoder import LanguageDecoder

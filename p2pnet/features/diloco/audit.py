@@ -16,10 +16,11 @@ from p2pnet.client.inspection.explain import entries_of
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import job_data
 from p2pnet.errors import ForgedError, NotFoundError
-from p2pnet.features.diloco import outer_step, rounds
-from p2pnet.features.diloco.assignments import Assignment, assignment_of, samples_of
-from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
-from p2pnet.features.diloco.round_samples import SUBSET_BYTES_MAX, Data, round_samples
+from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_of, samples_of
+from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, Progress, RoundStart
+from p2pnet.features.diloco.host.round_samples import SUBSET_BYTES_MAX, round_samples
 from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job, TrainingTerms

@@ -10,7 +10,7 @@ from p2pnet.client.training.drivers import RunProgress, StepDriver
 from p2pnet.client.training.feeder_events import with_cure
 from p2pnet.client.training.strategy import TrainingStrategy
 from p2pnet.errors import BatchError, RefusedError, UnreachableError
-from p2pnet.features.diloco.inner_loop import time_inner_step
+from p2pnet.features.diloco.algorithm.inner_loop import time_inner_step
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.hops.timings import TRAIN_TIMEOUT_S

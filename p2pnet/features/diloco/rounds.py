@@ -2,7 +2,7 @@
 
 Starting from the same weights, each peer trains the whole network locally for some steps (the inner
 loop). The change of its weights is its pseudo-gradient, or *update*. The outer step combines the
-updates that count into the next commit: see `p2pnet.features.diloco.outer_step`.
+updates that count into the next commit: see `p2pnet.features.diloco.algorithm.outer_step`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.base import keys
 from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.features.diloco.assignments import (
+from p2pnet.features.diloco.algorithm.assignments import (
     ASSIGNED_MAX,
     LOOP_STEPS_MAX,
     TRAINERS_MAX,

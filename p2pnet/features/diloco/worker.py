@@ -17,11 +17,11 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import Alarm, TaskSet, loop_time
 from p2pnet.base.text import printable
 from p2pnet.errors import RefusedError
-from p2pnet.features.diloco import assignments
+from p2pnet.features.diloco.algorithm import assignments
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop
 from p2pnet.features.diloco.community.member.worker import CommunityWorker
-from p2pnet.features.diloco.inner_loop import InnerLoop
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.features.diloco.open_swarm.worker import OpenSwarmWorker
-from p2pnet.features.diloco.round_trainer import RoundTrainer
 from p2pnet.features.diloco.timings import EVICTABLE_S, NOTICE_S, POLL_LEASE_S, POLL_WAIT_S
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, DRAINING, NO_MEMORY

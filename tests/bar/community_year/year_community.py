@@ -24,9 +24,9 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.submission import new_manifest
-from p2pnet.features.diloco import participants
-from p2pnet.features.diloco.assignments import samples_of
+from p2pnet.features.diloco.algorithm.assignments import samples_of
 from p2pnet.features.diloco.community.orchestrator import coordinator, polls, roster
+from p2pnet.features.diloco.orchestrator import participants
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.verification.reputation import Reputation
 from p2pnet.features.verification.standings import Standings

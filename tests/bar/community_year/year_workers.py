@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.assignments import Assignment, assignment_in, assignment_of
+from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_in, assignment_of
 from p2pnet.hops.refusals import DRAINING
 from p2pnet.log.history import History
 from p2pnet.orchestrator import controller_events as m

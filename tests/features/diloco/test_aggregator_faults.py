@@ -15,7 +15,7 @@ from p2pnet.base.driver import loop_time
 from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.features.diloco.community.member.aggregator import Aggregator
 from p2pnet.features.diloco.community.orchestrator.backoff import Backoffs
-from p2pnet.features.diloco.round_trainer import RoundTrainer
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.features.diloco.rounds import ROUND_STALL_S
 from p2pnet.features.diloco.timings import SILENT_PEER_S
 from p2pnet.hops.refusals import BUSY, DRAINING

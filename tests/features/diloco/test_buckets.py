@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pnet.features.diloco.buckets import BUCKET_VALUES_MAX, buckets_of
+from p2pnet.features.diloco.algorithm.buckets import BUCKET_VALUES_MAX, buckets_of
 from p2pnet.hops.tensors import quantize_int8, through
 
 SHAPES = (8, 64), (256,), (3, 5), (), (512,), (BUCKET_VALUES_MAX,), (2, 128), (300,)

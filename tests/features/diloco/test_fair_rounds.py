@@ -34,7 +34,6 @@ from p2pnet.features.diloco.community.orchestrator import (
     backoff,
     notices,
     roster,
-    trainer_slots,
     verification_queue,
 )
 from p2pnet.features.diloco.community.orchestrator.backoff import Backoffs
@@ -44,7 +43,8 @@ from p2pnet.features.diloco.community.orchestrator.referee_record import (
     Penalty,
     RefereeRecord,
 )
-from p2pnet.features.diloco.round_trainer import RoundTrainer
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
+from p2pnet.features.diloco.planning import trainer_slots
 from p2pnet.features.verification.standings import Standings
 from p2pnet.log.jobs import DONE
 from p2pnet.log.verdicts import QUARANTINE_MS, unlifted
@@ -342,7 +342,7 @@ async def test_a_slow_volunteer_is_not_suspended(
 ) -> None:
     missed = list[str]()
     monkeypatch.setattr(roster.Roster, "missed", lambda _, group: missed.append(group))
-    monkeypatch.setattr("p2pnet.features.diloco.round_sizes.SEQUENTIAL_STEPS_MIN", 1)
+    monkeypatch.setattr("p2pnet.features.diloco.planning.round_sizes.SEQUENTIAL_STEPS_MIN", 1)
     swarm = await job_on(tmp_path, {**dict.fromkeys("awxy", 1.5), "z": 7.5}, version)
     assert missed == []
     assert Counter("".join(counted(swarm)))["z"] >= 3
@@ -353,7 +353,7 @@ async def test_a_slow_volunteer_is_not_suspended(
 async def test_a_slow_trusted_node_does_not_train_alone_with_batches_of_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pnet.features.diloco.round_sizes.SEQUENTIAL_STEPS_MIN", 1)
+    monkeypatch.setattr("p2pnet.features.diloco.planning.round_sizes.SEQUENTIAL_STEPS_MIN", 1)
     swarm = await job_on(tmp_path, {"a": 4.0, "x": 1.0, "y": 1.0}, 1, batch_size=1, epochs=1)
     assert "xy" in counted(swarm)
     assert "a" not in counted(swarm)

@@ -12,7 +12,7 @@ from tiny_language import CONTEXT, language_graph
 
 import p2pnet
 from p2pnet.cli.plan import _rounds_text, _text
-from p2pnet.features.diloco.forecast import forecast
+from p2pnet.features.diloco.planning.forecast import forecast
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView

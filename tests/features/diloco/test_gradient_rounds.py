@@ -22,12 +22,12 @@ from p2pnet.client.inspection.explain import history_of
 from p2pnet.data.packing import pack, trained_tokens, with_shared_prefixes
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.features.diloco.assignments import Assignment, count
+from p2pnet.features.diloco.algorithm.assignments import Assignment, count
+from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.features.diloco.community.member.aggregator import Aggregator
-from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
-from p2pnet.features.diloco.planners import RoundPlanner
-from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
-from p2pnet.features.diloco.sample_shares import divide_by_tokens
+from p2pnet.features.diloco.planning.planners import RoundPlanner
+from p2pnet.features.diloco.planning.round_sizes import Conditions, Workload, choose
+from p2pnet.features.diloco.planning.sample_shares import divide_by_tokens
 from p2pnet.features.language.models.families import design
 from p2pnet.features.verification import audit
 from p2pnet.graph.adapters import Adaptation, usual_lr, with_adapters

@@ -16,8 +16,8 @@ from test_packed_rounds import slow_down
 from p2pnet.client.callbacks import Callback
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.features.diloco import rounds as round_rules
-from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
-from p2pnet.features.diloco.outer_step import apply_outer_step
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, RoundStart
+from p2pnet.features.diloco.algorithm.outer_step import apply_outer_step
 from p2pnet.features.language.objectives import grpo
 from p2pnet.log.jobs import NO_TERMS, begun
 from p2pnet.log.reward_versions import split_version

@@ -27,7 +27,7 @@ from p2pnet.base.keys import peer_id_of
 from p2pnet.client.training.jobs import epochs_json
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.features.diloco import worker
-from p2pnet.features.diloco.round_trainer import RoundTrainer
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.log.jobs import DONE, STOPPED
 from p2pnet.v1.orchestrator_pb2 import StepJournal
 from p2pnet.v1.pnode_pb2 import RoundRequest

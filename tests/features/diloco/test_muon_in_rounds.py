@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.community import loss
 from benchmarks.community.workload import llama
-from p2pnet.features.diloco.outer_step import peers_factor
+from p2pnet.features.diloco.algorithm.outer_step import peers_factor
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 

@@ -27,7 +27,7 @@ from test_community_rounds import train as train_rounds
 
 from p2pnet.base.units import Device
 from p2pnet.client import submission
-from p2pnet.features.diloco.inner_loop import InnerLoop
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop
 from p2pnet.features.diloco.timings import POLL_LEASE_S
 from p2pnet.features.language.checkpoints.random_weights import RandomWeights
 from p2pnet.features.language.import_export import States, network_of

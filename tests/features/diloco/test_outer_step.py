@@ -17,9 +17,9 @@ from small_network import batch, small_graph
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import CancelledByUs, MalformedError
-from p2pnet.features.diloco import inner_loop
-from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.outer_step import (
+from p2pnet.features.diloco.algorithm import inner_loop
+from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.outer_step import (
     apply_outer_step,
     encode_pseudo_gradient,
     local_graph,

@@ -33,8 +33,8 @@ from virtual_time import InlineCompute
 from p2pnet import AsyncNetwork
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import RefusedError
-from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.assignments import assignment_of, first, samples_of
 from p2pnet.features.diloco.community.orchestrator import (
     coordinator,
     roster,
@@ -46,7 +46,7 @@ from p2pnet.features.diloco.community.orchestrator.results import Result
 from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Task,
 )
-from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
+from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.timings import POLL_LEASE_S
 from p2pnet.features.verification import audit
 from p2pnet.hops.refusals import BAD_REQUEST

@@ -23,10 +23,12 @@ from p2pnet.client.training import job_feeder
 from p2pnet.client.training.jobs import epochs_json
 from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import UsageError
-from p2pnet.features.diloco import round_commits, round_sizes, rounds, worker
-from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
-from p2pnet.features.diloco.inner_loop import InnerLoop
-from p2pnet.features.diloco.outer_step import peers_factor
+from p2pnet.features.diloco import rounds, worker
+from p2pnet.features.diloco.algorithm.assignments import assignment_of, first, samples_of
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop
+from p2pnet.features.diloco.algorithm.outer_step import peers_factor
+from p2pnet.features.diloco.orchestrator import round_commits
+from p2pnet.features.diloco.planning import round_sizes
 from p2pnet.features.verification import audit
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.training_mode import Packed

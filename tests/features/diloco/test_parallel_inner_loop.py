@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from small_network import SMALL, batch, small_graph
 
-from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
-from p2pnet.features.diloco.outer_step import local_graph
+from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress, RoundStart
+from p2pnet.features.diloco.algorithm.outer_step import local_graph
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.executor import ComputePool

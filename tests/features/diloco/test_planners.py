@@ -13,10 +13,10 @@ import pytest
 from tiny_language import CONTEXT, language_graph
 
 from p2pnet.errors import MalformedError
-from p2pnet.features.diloco.assignments import Assignment, count, first, merged
-from p2pnet.features.diloco.planners import Plan, WholeBatches
-from p2pnet.features.diloco.round_samples import locate
-from p2pnet.features.diloco.round_sizes import SEQUENTIAL_STEPS_MIN, Conditions
+from p2pnet.features.diloco.algorithm.assignments import Assignment, count, first, merged
+from p2pnet.features.diloco.host.round_samples import locate
+from p2pnet.features.diloco.planning.planners import Plan, WholeBatches
+from p2pnet.features.diloco.planning.round_sizes import SEQUENTIAL_STEPS_MIN, Conditions
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import Job
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2

@@ -12,7 +12,7 @@ from round_jobs import BATCH, ROUNDS, data
 
 from p2pnet.base.waits import REPORT_AFTER_S
 from p2pnet.errors import NotFoundError
-from p2pnet.features.diloco.round_trainer import RoundTrainer
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.log.jobs import DONE
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

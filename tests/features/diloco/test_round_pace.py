@@ -11,11 +11,11 @@ from small_network import batch, small_graph
 from virtual_time import InlineCompute
 
 from p2pnet.base.driver import loop_time
-from p2pnet.features.diloco.assignments import Assignment
+from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, RoundStart
+from p2pnet.features.diloco.algorithm.outer_step import local_graph
 from p2pnet.features.diloco.community.orchestrator.round_clock import RoundClock
 from p2pnet.features.diloco.community.orchestrator.update_collector import UpdateCollector
-from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
-from p2pnet.features.diloco.outer_step import local_graph
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -14,8 +14,9 @@ from p2pnet.base.keys import sha256
 from p2pnet.data.fitting import fit
 from p2pnet.data.shards import encode_shards
 from p2pnet.errors import RefusedError
-from p2pnet.features.diloco import round_samples
-from p2pnet.features.diloco.round_samples import Data, ShardSamples, parts_of
+from p2pnet.features.diloco.algorithm.inner_loop import Data
+from p2pnet.features.diloco.host import round_samples
+from p2pnet.features.diloco.host.round_samples import ShardSamples, parts_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.records.datasets import OpenDataset, sign_dataset

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from tiny_language import CONTEXT, language_graph
 
-from p2pnet.features.diloco.round_sizes import (
+from p2pnet.features.diloco.planning.round_sizes import (
     ROUNDS_MIN,
     SEQUENTIAL_STEPS_MIN,
     Choice,

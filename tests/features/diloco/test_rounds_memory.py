@@ -14,7 +14,7 @@ from memory_swarm import MemorySwarm
 from round_jobs import ROUNDS, data
 from small_network import small_graph, submit
 
-from p2pnet.features.diloco.inner_loop import InnerLoop
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import host_bytes
 from p2pnet.v1.pnode_pb2 import RoundRequest

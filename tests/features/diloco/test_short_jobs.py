@@ -14,7 +14,7 @@ from test_packed_rounds import NODES, data, packed, slow_down
 from tiny_language import CONTEXT, language_graph
 
 from p2pnet.client.training.small_jobs import warn_if_small
-from p2pnet.features.diloco.round_strategy import GATHER_S
+from p2pnet.features.diloco.orchestrator.round_strategy import GATHER_S
 from p2pnet.features.diloco.timings import POLL_WAIT_S
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.log.jobs import DONE

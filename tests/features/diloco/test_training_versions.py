@@ -21,9 +21,9 @@ from tiny_language import SPEC
 from p2pnet.base.keys import sha256
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.token_samples import write_samples
-from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.inner_loop import Progress
-from p2pnet.features.diloco.round_trainer import RoundTrainer
+from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.inner_loop import Progress
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.v1.pnode_pb2 import Unit
 
 # Digests are compared where torch and the fingerprint are these, and the metrics everywhere.

@@ -8,11 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnet.features.diloco.community.orchestrator import (
-    trainer_slots,
-    verification_queue,
-    verification_task,
-)
+from p2pnet.features.diloco.community.orchestrator import verification_queue, verification_task
 from p2pnet.features.diloco.community.orchestrator.results import Result
 from p2pnet.features.diloco.community.orchestrator.round_clock import SLOWDOWN_MAX, RoundClock
 from p2pnet.features.diloco.community.orchestrator.update_collector import WITHHELD, UpdateCollector
@@ -28,6 +24,7 @@ from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Stability,
     Task,
 )
+from p2pnet.features.diloco.planning import trainer_slots
 
 READY = dict.fromkeys("TUauv", "")
 PATIENCE_S, REFEREE_S = 10.0, 100.0

@@ -13,7 +13,8 @@ from round_jobs import ROUND, STEPS, assert_job_succeeds, data, start_job
 from rounding_emulation import emulate_rounding
 from virtual_time import InlineCompute
 
-from p2pnet.features.diloco import audit, outer_step
+from p2pnet.features.diloco import audit
+from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.open_swarm.verification import RoundVerification
 from p2pnet.features.diloco.open_swarm.worker import OpenSwarmWorker
 from p2pnet.graph.compiled import CompiledGraph

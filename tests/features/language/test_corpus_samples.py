@@ -18,7 +18,7 @@ from p2pnet.data.arrays import Samples
 from p2pnet.data.fitting import fit, fitted
 from p2pnet.data.shards import assemble
 from p2pnet.errors import UsageError
-from p2pnet.features.diloco.round_samples import AssignedSamples, part_sizes
+from p2pnet.features.diloco.host.round_samples import AssignedSamples, part_sizes
 from p2pnet.features.language.text.documents import DocumentEncoder
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.policy import OPEN_SWARM

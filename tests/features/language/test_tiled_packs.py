@@ -13,7 +13,7 @@ import pytest
 from random_states import random_state
 
 from p2pnet.data.packing import pack, trained_tokens
-from p2pnet.features.diloco.inner_loop import InnerLoop
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop
 from p2pnet.features.language.kernels.codegen import this_cpu
 from p2pnet.features.language.layers import quantized_kernels
 from p2pnet.features.language.models.families import design

@@ -15,7 +15,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.assignments import TRAINERS_MAX, assignment_in, samples_of
+from p2pnet.features.diloco.algorithm.assignments import TRAINERS_MAX, assignment_in, samples_of
 from p2pnet.features.diloco.open_swarm.round import (
     Commit,
     Event,
@@ -31,11 +31,11 @@ from p2pnet.features.diloco.open_swarm.round import (
     WrapUp,
 )
 from p2pnet.features.diloco.open_swarm.verification import Finding, RoundVerification, SignedUpdate
-from p2pnet.features.diloco.participants import Participant, Participants
-from p2pnet.features.diloco.planners import Plan
-from p2pnet.features.diloco.round_commits import with_holders
-from p2pnet.features.diloco.round_status import round_detail, round_status
-from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
+from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
+from p2pnet.features.diloco.orchestrator.round_commits import with_holders
+from p2pnet.features.diloco.orchestrator.round_status import round_detail, round_status
+from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy, opened
+from p2pnet.features.diloco.planning.planners import Plan
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.training_mode import mode_of

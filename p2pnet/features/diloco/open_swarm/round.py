@@ -3,7 +3,7 @@
 Starting from the last commit, each peer trains the whole network locally for some steps (the inner
 loop). The change of its weights is its pseudo-gradient, or `update`. Once most of them have arrived
 the round ends, and the outer step combines them into the next commit: see
-`p2pnet.features.diloco.outer_step`.
+`p2pnet.features.diloco.algorithm.outer_step`.
 
 The outer step is deterministic, and every ready peer computes it, including those that were late or
 had no share of the batch. So being fast gives a peer no extra influence. The orchestrator's own

@@ -11,13 +11,14 @@ from typing import Any
 from p2pnet.base import keys
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import MalformedError, RefusedError, UsageError
-from p2pnet.features.diloco import assignments, outer_step, rounds
-from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.inner_loop import Progress
-from p2pnet.features.diloco.round_trainer import RoundTrainer, refusal_of
-from p2pnet.features.diloco.starting_point import StartingPoint
+from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.algorithm import assignments, outer_step
+from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.inner_loop import Progress
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer, refusal_of
+from p2pnet.features.diloco.host.starting_point import StartingPoint
+from p2pnet.features.diloco.host.worker_updates import HeldUpdates, WorkerUpdates
 from p2pnet.features.diloco.timings import POLL_WAIT_S
-from p2pnet.features.diloco.worker_updates import HeldUpdates, WorkerUpdates
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY
 from p2pnet.storage.blob_service import BlobService

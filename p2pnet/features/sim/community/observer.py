@@ -18,7 +18,7 @@ from typing import IO, Any
 from unittest.mock import patch
 
 from p2pnet.base.keys import sha256, short
-from p2pnet.features.diloco.outer_step import OuterStep
+from p2pnet.features.diloco.algorithm.outer_step import OuterStep
 from p2pnet.features.diloco.rounds import base_in
 from p2pnet.graph.draft import ALL
 from p2pnet.log.entries import parse_entry

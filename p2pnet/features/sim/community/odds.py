@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from p2pnet.base.versions import TRAINING_VERSION
-from p2pnet.features.diloco.assignments import TRAINERS_MAX
+from p2pnet.features.diloco.algorithm.assignments import TRAINERS_MAX
 from p2pnet.features.diloco.community.orchestrator.results import Result
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification

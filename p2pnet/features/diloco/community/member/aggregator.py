@@ -17,11 +17,11 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.base.tasks import for_each
 from p2pnet.errors import MalformedError, P2PNetError, RefusedError, UsageError
 from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.algorithm.outer_step import trained
 from p2pnet.features.diloco.community.member.weights import RoundWeights
-from p2pnet.features.diloco.outer_step import trained
-from p2pnet.features.diloco.round_trainer import RoundTrainer
-from p2pnet.features.diloco.starting_point import StartingPoint
-from p2pnet.features.diloco.worker_updates import HeldUpdates, WorkerUpdates
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
+from p2pnet.features.diloco.host.starting_point import StartingPoint
+from p2pnet.features.diloco.host.worker_updates import HeldUpdates, WorkerUpdates
 from p2pnet.hops.refusals import BUSY, FAILED, clip
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1.common_pb2 import BlobRef

@@ -10,9 +10,9 @@ from p2pnet.base import keys
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError, RemoteError, ResourceError
-from p2pnet.features.diloco import outer_step
+from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.community.member.sketches import sketch_of
-from p2pnet.features.diloco.starting_point import StartingPoint
+from p2pnet.features.diloco.host.starting_point import StartingPoint
 from p2pnet.hops.refusals import clip
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2

@@ -13,8 +13,8 @@ from itertools import pairwise
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import MalformedError, P2PNetError
-from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco.starting_point import StartingPoint
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.host.starting_point import StartingPoint
 from p2pnet.hops.tensors import Array
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2

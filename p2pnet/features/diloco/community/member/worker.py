@@ -18,15 +18,16 @@ from itertools import count
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import TaskSet, loop_time
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError
-from p2pnet.features.diloco import outer_step, rounds
-from p2pnet.features.diloco.assignments import Assignment, assignment_in, assignment_of
+from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_in, assignment_of
+from p2pnet.features.diloco.algorithm.inner_loop import Progress
 from p2pnet.features.diloco.community.member.aggregator import Aggregator
 from p2pnet.features.diloco.community.member.comparator import UpdateComparator
 from p2pnet.features.diloco.community.member.observed_address import observed_address
 from p2pnet.features.diloco.community.member.weights import RoundWeights
-from p2pnet.features.diloco.inner_loop import Progress
-from p2pnet.features.diloco.round_trainer import RoundTrainer, refusal_of
-from p2pnet.features.diloco.starting_point import StartingPoint
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer, refusal_of
+from p2pnet.features.diloco.host.starting_point import StartingPoint
 from p2pnet.features.diloco.timings import POLL_WAIT_S
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, clip

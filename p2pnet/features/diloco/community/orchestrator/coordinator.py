@@ -21,7 +21,7 @@ from functools import partial
 from p2pnet.base.keys import short
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.assignments import assignment_in, samples_of
+from p2pnet.features.diloco.algorithm.assignments import assignment_in, samples_of
 from p2pnet.features.diloco.community.orchestrator.notices import Notices
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
 from p2pnet.features.diloco.community.orchestrator.polls import Polls
@@ -33,9 +33,9 @@ from p2pnet.features.diloco.community.orchestrator.transfer_slack import Transfe
 from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.trust import TrustRecords
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
-from p2pnet.features.diloco.participants import Participant
-from p2pnet.features.diloco.round_status import report_end, round_detail, round_status
-from p2pnet.features.diloco.round_strategy import GATHER_S, RoundStrategy
+from p2pnet.features.diloco.orchestrator.participants import Participant
+from p2pnet.features.diloco.orchestrator.round_status import report_end, round_detail, round_status
+from p2pnet.features.diloco.orchestrator.round_strategy import GATHER_S, RoundStrategy
 from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
 from p2pnet.graph.round_needs import UNCOMMITTED_MAX
 from p2pnet.graph.training_mode import mode_of

@@ -21,7 +21,7 @@ import statistics
 from dataclasses import replace
 from enum import Enum, auto
 
-from p2pnet.features.diloco.assignments import samples_of
+from p2pnet.features.diloco.algorithm.assignments import samples_of
 from p2pnet.features.diloco.community.orchestrator.results import Result, result_of
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_clock import RoundClock
@@ -29,8 +29,8 @@ from p2pnet.features.diloco.community.orchestrator.screens import Sketch
 from p2pnet.features.diloco.community.orchestrator.update_collector import WITHHELD, UpdateCollector
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
 from p2pnet.features.diloco.community.orchestrator.verification_task import Ruling
-from p2pnet.features.diloco.planners import Plan, RoundPlanner
-from p2pnet.features.diloco.round_strategy import opened
+from p2pnet.features.diloco.orchestrator.round_strategy import opened
+from p2pnet.features.diloco.planning.planners import Plan, RoundPlanner
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import clip
 from p2pnet.orchestrator.controller_state import ControllerState

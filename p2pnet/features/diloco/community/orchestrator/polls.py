@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Container
 
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.assignments import assignment_in
+from p2pnet.features.diloco.algorithm.assignments import assignment_in
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.timings import IDLE_POLL_S, RESERVE_POLL_S, STRANGER_POLL_S

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 from p2pnet.errors import MalformedError
-from p2pnet.features.diloco.assignments import assignment_of, samples_of
+from p2pnet.features.diloco.algorithm.assignments import assignment_of, samples_of
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.v1 import common_pb2, pnode_pb2
 

@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable
 from p2pnet.features.diloco.community.orchestrator.backoff import Backoff, Backoffs
 from p2pnet.features.diloco.community.orchestrator.compatibility import Compatibility
 from p2pnet.features.diloco.community.orchestrator.trust import Trust, TrustRecords
-from p2pnet.features.diloco.participants import Participant, Participants
+from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX

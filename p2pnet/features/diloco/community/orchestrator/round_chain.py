@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
-from p2pnet.features.diloco.planners import RoundPlanner
+from p2pnet.features.diloco.planning.planners import RoundPlanner
 from p2pnet.graph.round_needs import DELTAS_MAX, UNCOMMITTED_MAX
 from p2pnet.graph.training_rules import TrainingRules
 from p2pnet.log.jobs import Job

@@ -8,15 +8,15 @@ import statistics
 from collections.abc import Mapping
 from dataclasses import replace
 
-from p2pnet.features.diloco.assignments import TRAINERS_MAX
-from p2pnet.features.diloco.community.orchestrator import trainer_slots
+from p2pnet.features.diloco.algorithm.assignments import TRAINERS_MAX
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.community.orchestrator.speed_estimates import SpeedEstimates
 from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
-from p2pnet.features.diloco.planners import Plan, RoundPlanner
-from p2pnet.features.diloco.round_times import RoundTimes, with_trainer_links
+from p2pnet.features.diloco.planning import trainer_slots
+from p2pnet.features.diloco.planning.planners import Plan, RoundPlanner
+from p2pnet.features.diloco.planning.round_times import RoundTimes, with_trainer_links
 from p2pnet.orchestrator.controller_state import ControllerState
 
 FREE_MIN = 0.25  # the share of a round that a verifier must have left to train in it too

@@ -7,8 +7,8 @@ import statistics
 
 from p2pnet.base.core import keep_latest
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
-from p2pnet.features.diloco.community.orchestrator.trainer_slots import FAST_SHARE, capped
-from p2pnet.features.diloco.participants import SPEEDS_MAX
+from p2pnet.features.diloco.orchestrator.participants import SPEEDS_MAX
+from p2pnet.features.diloco.planning.trainer_slots import FAST_SHARE, capped
 from p2pnet.orchestrator.controller_state import ControllerState
 
 

@@ -12,13 +12,13 @@ from dataclasses import dataclass, replace
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.assignments import Assignment, assignment_in, assignment_of
+from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_in, assignment_of
 from p2pnet.features.diloco.community.orchestrator.results import result_of
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.community.orchestrator.verification_queue import VerificationQueue
 from p2pnet.features.diloco.community.orchestrator.verification_task import Kind, Task
-from p2pnet.features.diloco.planners import RoundPlanner
+from p2pnet.features.diloco.planning.planners import RoundPlanner
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, pnode_pb2
 

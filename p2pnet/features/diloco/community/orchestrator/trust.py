@@ -18,7 +18,7 @@ from typing import Protocol
 from p2pnet.base.core import keep_latest
 from p2pnet.features.diloco.community.orchestrator.referee_record import RefereeRecord
 from p2pnet.features.diloco.community.orchestrator.results import Result
-from p2pnet.features.diloco.participants import Participant
+from p2pnet.features.diloco.orchestrator.participants import Participant
 from p2pnet.features.verification.reputation import Reputation
 from p2pnet.features.verification.standings import GROUPS_MAX, Standings
 from p2pnet.graph.draft import ALL, SOME, UPDATES_VERIFIED_MIN

@@ -13,7 +13,7 @@ from collections.abc import Container, Sequence
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.assignments import assignment_of
+from p2pnet.features.diloco.algorithm.assignments import assignment_of
 from p2pnet.features.diloco.community.orchestrator.penalties import Penalties
 from p2pnet.features.diloco.community.orchestrator.results import Result, result_of
 from p2pnet.features.diloco.community.orchestrator.roster import Roster

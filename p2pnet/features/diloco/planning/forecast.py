@@ -8,10 +8,16 @@ from dataclasses import asdict, replace
 from statistics import fmean, median
 from typing import Any
 
-from p2pnet.features.diloco.community.orchestrator.trainer_slots import average_trainers
-from p2pnet.features.diloco.planners import batch_sizes
-from p2pnet.features.diloco.round_sizes import Choice, Conditions, Workload, choose, distribution_s
-from p2pnet.features.diloco.round_times import with_trainer_links
+from p2pnet.features.diloco.planning.planners import batch_sizes
+from p2pnet.features.diloco.planning.round_sizes import (
+    Choice,
+    Conditions,
+    Workload,
+    choose,
+    distribution_s,
+)
+from p2pnet.features.diloco.planning.round_times import with_trainer_links
+from p2pnet.features.diloco.planning.trainer_slots import average_trainers
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import copy_bytes, trusted_needs, volunteer_needs
 from p2pnet.graph.training_mode import mode_of

@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 
 from p2pnet.base.keys import short
-from p2pnet.features.diloco.assignments import samples_of
-from p2pnet.features.diloco.planners import Plan, RoundPlanner
+from p2pnet.features.diloco.algorithm.assignments import samples_of
+from p2pnet.features.diloco.planning.planners import Plan, RoundPlanner
 from p2pnet.features.diloco.rounds import Contributions
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.step_ledger import Decide

@@ -11,10 +11,11 @@ from dataclasses import dataclass, field
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError
-from p2pnet.features.diloco import assignments, rounds
-from p2pnet.features.diloco.outer_step import OuterStep, trained
-from p2pnet.features.diloco.round_trainer import FETCHED_AT_ONCE
-from p2pnet.features.diloco.starting_point import StartingPoint
+from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.algorithm import assignments
+from p2pnet.features.diloco.algorithm.outer_step import OuterStep, trained
+from p2pnet.features.diloco.host.round_trainer import FETCHED_AT_ONCE
+from p2pnet.features.diloco.host.starting_point import StartingPoint
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork

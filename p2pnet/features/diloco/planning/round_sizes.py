@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from p2pnet.features.diloco.assignments import RANGES_MAX, TRAINERS_MAX
+from p2pnet.features.diloco.algorithm.assignments import RANGES_MAX, TRAINERS_MAX
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import (
     DELTA_BYTES,

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 
-from p2pnet.features.diloco.round_sizes import Conditions
+from p2pnet.features.diloco.planning.round_sizes import Conditions
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.placement.cost_model import HostView
 

@@ -15,7 +15,8 @@ from p2pnet.data.fitting import fit, holds_text, sequence_length
 from p2pnet.data.shards import assemble
 from p2pnet.data.token_samples import concatenate, samples_of
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.features.diloco.assignments import Positions
+from p2pnet.features.diloco.algorithm.assignments import Positions
+from p2pnet.features.diloco.algorithm.inner_loop import Data
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST, refused_as
 from p2pnet.hops.tensors import Array
@@ -24,7 +25,6 @@ from p2pnet.v1.log_pb2 import JobBegin
 
 SUBSET_BYTES_MAX = 256 << 20  # of a larger dataset, each peer takes its own subset
 
-Data = tuple[Array, Array]
 Fetch = Callable[[int], Awaitable[bytes]]  # a stored part, by number
 
 

@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.participants import Participant, Participants
-from p2pnet.features.diloco.planners import RoundPlanner, planner_for
-from p2pnet.features.diloco.round_commits import serve_commit
-from p2pnet.features.diloco.round_status import mean_steps, report_end
-from p2pnet.features.diloco.round_times import RoundTimes
+from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
+from p2pnet.features.diloco.orchestrator.round_commits import serve_commit
+from p2pnet.features.diloco.orchestrator.round_status import mean_steps, report_end
+from p2pnet.features.diloco.planning.planners import RoundPlanner, planner_for
+from p2pnet.features.diloco.planning.round_times import RoundTimes
 from p2pnet.features.diloco.timings import BUSY_POLL_S, SILENT_PEER_S
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX

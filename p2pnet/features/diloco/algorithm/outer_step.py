@@ -25,8 +25,8 @@ from typing import IO
 import numpy as np
 
 from p2pnet.errors import MalformedError
-from p2pnet.features.diloco.buckets import Bucket, buckets_of, is_parameter
-from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
+from p2pnet.features.diloco.algorithm.buckets import Bucket, buckets_of, is_parameter
+from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, per_graph
 from p2pnet.graph.draft import OFF

@@ -7,7 +7,7 @@ import random
 import statistics
 from collections.abc import Container, Mapping, Sequence
 
-from p2pnet.features.diloco.assignments import TRAINERS_MAX
+from p2pnet.features.diloco.algorithm.assignments import TRAINERS_MAX
 
 NEWCOMERS_PER_TRUSTED = 2  # in one round
 NEWCOMER_SHARE = 0.5  # of the median, so that a trusted node repeats at most one share in all

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.features.diloco.buckets import Bucket, TensorOf, buckets_of
+from p2pnet.features.diloco.algorithm.buckets import Bucket, TensorOf, buckets_of
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer
 from p2pnet.graph.compiled import CompiledGraph

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 
 from p2pnet.base import keys
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.inner_loop import RoundStart
-from p2pnet.features.diloco.outer_optimizer import OuterOptimizer
+from p2pnet.features.diloco.algorithm.inner_loop import RoundStart
+from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 

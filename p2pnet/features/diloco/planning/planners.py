@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from p2pnet.features.diloco.assignments import (
+from p2pnet.features.diloco.algorithm.assignments import (
     LOOP_STEPS_MAX,
     RANGES_MAX,
     TRAINERS_MAX,
@@ -23,7 +23,7 @@ from p2pnet.features.diloco.assignments import (
     samples_of,
     without,
 )
-from p2pnet.features.diloco.round_sizes import (
+from p2pnet.features.diloco.planning.round_sizes import (
     GRPO_WASTE_SHARE,
     LIMITS,
     Choice,
@@ -31,8 +31,8 @@ from p2pnet.features.diloco.round_sizes import (
     Workload,
     choose,
 )
+from p2pnet.features.diloco.planning.sample_shares import divide_by_count, divide_by_tokens
 from p2pnet.features.diloco.rounds import divide_batch
-from p2pnet.features.diloco.sample_shares import divide_by_count, divide_by_tokens
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import UNTRAINED_MAX

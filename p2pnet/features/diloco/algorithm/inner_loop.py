@@ -23,9 +23,8 @@ from p2pnet.base.units import CPU
 from p2pnet.data.batching import batching_of
 from p2pnet.data.packing import with_shared_prefixes
 from p2pnet.errors import MalformedError, RefusedError, UsageError
-from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.round_samples import Data
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.assignments import Assignment
 from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET, usual_warmup
@@ -47,6 +46,8 @@ if TYPE_CHECKING:
 
 INFERENCE_GAP_S = 0.25  # the longest pause between two batches that still holds training back
 MAKING_SHARE = 1 / 3  # of a step's time, for an objective's batch; it is only shown to the user
+
+Data = tuple[Array, Array]  # inputs and targets
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,11 +12,12 @@ from p2pnet import wiring
 from p2pnet.base import keys, source_code
 from p2pnet.base.units import CPU
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, UsageError
-from p2pnet.features.diloco import outer_step, rounds
-from p2pnet.features.diloco.assignments import Assignment, ranges_of
-from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
-from p2pnet.features.diloco.starting_point import StartingPoint
-from p2pnet.features.diloco.worker_data import WorkerData
+from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.algorithm import outer_step
+from p2pnet.features.diloco.algorithm.assignments import Assignment, ranges_of
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress, RoundStart
+from p2pnet.features.diloco.host.starting_point import StartingPoint
+from p2pnet.features.diloco.host.worker_data import WorkerData
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, FAILED, NOT_GRANTED, clip, refused

@@ -10,8 +10,9 @@ import numpy as np
 from p2pnet.data.packing import sample_lengths
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UnreachableError
-from p2pnet.features.diloco.assignments import Assignment, Positions
-from p2pnet.features.diloco.round_samples import Data, RoundSamples, round_samples
+from p2pnet.features.diloco.algorithm.assignments import Assignment, Positions
+from p2pnet.features.diloco.algorithm.inner_loop import Data
+from p2pnet.features.diloco.host.round_samples import RoundSamples, round_samples
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
 from p2pnet.records.datasets import OpenDataset, open_dataset

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from p2pnet.features.diloco.assignments import (
+from p2pnet.features.diloco.algorithm.assignments import (
     RANGES_MAX,
     Positions,
     count,

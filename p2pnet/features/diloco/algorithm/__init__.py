@@ -1,0 +1,1 @@
+"""DiLoCo's arithmetic: inner loops, and the outer step that combines their updates."""

@@ -1,0 +1,1 @@
+"""Decides who trains which samples in a round."""
