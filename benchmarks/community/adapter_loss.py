@@ -24,7 +24,9 @@ from p2pnet.data.packing import pack
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, RoundStart
-from p2pnet.features.diloco.planning.planners import planner_for
+from p2pnet.features.diloco.orchestrator.round_ledger import ledger_for
+from p2pnet.features.diloco.planning.round_planner import plan_round
+from p2pnet.features.diloco.planning.round_sizes import Conditions
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.checkpoints.hub import download
 from p2pnet.features.language.import_export import States, network_of
@@ -138,16 +140,17 @@ def _tokenized(tokenizer: PretrainedTokenizer, texts: Sequence[str]) -> Data:
 async def _in_rounds(
     loop: InnerLoop, start: RoundStart, job: Job, data: Data
 ) -> Mapping[str, bytes]:
-    planner = planner_for(start.graph, job, keeps_work=False)
+    ledger = ledger_for(start.graph, job, keeps_work=False)
     speeds = {f"peer{number}": 1.0 for number in range(TRAINERS)}
     while start.step < job.last_step:
         updates, units = {}, []
-        for peer, assigned in planner.begin(start.step, speeds).items():
+        ledger.begin(plan_round(ledger.view(start.step, Conditions()), speeds))
+        for peer, assigned in ledger.plan.assignments.items():
             rows = np.concatenate(assigned.positions)
             update, unit = await loop.train(start, peer, (data[0][rows], data[1][rows]), assigned)
             updates[peer] = len(rows), update
             units.append(unit)
-        step = planner.conclude(units, speeds)
+        step = ledger.conclude(units, speeds)
         terms = start.terms if assigned.is_gradient else None
         states, _ = outer_step.apply_outer_step(
             start.graph, start.states, updates, step, start.step, terms=terms

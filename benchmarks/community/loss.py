@@ -55,7 +55,9 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, RoundStart
-from p2pnet.features.diloco.planning.planners import Conditions, planner_for
+from p2pnet.features.diloco.orchestrator.round_ledger import ledger_for
+from p2pnet.features.diloco.planning.round_planner import plan_round
+from p2pnet.features.diloco.planning.round_sizes import Conditions
 from p2pnet.features.language.checkpoints.random_weights import RandomWeights
 from p2pnet.features.language.import_export import USUAL_CLIP_NORM, States, network_of
 from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer
@@ -182,23 +184,25 @@ async def _in_rounds(
 ) -> tuple[dict[str, bytes], list[int]]:
     """Returns the final states, and each round's inner steps. A step takes a second."""
     compute, lengths, counts = ComputePool(), [], TRAINERS[machines]
-    loop, planner = InnerLoop(compute), planner_for(start.graph, job, keeps_work=False)
+    loop, ledger = InnerLoop(compute), ledger_for(start.graph, job, keeps_work=False)
     speed, mean = float(job.begin.batch_size), sum(counts) / len(counts)
-    planner.adapt(Conditions(machines, mean, speed, OVERHEAD_STEPS, mean, has_aggregator=True))
+    given = Conditions(machines, mean, speed, OVERHEAD_STEPS, mean, has_aggregator=True)
     turns = itertools.cycle(counts)
     try:
         while start.step < job.last_step:
-            speeds = {f"peer{n}": speed for n in range(min(next(turns), planner.slots))}
+            view = ledger.view(start.step, given)
+            speeds = {f"peer{n}": speed for n in range(min(next(turns), view.slots))}
             updates, units = {}, []
-            for peer, assigned in planner.begin(start.step, speeds).items():
+            ledger.begin(plan_round(view, speeds))
+            for peer, assigned in ledger.plan.assignments.items():
                 rows = np.concatenate(assigned.positions)
                 update, unit = await loop.train(
                     start, peer, (data[0][rows], data[1][rows]), assigned
                 )
                 updates[peer] = len(rows), update
                 units.append(unit)
-            lengths.append(planner.steps)
-            step = planner.conclude(units, speeds)
+            lengths.append(ledger.plan.steps)
+            step = ledger.conclude(units, speeds)
             new, _ = outer_step.apply_outer_step(
                 start.graph, start.states, updates, step, start.step
             )

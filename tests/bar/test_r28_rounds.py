@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping
 import pytest
 from scale import parts
 
-from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.open_swarm.round import (
     Effect,
     Event,
@@ -23,6 +22,7 @@ from p2pnet.features.diloco.open_swarm.round import (
     Round,
 )
 from p2pnet.features.diloco.open_swarm.verification import RoundVerification
+from p2pnet.features.diloco.planning import sample_shares
 from p2pnet.features.sim.scenarios.diloco import SCENARIO
 
 FAULTY_HOSTS = {"liars": 0.1}
@@ -51,12 +51,12 @@ def test_r28_mutant_that_verifies_nothing(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch) -> None:
-    divide_batch = rounds.divide_batch
+    divide_batch = sample_shares.divide_batch
 
     def equal(size: int, speeds: Mapping[str, float], **more: int) -> dict[str, int]:
         return divide_batch(size, dict.fromkeys(speeds, 1.0), **more)
 
-    monkeypatch.setattr(rounds, "divide_batch", equal)
+    monkeypatch.setattr(sample_shares, "divide_batch", equal)
     failures = SCENARIO.play(100, 0).failures
     assert any("a round takes" in failure for failure in failures), failures
 

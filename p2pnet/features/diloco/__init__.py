@@ -6,11 +6,11 @@ combines the updates into new weights, which a *commit* in the network's log mak
 loop is deterministic, so another peer can verify an update by a *replay*. In a round of one step,
 the update may be a plain gradient instead.
 
-Read what all rounds share first, which is in this folder:
+Read what all rounds share first:
 
-1. `assignments`, `inner_loop`, `outer_step`, `outer_optimizer` and `buckets`: the arithmetic.
-2. `planners`, `round_sizes` and `sample_shares`: who trains which samples, and for how long.
-3. `round_strategy` and `worker`: the orchestrator's polls, and the host that answers them.
+1. `algorithm`: the arithmetic. Begin with `assignments`, `inner_loop` and `outer_step`.
+2. `planning`: who trains which samples, for how long, and why the others are idle.
+3. `orchestrator` polls the peers and keeps the job's ledger; `worker` and `host` answer the polls.
 
 For a community, where strangers train and may cheat, continue in `community.orchestrator`:
 

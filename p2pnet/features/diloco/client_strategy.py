@@ -35,7 +35,11 @@ class DilocoStrategy(TrainingStrategy):
 
 
 class _RoundsDriver(StepDriver):
-    """Sends no batches, only the step to reach. The last round may end after that step."""
+    """Tells the orchestrator which step to reach, and waits until that is committed.
+
+    It opens the stream of synchronous training, but sends no batches, since hosts read the dataset
+    themselves. The last round may end after that step.
+    """
 
     def __init__(self, network: NetworkHandle) -> None:
         self._network = network

@@ -1,4 +1,4 @@
-"""What all rounds have in common: shares of a batch, signed results, and progress. Sans-I/O.
+"""What all rounds have in common: signed results, and progress. Sans-I/O.
 
 Starting from the same weights, each peer trains the whole network locally for some steps (the inner
 loop). The change of its weights is its pseudo-gradient, or *update*. The outer step combines the
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-import statistics
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -18,40 +17,12 @@ from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.features.diloco.algorithm.assignments import (
     ASSIGNED_MAX,
     LOOP_STEPS_MAX,
-    TRAINERS_MAX,
     assignment_of,
 )
 from p2pnet.log.history import History
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
 DIGEST_BYTES = 32  # SHA-256
-
-# Dividing the batch
-
-
-def divide_batch(
-    batch_size: int, speeds: Mapping[str, float], smallest: int = 1, most: int = TRAINERS_MAX
-) -> dict[str, int]:
-    """Divides a step's samples among peers in proportion to their speeds.
-
-    Args:
-        speeds: in any unit. 0 means unknown, and counts as the median.
-        smallest: the fewest samples that the network takes. If the batch is too small for all
-            peers, the fastest ones take part.
-    """
-    known = [speed for speed in speeds.values() if speed > 0]
-    usual = statistics.median(known) if known else 1.0
-    rates = {peer: speeds[peer] or usual for peer in sorted(speeds)}
-    slots = min(most, max(1, batch_size // smallest))
-    chosen = sorted(rates, key=lambda peer: -rates[peer])[:slots]
-    total = math.fsum(rates[peer] for peer in chosen)
-    exact = {peer: batch_size * rates[peer] / total for peer in sorted(chosen)}
-    found = {peer: max(smallest, int(share)) for peer, share in exact.items()}
-    left = batch_size - sum(found.values())
-    for peer in sorted(exact, key=lambda peer: found[peer] - exact[peer])[: max(0, left)]:
-        found[peer] += 1
-    return found
-
 
 # Units: a peer's signed description of its inner loop
 

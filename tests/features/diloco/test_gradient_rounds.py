@@ -14,7 +14,7 @@ from packed_network import batch
 from rounding_emulation import emulate_rounding
 from test_community_rounds import cheat, counted, quarantined
 from test_packed_rounds import Rounds, committed, positions_in, slow_down
-from test_planners import AFTER, BATCH, peers, planner, unit
+from test_planners import AFTER, BATCH, begin, ledger, peers, unit
 from tiny_language import CONTEXT, language_graph
 from virtual_time import InlineCompute
 
@@ -25,7 +25,7 @@ from p2pnet.errors import MalformedError, UsageError
 from p2pnet.features.diloco.algorithm.assignments import Assignment, count
 from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.features.diloco.community.member.aggregator import Aggregator
-from p2pnet.features.diloco.planning.planners import RoundPlanner
+from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.diloco.planning.round_sizes import Conditions, Workload, choose
 from p2pnet.features.diloco.planning.sample_shares import divide_by_tokens
 from p2pnet.features.language.models.families import design
@@ -116,8 +116,8 @@ def test_an_adapters_single_update_gets_no_momentum(is_single: bool, factor: flo
 async def test_trusted_nodes_repeat_the_outer_step_of_a_single_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(RoundPlanner, "plans_gradients", False)
-    monkeypatch.setattr(RoundPlanner, "slots", 1)
+    monkeypatch.setattr(JobView, "plans_gradients", False)
+    monkeypatch.setattr(JobView, "slots", 1)
     repeated, repeat = [], Aggregator._repeat
 
     async def recorded(self: Aggregator, base: Any, result: Any) -> Any:
@@ -158,31 +158,30 @@ def test_a_batch_is_divided_by_tokens_and_speed() -> None:
 
 
 def test_a_stragglers_samples_go_to_the_others() -> None:
-    rounds, trained = planner(4, ONE_STEP, keeps_work=False), []
+    rounds, trained = ledger(4, ONE_STEP, keeps_work=False), []
     for after in range(AFTER, AFTER + 4):
-        shares = list(rounds.begin(after, peers(4)).values())[after == AFTER :]
+        shares = list(begin(rounds, after, peers(4)).values())[after == AFTER :]
         trained += [at for each in shares for some in each.positions for at in some]
         assert rounds.conclude(list(map(unit, shares)), {}) == after + 1
     assert sorted(trained) == list(range(4 * BATCH))
 
 
 def test_the_next_plan_uses_the_measured_lengths() -> None:
-    rounds = planner(4, ONE_STEP, keeps_work=False)
+    rounds = ledger(4, ONE_STEP, keeps_work=False)
     rounds.measured([10] * 4 * BATCH)
-    rounds.conclude(list(map(unit, rounds.begin(AFTER, peers(2)).values())), {})
+    rounds.conclude(list(map(unit, begin(rounds, AFTER, peers(2)).values())), {})
     assert rounds.upcoming == list(range(BATCH, 4 * BATCH))
     rounds.measured([10] * (BATCH - 1) + [70])
-    plan = rounds.begin(AFTER + 1, peers(2))
+    plan = begin(rounds, AFTER + 1, peers(2))
     assert [(each.samples, each.length) for each in plan.values()] == [(1, 7), (7, 1)]
 
 
 def test_a_small_round_of_several_steps_is_divided_by_tokens_too() -> None:
     adapter = with_adapters(llama(576), Adaptation(rounds="auto", training_version=3))
-    rounds = planner(30, adapter, keeps_work=False)
+    rounds = ledger(30, adapter, keeps_work=False)
     tokens = [60 if at < 10 else 4 for at in rounds.upcoming]
     rounds.measured(tokens)
-    rounds.adapt(Conditions(machines=2, trainers=2, speed=1.0))
-    plan = rounds.begin(AFTER, peers(2)).values()
+    plan = begin(rounds, AFTER, peers(2), Conditions(machines=2, trainers=2, speed=1.0)).values()
     assert [each.steps for each in plan] == [10, 10]
     trained = [[at for some in each.positions for at in some] for each in plan]
     assert sorted(trained[0] + trained[1]) == list(range(10 * BATCH))
@@ -193,7 +192,7 @@ def test_a_small_round_of_several_steps_is_divided_by_tokens_too() -> None:
 
 def test_the_first_samples_tell_the_planner_their_length() -> None:
     adapter = with_adapters(llama(576), Adaptation(rounds="auto", training_version=3))
-    rounds = planner(4, adapter, keeps_work=False)
+    rounds = ledger(4, adapter, keeps_work=False)
     assumed_s = rounds.usual_alone_s
     assert rounds.upcoming == list(range(4 * BATCH))
     rounds.measured([1] * BATCH)
@@ -201,7 +200,7 @@ def test_the_first_samples_tell_the_planner_their_length() -> None:
 
 
 def test_earlier_versions_keep_their_rounds_of_one_inner_step() -> None:
-    plan = planner(4, replace(ONE_STEP, training_version=2)).begin(AFTER, peers(2))
+    plan = begin(ledger(4, replace(ONE_STEP, training_version=2)), AFTER, peers(2))
     assert [each.is_gradient for each in plan.values()] == [False, False]
 
 

@@ -38,7 +38,6 @@ from p2pnet.features.diloco.algorithm.assignments import assignment_of, first, s
 from p2pnet.features.diloco.community.orchestrator import (
     coordinator,
     roster,
-    scheduler,
     verification_task,
 )
 from p2pnet.features.diloco.community.orchestrator.penalties import Penalties
@@ -47,6 +46,7 @@ from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Task,
 )
 from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy, opened
+from p2pnet.features.diloco.planning.round_plan import Idle
 from p2pnet.features.diloco.timings import POLL_LEASE_S
 from p2pnet.features.verification import audit
 from p2pnet.hops.refusals import BAD_REQUEST
@@ -278,7 +278,7 @@ async def test_an_unstable_job_blames_nobody(
                 "standing",
                 None,
             )
-            assert status.round.note == scheduler.UNSTABLE_JOB
+            assert status.round.note == Idle.UNSTABLE_JOB.value
         else:
             assert (reasons, row["standing"]) == ({verification_task.NOT_REPRODUCED}, "newcomer")
 

@@ -15,7 +15,8 @@ from tiny_language import CONTEXT, language_graph
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco.algorithm.assignments import Assignment, count, first, merged
 from p2pnet.features.diloco.host.round_samples import locate
-from p2pnet.features.diloco.planning.planners import Plan, WholeBatches
+from p2pnet.features.diloco.orchestrator.round_ledger import WholeBatches
+from p2pnet.features.diloco.planning.round_planner import Assignments, note_for, plan_round
 from p2pnet.features.diloco.planning.round_sizes import SEQUENTIAL_STEPS_MIN, Conditions
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import Job
@@ -27,15 +28,23 @@ AUTO = language_graph(max_length=CONTEXT, rounds={"steps": "auto"})
 BATCH, AFTER = 8, 7
 
 
-def planner(
+def ledger(
     steps: int,
     graph: CompiledGraph = GRAPH,
     commit: log_pb2.Commit | None = None,
     *,
     keeps_work: bool = True,
 ) -> WholeBatches:
-    begin = log_pb2.JobBegin(epochs=1, batch_size=BATCH, after_step=AFTER, steps=steps)
-    return WholeBatches(graph, Job("", common_pb2.Signed(), begin), commit, keeps_work=keeps_work)
+    terms = log_pb2.JobBegin(epochs=1, batch_size=BATCH, after_step=AFTER, steps=steps)
+    return WholeBatches(graph, Job("", common_pb2.Signed(), terms), commit, keeps_work=keeps_work)
+
+
+def begin(
+    rounds: WholeBatches, after: int, speeds: Mapping[str, float], given: Conditions | None = None
+) -> Assignments:
+    """Plans the round after a step, and begins it."""
+    rounds.begin(plan_round(rounds.view(after, given or Conditions()), speeds))
+    return dict(rounds.plan.assignments)
 
 
 def peers(number: int) -> dict[str, float]:
@@ -50,25 +59,25 @@ def unit(assignment: Assignment, steps: int = 0) -> pnode_pb2.Unit:
     )
 
 
-def plans(steps: int, speeds: Mapping[str, float]) -> Iterator[Plan]:
+def plans(steps: int, speeds: Mapping[str, float]) -> Iterator[Assignments]:
     """The rounds of a job in which nothing fails."""
-    rounds, step = planner(steps), AFTER
+    rounds, step = ledger(steps), AFTER
     while step < AFTER + steps:
-        yield (plan := rounds.begin(step, speeds))
+        yield (plan := begin(rounds, step, speeds))
         step = rounds.conclude(list(map(unit, plan.values())), speeds)
 
 
 @pytest.mark.parametrize("number", [1, 2, 9, 64])
 def test_each_peer_adds_a_batch_to_a_step_of_a_long_job(number: int) -> None:
-    rounds = planner(30 * 64 * 9 * 10)
-    plan = rounds.begin(AFTER, peers(number))
+    rounds = ledger(30 * 64 * 9 * 10)
+    plan = begin(rounds, AFTER, peers(number))
     assert [(each.steps, each.samples) for each in plan.values()] == [(30, BATCH)] * number
     assert rounds.conclude(list(map(unit, plan.values())), peers(number)) == AFTER + 30 * number
     assert [plan["p0"].step_of(inner) for inner in (0, 29)] == [1, 1 + 29 * number]
 
 
 def test_batches_follow_speed_up_to_twice_the_median() -> None:
-    plan = planner(120_000).begin(AFTER, {"a": 1.0, "b": 2.0, "c": 2.0, "d": 2.0, "e": 100.0})
+    plan = begin(ledger(120_000), AFTER, {"a": 1.0, "b": 2.0, "c": 2.0, "d": 2.0, "e": 100.0})
     assert [plan[peer].samples for peer in "abcde"] == pytest.approx([4, 8, 8, 8, 16], abs=1)
 
 
@@ -86,11 +95,11 @@ def test_short_job_keeps_its_sequential_steps(steps: int, number: int) -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_samples_that_were_not_trained_are_assigned_again(seed: int) -> None:
     rng, steps = random.Random(seed), 5000
-    rounds, step, trained = planner(steps), AFTER, Counter[int]()
-    ahead: Plan = {}
+    rounds, step, trained = ledger(steps), AFTER, Counter[int]()
+    ahead: Assignments = {}
     while step < AFTER + steps:
         speeds = {peer: rng.uniform(1, 9) for peer in peers(12) if rng.random() < 0.8}
-        plan = rounds.begin(step, speeds)
+        plan = begin(rounds, step, speeds)
         assert all(plan[peer] == ahead[peer] for peer in ahead if peer in speeds)
         done = {p: rng.choice((0, rng.randint(1, a.steps), a.steps)) for p, a in plan.items()}
         units = [unit(plan[peer], done[peer]) for peer in plan if done[peer]]
@@ -113,31 +122,33 @@ def commit_of(rounds: WholeBatches, step: int) -> log_pb2.Commit:
 @pytest.mark.parametrize("seed", range(2))
 def test_takeovers_neither_skip_nor_repeat_samples(graph: CompiledGraph, seed: int) -> None:
     rng, steps = random.Random(seed), 3000
-    rounds, step, trained = planner(steps, graph), AFTER, Counter[int]()
-    kept: Plan = {}  # what peers have started under the previous orchestrator
+    rounds, step, trained = ledger(steps, graph), AFTER, Counter[int]()
+    kept: Assignments = {}  # what peers have started under the previous orchestrator
     while step < AFTER + steps:
         speeds = {peer: rng.uniform(1, 9) for peer in peers(8) if rng.random() < 0.8}
-        rounds.adapt(Conditions(len(speeds), len(speeds), speed=5.0))
-        plan, units = rounds.begin(step, speeds), []
+        given = Conditions(len(speeds), len(speeds), speed=5.0)
+        plan, units = begin(rounds, step, speeds, given), []
         for peer in rng.sample(sorted(plan), len(plan)):
             loop = kept.get(peer, plan[peer])
-            done = loop.steps if rounds.is_last else rng.randint(loop.steps // 2 + 1, loop.steps)
+            done = (
+                loop.steps if rounds.plan.is_last else rng.randint(loop.steps // 2 + 1, loop.steps)
+            )
             if rounds.accepts(plan[peer], unit(loop, done)):
                 units.append(unit(loop, done))
                 trained.update(at for r in first(loop.positions, loop.samples_in(done)) for at in r)
         step, kept = rounds.conclude(units, speeds), {}
         if rng.random() < 0.5:
-            rounds, kept = planner(steps, graph, commit_of(rounds, step)), rounds.ahead(speeds)
+            rounds, kept = ledger(steps, graph, commit_of(rounds, step)), rounds.ahead(speeds)
     assert trained == Counter(range(steps * BATCH))
 
 
 def test_only_a_commit_of_this_job_in_version_2_has_untrained_samples() -> None:
-    rounds = planner(100)
-    plan = rounds.begin(AFTER, peers(2))
+    rounds = ledger(100)
+    plan = begin(rounds, AFTER, peers(2))
     rounds.conclude([unit(plan["p1"])], peers(2))
     assert rounds.untrained == ()
     earlier = log_pb2.Commit(step=AFTER, untrained=[400, 800])
-    assert planner(100, SECOND, earlier).begin(AFTER, peers(2)) == plan
+    assert begin(ledger(100, SECOND, earlier), AFTER, peers(2)) == plan
 
 
 def test_too_many_ranges_are_recorded_without_their_smallest_gaps() -> None:
@@ -146,58 +157,56 @@ def test_too_many_ranges_are_recorded_without_their_smallest_gaps() -> None:
     assert merged(positions, 2) == (range(4), range(9, 20))
 
 
-def test_copy_of_a_planner_continues_independently() -> None:
-    rounds = planner(5000, AUTO)
-    rounds.adapt(Conditions(3, 3, speed=5.0))
-    units = list(map(unit, rounds.begin(AFTER, peers(3)).values()))
+def test_copy_of_a_ledger_continues_independently() -> None:
+    rounds = ledger(5000, AUTO)
+    units = list(map(unit, begin(rounds, AFTER, peers(3), Conditions(3, 3, speed=5.0)).values()))
     alone = copy.deepcopy(rounds)
     step = rounds.conclude(units, peers(3))
     following = copy.copy(rounds)
-    following.adapt(Conditions(2, 2, speed=1.0))
-    following.conclude(list(map(unit, following.begin(step, peers(2)).values())), peers(2))
+    plan = begin(following, step, peers(2), Conditions(2, 2, speed=1.0))
+    following.conclude(list(map(unit, plan.values())), peers(2))
     assert rounds.conclude(units[1:], peers(3)) == alone.conclude(units[1:], peers(3)) < step
     assert (rounds.untrained, rounds.ahead({})) == (alone.untrained, alone.ahead({}))
 
 
 def test_planned_rounds_keep_their_length_while_trainers_alternate() -> None:
-    rounds = planner(100_000, AUTO, keeps_work=False)
-    rounds.adapt(Conditions(8, 4.25, has_aggregator=True))
-    assert {each.steps for each in rounds.begin(AFTER, peers(4)).values()} == {10}, "speed unknown"
-    assert not rounds.seconds_left
-    rounds.adapt(Conditions(8, 4.25, 40.0, 2.0, 4.25, has_aggregator=True))
-    four, five = (copy.copy(rounds).begin(AFTER, peers(number)) for number in (4, 5))
-    assert (len(four), len(five), rounds.note_for(8)) == (4, 5, "")
+    rounds = ledger(100_000, AUTO, keeps_work=False)
+    plan = begin(rounds, AFTER, peers(4), Conditions(8, 4.25, has_aggregator=True))
+    assert {each.steps for each in plan.values()} == {10}, "speed unknown"
+    assert not rounds.plan.seconds_left
+    job = rounds.view(AFTER, Conditions(8, 4.25, 40.0, 2.0, 4.25, has_aggregator=True))
+    four, five = (plan_round(job, peers(number)).assignments for number in (4, 5))
+    assert (len(four), len(five), note_for(job, 8)) == (4, 5, "")
     assert four["p0"].steps == pytest.approx(five["p0"].steps, abs=1)
     assert four["p0"].steps * BATCH / 40.0 > 9 * 2.0
-    rounds.begin(AFTER, peers(4))
-    assert rounds.seconds_left == pytest.approx(100_000 * BATCH / 40 / 4.25, rel=0.1)
-    assert rounds.outlook == "all 8 machines help; the limit is verification"
+    begin(rounds, AFTER, peers(4), job.conditions)
+    assert rounds.plan.seconds_left == pytest.approx(100_000 * BATCH / 40 / 4.25, rel=0.1)
+    assert rounds.plan.outlook == "all 8 machines help; the limit is verification"
 
 
 @pytest.mark.parametrize("has_aggregator", [False, True])
 def test_machines_behind_slow_links_stay_idle(has_aggregator: bool) -> None:
-    rounds = planner(1000, AUTO)
-    rounds.adapt(Conditions(5, 5, 40.0, 0.0, 0.0, 100.0, 100.0, has_aggregator))
-    assert rounds.slots == 1
-    assert list(rounds.begin(AFTER, {**peers(4), "fast": 9.0, "slow": 1.0})) == ["fast"]
-    assert rounds.note.startswith("5 machines stay idle, as more would not end the job sooner")
-    assert rounds.note.endswith("the limit is bandwidth")
+    rounds = ledger(1000, AUTO)
+    given = Conditions(5, 5, 40.0, 0.0, 0.0, 100.0, 100.0, has_aggregator)
+    assert rounds.view(AFTER, given).slots == 1
+    assert list(begin(rounds, AFTER, {**peers(4), "fast": 9.0, "slow": 1.0}, given)) == ["fast"]
+    assert rounds.plan.note.startswith("5 machines stay idle, as more would not end the job sooner")
+    assert rounds.plan.note.endswith("the limit is bandwidth")
 
 
 def test_planned_round_of_a_slow_model_still_trains_a_batch() -> None:
-    rounds, step, samples = planner(5, AUTO), AFTER, 0
-    rounds.adapt(Conditions(speed=1e-4))
+    rounds, step, samples = ledger(5, AUTO), AFTER, 0
     while step < AFTER + 5:
-        (own,) = rounds.begin(step, peers(1)).values()
+        (own,) = begin(rounds, step, peers(1), Conditions(speed=1e-4)).values()
         step, samples = rounds.conclude([unit(own)], peers(1)), samples + count(own.positions)
     assert (own.samples, samples) == (1, 5 * BATCH)
 
 
 def test_no_inner_step_is_beyond_the_schedule() -> None:
-    rounds = planner(20)
-    plan = rounds.begin(AFTER, peers(8))
+    rounds = ledger(20)
+    plan = begin(rounds, AFTER, peers(8))
     step = rounds.conclude([unit(plan["p0"], 1)], peers(8))  # less than a batch
-    for each in rounds.begin(step, peers(8)).values():
+    for each in begin(rounds, step, peers(8)).values():
         assert step + each.step_of(each.steps - 1) == AFTER + 20
 
 
@@ -211,19 +220,19 @@ def test_no_inner_step_is_beyond_the_schedule() -> None:
     ],
 )
 def test_status_says_why_a_short_job_gains_less(steps: int, number: int, note: str) -> None:
-    rounds = planner(steps)
-    rounds.begin(AFTER, peers(number))
-    assert rounds.note.endswith(note)
-    assert bool(rounds.note) == bool(note)
+    rounds = ledger(steps)
+    begin(rounds, AFTER, peers(number))
+    assert rounds.plan.note.endswith(note)
+    assert bool(rounds.plan.note) == bool(note)
 
 
 def test_other_samples_count_only_in_an_orchestrators_first_round() -> None:
-    rounds, other = planner(10_000), Assignment.of((range(4000, 4240),), 30, 30)
-    plan = rounds.begin(AFTER, peers(1))
+    rounds, other = ledger(10_000), Assignment.of((range(4000, 4240),), 30, 30)
+    plan = begin(rounds, AFTER, peers(1))
     assert rounds.accepts(plan["p0"], unit(other))
     for wrong in (range(4000, 8000), range(79_900, 80_140)):
         assert not rounds.accepts(plan["p0"], unit(Assignment.of((wrong,), 30, 30)))
-    plan = rounds.begin(rounds.conclude([unit(other)], peers(1)), peers(1))
+    plan = begin(rounds, rounds.conclude([unit(other)], peers(1)), peers(1))
     assert not rounds.accepts(plan["p0"], unit(other))
 
 
@@ -261,5 +270,5 @@ def test_muons_rate_grows_with_whole_batches(version: int, steps: int, for_rate:
     graph = replace(
         GRAPH, optimizer=replace(GRAPH.optimizer, type="Muon"), training_version=version
     )
-    plan = planner(steps, graph).begin(AFTER, peers(4))
+    plan = begin(ledger(steps, graph), AFTER, peers(4))
     assert [each.peers for each in plan.values()] == [for_rate] * 4

@@ -69,7 +69,7 @@ async def test_an_inner_loop_and_a_validation_share_the_time() -> None:
 
 def test_stragglers_stop_once_half_have_finished_but_not_much_before_the_plan() -> None:
     clock = RoundClock(0.0, expected_s=100.0, planned_s=100.0)
-    core = UpdateCollector(dict.fromkeys("abcd", 1), clock, "T", timekeeper_s=100.0)
+    core = UpdateCollector(dict.fromkeys("abcd", 1), clock, "T", trusted_s=100.0)
     core.finished("a", 1, 1, 1.0)
     assert core.wrap_up_at == pytest.approx(110.0)
     core.finished("b", 1, 1, 1.0)

@@ -22,7 +22,8 @@ from p2pnet.features.diloco.open_swarm.round import (
     RequestOuterStep,
     Round,
 )
-from p2pnet.features.diloco.rounds import ROUND_GRACE_S, ROUND_STALL_S, divide_batch
+from p2pnet.features.diloco.planning.sample_shares import divide_batch
+from p2pnet.features.diloco.rounds import ROUND_GRACE_S, ROUND_STALL_S
 
 # Dividing the batch
 

@@ -320,7 +320,7 @@ def test_prefetching_peers_mostly_stay_and_all_get_their_turn() -> None:
 
 def test_without_a_trusted_trainer_the_clock_follows_its_known_speed() -> None:
     for expected_s, usual_s in ((1.0, 10.0), (1e9, SLOWDOWN_MAX * 10.0)):
-        UpdateCollector({"a": 1}, clock := RoundClock(5.0, expected_s), "T", timekeeper_s=10.0)
+        UpdateCollector({"a": 1}, clock := RoundClock(5.0, expected_s), "T", trusted_s=10.0)
         assert clock.usual_s == usual_s
 
 

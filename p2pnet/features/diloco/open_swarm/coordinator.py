@@ -10,12 +10,18 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Mapping
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.algorithm.assignments import TRAINERS_MAX, assignment_in, samples_of
+from p2pnet.features.diloco.algorithm.assignments import (
+    TRAINERS_MAX,
+    Assignment,
+    assignment_in,
+    samples_of,
+)
 from p2pnet.features.diloco.open_swarm.round import (
     Commit,
     Event,
@@ -35,7 +41,7 @@ from p2pnet.features.diloco.orchestrator.participants import Participant, Partic
 from p2pnet.features.diloco.orchestrator.round_commits import with_holders
 from p2pnet.features.diloco.orchestrator.round_status import round_detail, round_status
 from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy, opened
-from p2pnet.features.diloco.planning.planners import Plan
+from p2pnet.features.diloco.planning.round_planner import plan_round
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.training_mode import mode_of
@@ -61,7 +67,6 @@ class DilocoTraining(RoundStrategy):
         self._workers = Participants(network)
         self._round: Round | None = None
         self._base = b""
-        self._plan: Plan = {}
         self._after = self._new_step = 0  # the steps before and after the round
         self._made: dict[str, common_pb2.Signed] = {}  # signed pseudo-gradients, by peer
         self._updates: tuple[common_pb2.Signed, ...] = ()  # the accepted ones, once that is decided
@@ -71,7 +76,7 @@ class DilocoTraining(RoundStrategy):
     def round_status(self) -> orchestrator_pb2.RoundStatus | None:
         if self._round is None:
             return None
-        return round_status(self._round, self._plan, self._after, self._planner)
+        return round_status(self._round, self._ledger.plan)
 
     @property
     def detail(self) -> str:
@@ -86,7 +91,7 @@ class DilocoTraining(RoundStrategy):
                 return "the next round is starting"
             return f"no peer is training it yet{why and ': '}{why}"
         is_verifying = any(part.unsure and not part.why for part in self._open.parts.values())
-        return round_detail(self._open, self._planner, is_verifying=is_verifying)
+        return round_detail(self._open, self._ledger.plan, is_verifying=is_verifying)
 
     def check(self) -> None:
         super().check()
@@ -115,7 +120,7 @@ class DilocoTraining(RoundStrategy):
     def tick(self) -> None:
         self.commits.tick()
         network = self._network
-        if network.job is None and self._job and self._planner.wraps_up and not self.commits.busy:
+        if network.job is None and self._job and self._ledger.wraps_up and not self.commits.busy:
             self._job = b""  # it may have been stopped, and peers would train on for a lease
             self._wrap_up(() if self._round is None else self._round.peers, network.committed_step)
         self._advance()
@@ -181,7 +186,7 @@ class DilocoTraining(RoundStrategy):
             self._recomputed(peer, request, reply)
         takes_part = self._round is not None and peer in self._round.peers
         if is_now and takes_part:
-            if not self._updates and (peer in self._made or peer not in self._plan):
+            if not self._updates and (peer in self._made or peer not in self._assignments):
                 worker.at = now + WAITING_EVERY_S
             self._take_progress(peer, worker, request, reply)
         elif takes_part and self._open:
@@ -194,6 +199,10 @@ class DilocoTraining(RoundStrategy):
         """The round in progress, if any."""
         return self._round if self._round and self._round.phase is not Phase.OVER else None
 
+    @property
+    def _assignments(self) -> Mapping[str, Assignment]:
+        return self._ledger.plan.assignments
+
     def _begin(self) -> None:
         """Starts a round once all candidates are ready, or `GATHER_S` has passed."""
         network, now = self._network, self._network.now
@@ -203,10 +212,10 @@ class DilocoTraining(RoundStrategy):
         if network.committed_step not in (self._after, self._new_step):  # by a rollback
             self._plan_afresh()
         links = [network.hosts.members.get(peer) for peer in speeds]
-        self._planner.adapt(self._times.conditions(len(speeds), len(speeds), links))
         self._after = network.committed_step
-        self._plan = self._planner.begin(self._after, speeds)
-        shares = {peer: each.samples for peer, each in self._plan.items()}
+        plan = plan_round(self._ledger.view(self._after, self._times.conditions(links)), speeds)
+        self._ledger.begin(plan)
+        shares = {peer: each.samples for peer, each in plan.assignments.items()}
         assert network.history.commit is not None
         self._base = rounds.base_in(network.history, network.history.commit)
         self._updates = ()
@@ -214,7 +223,8 @@ class DilocoTraining(RoundStrategy):
         # Include peers that are still getting ready; otherwise the quickest would be the majority.
         willing = [peer for peer, trainer in self._workers.present().items() if trainer.invited]
         idle = [peer for peer in willing if peer not in shares]
-        verified, patience = self._verifier is not None, self._planner.patience
+        verified = self._verifier is not None
+        patience = float(plan.waits_for_all_steps) if self._ledger.wraps_up else None
         self._began, self._ahead_since = min(now, self._ahead_since), math.inf
         me, slow_s = network.key.peer_id, mode_of(network.graph).slow_pass_s()
         self._round = Round(
@@ -222,7 +232,7 @@ class DilocoTraining(RoundStrategy):
         )
         for peer in self._round.peers:
             self._workers.by_peer[peer].states, self._workers.by_peer[peer].at = None, now
-        self._begun(self._after, list(shares))
+        self._begun(plan)
 
     def _is_anybody_coming(self) -> bool:
         is_unknown = len(self._workers.by_peer) < len(self._network.hosts.alive)
@@ -257,8 +267,8 @@ class DilocoTraining(RoundStrategy):
             repeat=None if task is None else task.made.signed,
         )
         if takes_part:
-            ahead = self._planner.ahead(self._speeds()) if over else {}
-            request.MergeFrom(self._planner.request(self._plan.get(peer), ahead.get(peer)))
+            ahead = self._ledger.ahead(self._speeds()) if over else {}
+            request.MergeFrom(self._ledger.request(self._assignments.get(peer), ahead.get(peer)))
         self._workers.poll(peer, request)
 
     def _take_progress(
@@ -275,11 +285,11 @@ class DilocoTraining(RoundStrategy):
             digest = rounds.digest_of(worker.states) if worker.states else b""
             told = OuterStepDone(host, digest, tuple(reply.missing), tuple(reply.invalid))
             self._feed_round(told)
-        elif host not in self._plan or not assignment_in(request):
+        elif host not in self._assignments or not assignment_in(request):
             return
         elif reply.HasField("unit") and host not in self._made:
             try:
-                unit = self._open_update(host, reply.unit, self._base, self._plan[host])
+                unit = self._open_update(host, reply.unit, self._base, self._assignments[host])
             except RemoteError as error:  # it still votes on the outer step
                 self._feed_round(Failed(host, str(error)))
                 return
@@ -292,8 +302,10 @@ class DilocoTraining(RoundStrategy):
             )
             self._feed_round(Finished(host, count, waits, unit.steps))
         elif host not in self._made:
-            steps = min(reply.steps, self._planner.steps)
-            passes = min(reply.micro_batches, self._planner.micro_batches_max(self._plan[host]))
+            steps = min(reply.steps, self._ledger.plan.steps)
+            passes = min(
+                reply.micro_batches, self._ledger.micro_batches_max(self._assignments[host])
+            )
             self._feed_round(InnerProgress(host, steps, passes, reply.step_share))
 
     # Verification
@@ -377,12 +389,12 @@ class DilocoTraining(RoundStrategy):
         assert self._round is not None
         now, self._updates = self._network.now, tuple(self._made[peer] for peer in peers)
         self._concluded_at = now
-        if self._planner.wraps_up:
+        if self._ledger.wraps_up:
             self._ahead_since = now
             for peer, part in self._round.parts.items():
                 if peer not in self._made and not part.steps:
                     self._workers.too_slow(peer, part.samples, now - self._began)
-        self._new_step = self._planner.conclude(opened(self._updates), self._speeds())
+        self._new_step = self._ledger.conclude(opened(self._updates), self._speeds())
 
     def _commit(self, holders: tuple[str, ...]) -> None:
         network, done = self._network, self._round
@@ -392,7 +404,7 @@ class DilocoTraining(RoundStrategy):
         made = self._workers.by_peer[holders[0]].states
         assert made is not None
         states = with_holders(network, made, holders)
-        self._commit_round(self._planner, self._new_step, states, self._updates)
+        self._commit_round(self._ledger, self._new_step, states, self._updates)
 
 
 def _has_outer_step(reply: pnode_pb2.RoundReply) -> bool:

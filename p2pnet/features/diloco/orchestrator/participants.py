@@ -42,7 +42,7 @@ class Participants:
 
     Attributes:
         by_peer: the live peers.
-        speeds: in samples per second, including peers that are offline.
+        speeds: as observed, in samples per second, including peers that are offline.
     """
 
     def __init__(self, network: ControllerState) -> None:
@@ -98,13 +98,16 @@ class Participants:
         # Otherwise a peer that claims to be very fast would get the others' work, too.
         elapsed_s = max(1e-3, elapsed_s)
         seconds = min(max(elapsed_s / FASTER_MAX, claimed_s), elapsed_s)
-        keep_latest(self.speeds, peer, samples / seconds, SPEEDS_MAX)
+        self._observe(peer, samples / seconds)
         return seconds
 
     def too_slow(self, peer: str, samples: float, elapsed_s: float) -> None:
         """Records that a peer has not even trained one step of these samples in a round."""
         if peer in self.by_peer and self.by_peer[peer].ready:
-            keep_latest(self.speeds, peer, samples / max(1e-3, elapsed_s), SPEEDS_MAX)
+            self._observe(peer, samples / max(1e-3, elapsed_s))
+
+    def _observe(self, peer: str, speed: float) -> None:
+        keep_latest(self.speeds, peer, speed, SPEEDS_MAX)
 
     def refused(self, peer: str, code: int, reason: str, after_step: int) -> None:
         """Records a refusal for the round after a step. A first failure is retried promptly."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from p2pnet.base.keys import short
 from p2pnet.features.diloco.algorithm.assignments import samples_of
-from p2pnet.features.diloco.planning.planners import Plan, RoundPlanner
+from p2pnet.features.diloco.planning.round_plan import RoundPlan
 from p2pnet.features.diloco.rounds import Contributions
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.step_ledger import Decide
@@ -16,12 +16,15 @@ from p2pnet.v1 import orchestrator_pb2, pnode_pb2
 NAMED_MAX = 3  # excluded peers that the sentence names
 
 
-def round_status(
-    current: Contributions, plan: Plan, after: int, planner: RoundPlanner
-) -> orchestrator_pb2.RoundStatus:
-    """The status of the round after a step."""
-    status = orchestrator_pb2.RoundStatus(after_step=after, steps=planner.steps, note=planner.note)
-    status.seconds_left, status.detail = planner.seconds_left, planner.outlook
+def round_status(current: Contributions, plan: RoundPlan) -> orchestrator_pb2.RoundStatus:
+    """The status of a round, with each trainer's progress."""
+    status = orchestrator_pb2.RoundStatus(
+        after_step=plan.job.after,
+        steps=plan.steps,
+        note=plan.note,
+        seconds_left=plan.seconds_left,
+        detail=plan.outlook,
+    )
     for peer, part in current.parts.items():
         status.trainers.add(
             host=peer,
@@ -29,7 +32,7 @@ def round_status(
             steps=part.steps,
             done=bool(part.update),
             why=part.why,
-            trained=part.update or plan[peer].samples_in(part.steps),
+            trained=part.update or plan.assignments[peer].samples_in(part.steps),
             step_share=0.0 if part.update else part.step_share,
         )
     return status
@@ -49,7 +52,7 @@ def mean_steps(units: Sequence[pnode_pb2.Unit], after: int, step: int) -> list[D
     ]
 
 
-def round_detail(current: Contributions, planner: RoundPlanner, *, is_verifying: bool) -> str:
+def round_detail(current: Contributions, plan: RoundPlan, *, is_verifying: bool) -> str:
     """A sentence about an open round's progress."""
     parts = current.parts
     left_out = [f"{short(peer)} {part.why}" for peer, part in parts.items() if part.why]
@@ -58,11 +61,11 @@ def round_detail(current: Contributions, planner: RoundPlanner, *, is_verifying:
     if is_verifying:
         text = "their updates are being verified"
     if working:
-        text = f"the slowest has done {min(working)} of {planner.steps} steps"
+        text = f"the slowest has done {min(working)} of {plan.steps} steps"
     count = len(parts) - len(left_out)
     text = f"{'one peer is training' if count == 1 else f'{count} peers are training'}, {text}"
     named = (f"left out: {why}" for why in left_out[:NAMED_MAX])
-    return "; ".join(filter(None, (text, planner.note, *named)))
+    return "; ".join(filter(None, (text, plan.note, *named)))
 
 
 def report_end(network: ControllerState, done: Contributions, after: int, why: str) -> None:

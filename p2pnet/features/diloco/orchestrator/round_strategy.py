@@ -6,16 +6,19 @@ Its two coordinators differ in whose word counts. That in `open_swarm` has equal
 
 from __future__ import annotations
 
+import logging
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 
+from p2pnet.base.keys import short
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.algorithm.assignments import Assignment
 from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
 from p2pnet.features.diloco.orchestrator.round_commits import serve_commit
+from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger, ledger_for
 from p2pnet.features.diloco.orchestrator.round_status import mean_steps, report_end
-from p2pnet.features.diloco.planning.planners import RoundPlanner, planner_for
+from p2pnet.features.diloco.planning.round_plan import RoundPlan
 from p2pnet.features.diloco.planning.round_times import RoundTimes
 from p2pnet.features.diloco.timings import BUSY_POLL_S, SILENT_PEER_S
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED
@@ -29,6 +32,8 @@ from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
 
+logger = logging.getLogger(__name__)
+
 GATHER_S = 20.0  # how long the first ready peer waits for others
 ROUND_RETRY_S = 5.0
 
@@ -36,14 +41,14 @@ ROUND_RETRY_S = 5.0
 class RoundStrategy(TrainingStrategy):
     """Trains a network in rounds; every round is committed."""
 
-    _keeps_work: bool  # see `RoundPlanner`
+    _keeps_work: bool  # see `RoundLedger`
     _workers: Participants
 
     def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
         super().__init__(network, verifier)
         self._step = network.committed_step
         self._job = b""  # the statement of the job that rounds are run for
-        self._planner: RoundPlanner  # of the job; set before its first round
+        self._ledger: RoundLedger  # of the job; set before its first round
         self._times = RoundTimes()
         self._abort_reason = ""  # why the last round failed
         self._gather_until: float | None = None
@@ -147,7 +152,7 @@ class RoundStrategy(TrainingStrategy):
     ) -> pnode_pb2.Unit:
         """A peer's unit for its assignment. Raises MalformedError, ForgedError."""
         signer, unit = rounds.open_update(signed, self._network.network_id, (base,))
-        if signer != peer or not self._planner.accepts(assigned, unit):
+        if signer != peer or not self._ledger.accepts(assigned, unit):
             raise MalformedError("sent an update for the wrong share")
         return unit
 
@@ -178,7 +183,7 @@ class RoundStrategy(TrainingStrategy):
         """Plans the rest of the job from the last commit."""
         network = self._network
         assert network.job is not None
-        self._planner = planner_for(
+        self._ledger = ledger_for(
             network.graph, network.job, network.history.commit, keeps_work=self._keeps_work
         )
 
@@ -191,9 +196,11 @@ class RoundStrategy(TrainingStrategy):
             self._gather_until = now + GATHER_S
         return now >= self._gather_until or not is_anybody_coming()
 
-    def _begun(self, after: int, peers: Sequence[str]) -> None:
-        steps = self._planner.steps
-        self._network.emit("round_begun", step=after, steps=steps, hosts=sorted(peers))
+    def _begun(self, plan: RoundPlan) -> None:
+        after, hosts = plan.job.after, sorted(plan.assignments)
+        self._network.emit("round_begun", step=after, steps=plan.steps, hosts=hosts)
+        for peer, why in plan.idle.items():
+            logger.debug("%s is idle in the round after step %d: %s", short(peer), after, why.value)
 
     def _ended(self, done: rounds.Contributions, after: int, why: str = "") -> None:
         """Reports a round's end. `why` is set if it has no result; the next one then waits."""
@@ -247,7 +254,7 @@ class RoundStrategy(TrainingStrategy):
 
     def _commit_round(
         self,
-        planner: RoundPlanner,
+        ledger: RoundLedger,
         step: int,
         states: States,
         units: Sequence[common_pb2.Signed],
@@ -264,7 +271,7 @@ class RoundStrategy(TrainingStrategy):
         self._metrics.sampled(step, [unit.rollouts for unit in parsed])
         if network.graph.is_packed:  # a round may have several epochs
             self._metrics.spread_time()
-        self.commits.stored(result, states, units, contributions, planner.untrained, unverified)
+        self.commits.stored(result, states, units, contributions, ledger.untrained, unverified)
 
     def _after_commit(self) -> None:
         serve_commit(self._network)

@@ -1,1 +1,25 @@
-"""Decides who trains which samples in a round."""
+"""Decides who trains which samples in a round. Sans-I/O.
+
+Planning is a pure function. Frozen views go in, with a source of randomness for the draws. Out
+comes a plan or a reason to wait, and a reason for every machine that gets no samples.
+
+    JobView, CommunityView ─► plan_community_round ─► RoundPlan or Wait
+    JobView, speeds        ─► plan_round           ─► RoundPlan            (in an open swarm)
+
+**To see why a machine is idle**, follow `community_planner.plan_community_round` from its top. The
+first `Idle` reason that applies is the machine's, and `round_plan` lists them in that order.
+
+1. `job_view` and `community_view` are the input, and `round_plan` is the output.
+2. `community_planner` chooses a community's trainers, with `speed_estimates` and `trainer_slots`.
+3. `round_planner` gives the trainers their samples, with `sample_shares`.
+4. `round_sizes` is the cost model that says how many trainers and inner steps end a job soonest.
+   `round_times` measures its input, and `forecast` applies it for `p2pnet plan`.
+
+In a community, a *trusted node's* update counts at once, and a *volunteer's* is verified by a
+*replay* on another machine. The *aggregator* is the trusted node that combines the updates. A
+*trial* is a short inner loop by which a newcomer earns the right to train. Replays and trials are
+not planned here, so a machine that is idle in a round may still be doing those.
+
+The orchestrator asks for a plan whenever a round could begin: its starting weights exist, and few
+enough rounds wait for their commits. After a `Wait`, it asks again at the next event.
+"""

@@ -8,7 +8,6 @@ from dataclasses import asdict, replace
 from statistics import fmean, median
 from typing import Any
 
-from p2pnet.features.diloco.planning.planners import batch_sizes
 from p2pnet.features.diloco.planning.round_sizes import (
     Choice,
     Conditions,
@@ -17,6 +16,7 @@ from p2pnet.features.diloco.planning.round_sizes import (
     distribution_s,
 )
 from p2pnet.features.diloco.planning.round_times import with_trainer_links
+from p2pnet.features.diloco.planning.sample_shares import batch_sizes
 from p2pnet.features.diloco.planning.trainer_slots import average_trainers
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import copy_bytes, trusted_needs, volunteer_needs

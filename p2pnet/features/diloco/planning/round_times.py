@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 
+from p2pnet.features.diloco.planning.community_view import Machine
 from p2pnet.features.diloco.planning.round_sizes import Conditions
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.placement.cost_model import HostView
@@ -49,18 +50,16 @@ class RoundTimes:
         self._reports = []
 
     def conditions(
-        self,
-        machines: int,
-        trainers: float,
-        links: Sequence[MemberView | None],
-        *,
-        has_aggregator: bool = False,
+        self, links: Sequence[MemberView | None], *, has_aggregator: bool = False
     ) -> Conditions:
-        """The conditions of the next round. The slowest of `links` carries all updates."""
+        """The conditions of a round among these peers, whose slowest link carries all updates.
+
+        A community names only its aggregator here, and its planner adds the other machines.
+        """
         known, rounds = list(filter(None, links)), self._rounds or [_Round(0, 0.0, 0.0)]
         return Conditions(
-            machines=machines,
-            trainers=trainers,
+            machines=len(links),
+            trainers=len(links),
             speed=median(each.speed for each in rounds),
             overhead_s=median(each.overhead_s for each in rounds),
             overhead_trainers=median(each.trainers for each in rounds),
@@ -70,13 +69,10 @@ class RoundTimes:
         )
 
 
-def with_trainer_links(
-    given: Conditions, links: Iterable[MemberView | HostView | None]
-) -> Conditions:
+def with_trainer_links(given: Conditions, links: Sequence[Machine | HostView]) -> Conditions:
     """Adds the median volunteer's bandwidth, which rounds of an aggregator alone do not show."""
-    known = [each for each in links if each is not None]
-    up = [each.up_bytes_per_s for each in known if each.up_bytes_per_s]
-    down = [each.down_bytes_per_s for each in known if each.down_bytes_per_s]
+    up = [each.up_bytes_per_s for each in links if each.up_bytes_per_s]
+    down = [each.down_bytes_per_s for each in links if each.down_bytes_per_s]
     return replace(
         given,
         trainer_up_bytes_per_s=median(up or [0]),

@@ -2,16 +2,55 @@
 
 from __future__ import annotations
 
+import math
+import statistics
 from collections.abc import Mapping
 
 from p2pnet.features.diloco.algorithm.assignments import (
     RANGES_MAX,
+    TRAINERS_MAX,
     Positions,
     count,
     first,
     ranges_of,
     without,
 )
+
+BATCH_FACTOR_MAX = 2  # a fast peer's batch, relative to the job's batch size
+
+Speeds = Mapping[str, float]  # of the peers that can train now; 0 means unknown
+
+
+def batch_sizes(batch_size: float, speeds: Speeds, most: int = TRAINERS_MAX) -> dict[str, float]:
+    """The samples per step of the `most` fastest peers, if the median peer has `batch_size`."""
+    usual = statistics.median([speed for speed in speeds.values() if speed > 0] or [1.0])
+    factors = {peer: min(BATCH_FACTOR_MAX, (speeds[peer] or usual) / usual) for peer in speeds}
+    fastest = sorted(sorted(factors), key=lambda peer: -factors[peer])[:most]
+    return {peer: batch_size * factors[peer] for peer in fastest}
+
+
+def divide_batch(
+    batch_size: int, speeds: Speeds, smallest: int = 1, most: int = TRAINERS_MAX
+) -> dict[str, int]:
+    """Divides a step's samples among peers in proportion to their speeds.
+
+    Args:
+        speeds: in any unit. 0 means unknown, and counts as the median.
+        smallest: the fewest samples that the network takes. If the batch is too small for all
+            peers, the fastest ones take part.
+    """
+    known = [speed for speed in speeds.values() if speed > 0]
+    usual = statistics.median(known) if known else 1.0
+    rates = {peer: speeds[peer] or usual for peer in sorted(speeds)}
+    slots = min(most, max(1, batch_size // smallest))
+    chosen = sorted(rates, key=lambda peer: -rates[peer])[:slots]
+    total = math.fsum(rates[peer] for peer in chosen)
+    exact = {peer: batch_size * rates[peer] / total for peer in sorted(chosen)}
+    found = {peer: max(smallest, int(share)) for peer, share in exact.items()}
+    left = batch_size - sum(found.values())
+    for peer in sorted(exact, key=lambda peer: found[peer] - exact[peer])[: max(0, left)]:
+        found[peer] += 1
+    return found
 
 
 def divide_by_count(

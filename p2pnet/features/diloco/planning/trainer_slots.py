@@ -66,7 +66,7 @@ def throughput(speeds: Mapping[str, float], trusted: Container[str], replays: fl
 
 
 def fast_machines(
-    observed: Mapping[str, float],
+    assumed: Mapping[str, float],
     advertised: Mapping[str, float],
     trusted: Container[str],
     replays: float,
@@ -75,19 +75,19 @@ def fast_machines(
 
     Among slow machines, a fast one's share is `capped`, or they could not verify it in time. Fast
     is measured against a trusted node, so one is always among the verifiers. What a machine
-    advertises only lets it train, and so be observed.
+    advertises only lets it train, and so be timed.
     """
-    leader = max(observed, key=lambda peer: observed[peer] * (peer in trusted), default="")
-    if leader not in trusted or not observed[leader]:
+    fastest_trusted = max(assumed, key=lambda peer: assumed[peer] * (peer in trusted), default="")
+    if fastest_trusted not in trusted or not assumed[fastest_trusted]:
         return [], []
     fast, said_fast = (
-        [peer for peer in observed if speeds[peer] >= FAST_SHARE * speeds[leader]]
-        for speeds in (observed, advertised)
+        [peer for peer in assumed if speeds[peer] >= FAST_SHARE * speeds[fastest_trusted]]
+        for speeds in (assumed, advertised)
     )
-    if 2 * len(said_fast) > len(observed):
+    if 2 * len(said_fast) > len(assumed):
         return [], []  # most have similar processors, and differ by their links
-    alone = throughput({peer: observed[peer] for peer in fast}, trusted, replays)
-    if alone < FAST_GAIN_MIN * throughput(observed, trusted, replays):
+    alone = throughput({peer: assumed[peer] for peer in fast}, trusted, replays)
+    if alone < FAST_GAIN_MIN * throughput(assumed, trusted, replays):
         return [], []
     return list(dict.fromkeys((*fast, *said_fast))), fast
 

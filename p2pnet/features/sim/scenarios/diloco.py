@@ -15,7 +15,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
-from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.open_swarm.round import (
     Commit,
     Event,
@@ -34,6 +33,7 @@ from p2pnet.features.diloco.open_swarm.verification import (
     SignedUpdate,
     Task,
 )
+from p2pnet.features.diloco.planning import sample_shares
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, quantile, share
 from p2pnet.features.verification.arbiter import Arbiter
 from p2pnet.features.verification.reputation import Reputation
@@ -124,7 +124,7 @@ class _Swarm(Simulation):
         if not speeds:
             self.world.after(_ROUND_RETRY_S, self._begin)
             return
-        shares = rounds.divide_batch(int(self.options["batch"]), speeds, most=len(speeds))
+        shares = sample_shares.divide_batch(int(self.options["batch"]), speeds, most=len(speeds))
         self.number += 1
         self.began = self.world.now
         self.made = {}

@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from copy import copy
+from dataclasses import replace
 from functools import partial
 
 from p2pnet.base.keys import short
@@ -36,6 +37,7 @@ from p2pnet.features.diloco.community.orchestrator.verification import Community
 from p2pnet.features.diloco.orchestrator.participants import Participant
 from p2pnet.features.diloco.orchestrator.round_status import report_end, round_detail, round_status
 from p2pnet.features.diloco.orchestrator.round_strategy import GATHER_S, RoundStrategy
+from p2pnet.features.diloco.planning.round_plan import Wait
 from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
 from p2pnet.graph.round_needs import UNCOMMITTED_MAX
 from p2pnet.graph.training_mode import mode_of
@@ -84,6 +86,7 @@ class CommunityTraining(RoundStrategy):
         """Creates the parts that last for one job."""
         self._chain = RoundChain(self._rules)
         self._waits_for = ""  # why the aggregator cannot go on, according to its last reply
+        self._wait: Wait | None = None  # why the planner has not begun the next round
         self._trials = Trials(self._network, self._roster, self._verification.queue, self._rng)
         self._requests = Requests(
             self._network,
@@ -111,7 +114,7 @@ class CommunityTraining(RoundStrategy):
         last = self._chain.last_begun
         if last is None:
             return None
-        return round_status(last.trainers, last.plan, last.after, last.planner)
+        return round_status(last.trainers, last.ledger.plan)
 
     def volunteers_status(self) -> orchestrator_pb2.VolunteersStatus:
         """How updates are verified, what that costs, and each peer's status."""
@@ -139,7 +142,7 @@ class CommunityTraining(RoundStrategy):
         if self._chain.rounds:
             newest = self._chain.rounds[-1]
             is_verifying = newest.has_unverified_updates
-            return round_detail(newest.trainers, self._planner, is_verifying=is_verifying)
+            return round_detail(newest.trainers, newest.ledger.plan, is_verifying=is_verifying)
         if self._abort_reason:
             return f"the last round had no result: {self._abort_reason}"
         if not self._chain.aggregator:
@@ -147,6 +150,8 @@ class CommunityTraining(RoundStrategy):
                 if peer in self._trust.aggregators and worker.why:
                     return f"no trusted node is training it yet: {worker.why}"
             return "no trusted node is training it yet"
+        if self._wait is not None:
+            return f"the next round waits for {self._wait.reason.value}"
         return "the next round is starting"
 
     # Time
@@ -246,7 +251,7 @@ class CommunityTraining(RoundStrategy):
         self._begin_round()
 
         # 6. Tell the members. They are polled even during a validation, or their leases would end.
-        work_of = partial(requests.work_of, planner=self._planner, may_commit=self._may_commit)
+        work_of = partial(requests.work_of, ledger=self._ledger, may_commit=self._may_commit)
         self._polls.send(requests.involved(), work_of, requests.add_starts)
 
         self._seen_slot = network.history.next_slot
@@ -305,26 +310,32 @@ class CommunityTraining(RoundStrategy):
     def _begin_round(self) -> None:
         network, chain, roster = self._network, self._chain, self._roster
         assert network.job is not None
+        self._wait = None
         start = chain.next_start(network.job, may_commit=self._may_commit)
         if start is None or not chain.aggregator:
             return
         if not self._may_begin(self._should_wait_for_peers):
             return
-        planner = copy(self._planner)  # the last round keeps its own, in case this one is discarded
+        links = [network.hosts.members.get(chain.aggregator)]
+        job = self._ledger.view(int(start.step), self._times.conditions(links, has_aggregator=True))
         is_early = network.now < (self._gather_until or 0.0)
-        planner.expects_peers = is_early and not self._is_brief and self._is_anybody_coming()
-        roster.round += 1
-        plan = self._scheduler.plan(planner, int(start.step), chain, self._times)
-        if not plan:
+        if is_early and not self._is_brief and self._is_anybody_coming():
+            job = replace(job, expects_peers=True)
+        roster.round += 1  # backoffs are counted in rounds
+        plan = self._scheduler.plan(job, chain)
+        if isinstance(plan, Wait):
             roster.round -= 1
+            self._wait = plan
             return
-        self._planner = planner
+        # The last round keeps its own ledger, in case this one is discarded.
+        self._ledger = copy(self._ledger)
+        self._ledger.begin(plan)
         begun = PendingRound(
-            network, roster, self._verification, start, planner, plan, self._slack_s
+            network, roster, self._verification, start, self._ledger, self._slack_s
         )
         chain.append(begun, self._requests.weights_in_use())
         self._verification.queue.allow_trials(begun.usual_load)
-        self._begun(begun.after, list(plan))
+        self._begun(plan)
 
     def _advance_trials(self) -> None:
         chain = self._chain
@@ -332,7 +343,7 @@ class CommunityTraining(RoundStrategy):
         if chain.last_begun is not None:
             takes_s = min(takes_s, chain.last_begun.clock.replay_s)
         start = chain.newest if self._rules.publishes_weights else chain.committed
-        self._trials.advance(start, takes_s + self._slack_s, self._planner)
+        self._trials.advance(start, takes_s + self._slack_s, self._ledger)
 
     @property
     def _slack_s(self) -> float:
@@ -347,7 +358,7 @@ class CommunityTraining(RoundStrategy):
     @property
     def _is_brief(self) -> bool:
         """Whether the job could be over before any volunteer is ready."""
-        return self._planner.usual_alone_s < GATHER_S
+        return self._ledger.usual_alone_s < GATHER_S
 
     def _is_anybody_coming(self) -> bool:
         return any(map(self._is_coming, self._roster.by_peer))
@@ -398,7 +409,7 @@ class CommunityTraining(RoundStrategy):
         states = {**self._network.states, **reply.states}
         credits = self._verification.take_credits(current.counted_updates)
         self._commit_round(
-            current.planner,
+            current.ledger,
             current.new_step,
             states,
             current.units,
@@ -410,7 +421,7 @@ class CommunityTraining(RoundStrategy):
         """Ends a round without a result. Another one will start from the same weights."""
         self._discard(self._chain.later_than(current))
         self._report(current, why)
-        self._planner = self._chain.remove_from(current)
+        self._ledger = self._chain.remove_from(current)
 
     def _discard(self, last_rounds: Sequence[PendingRound]) -> None:
         """Drops the chain's last rounds without blame. Their samples are assigned again.
@@ -421,7 +432,7 @@ class CommunityTraining(RoundStrategy):
             if each.phase is not Phase.COMMITTING:  # a committing round has reported its end
                 report_end(self._network, each.trainers, each.after, DISCARDED)
         if last_rounds:
-            self._planner = self._chain.remove_from(last_rounds[0])
+            self._ledger = self._chain.remove_from(last_rounds[0])
 
     def _report(self, current: PendingRound, why: str = "") -> None:
         self._ended(current.trainers, current.after, why)
@@ -531,7 +542,7 @@ class CommunityTraining(RoundStrategy):
         chain = self._chain
         if request.publish and chain.lacks_start and reply.start.base == chain.committed.base:
             chain.continue_from(reply.start)
-            self._planner.measured(reply.upcoming_tokens)
+            self._ledger.measured(reply.upcoming_tokens)
         for each in list(chain.rounds):
             if each.phase is Phase.OUTER_STEP and list(request.units) == each.units:
                 self._take_outer_step(each, reply)
@@ -546,7 +557,7 @@ class CommunityTraining(RoundStrategy):
         elif reply.HasField("start"):
             waited_s = current.outer_step_published(self._chain.aggregator, reply.start)
             self._chain.continue_from(reply.start)
-            current.planner.measured(reply.upcoming_tokens)
+            current.ledger.measured(reply.upcoming_tokens)
             self._times.ended(waited_s)
         elif (
             not self._rules.publishes_weights
@@ -559,7 +570,7 @@ class CommunityTraining(RoundStrategy):
     def _take_progress(
         self, peer: str, current: PendingRound, request: RoundRequest, reply: RoundReply
     ) -> None:
-        assigned = current.plan[peer]
+        assigned = current.assignments[peer]
         if request.base != current.start.base or assignment_in(request) != assigned:
             return  # that poll was about other work
         if reply.HasField("unit"):

@@ -29,8 +29,8 @@ from p2pnet.features.diloco.community.orchestrator.screens import Sketch
 from p2pnet.features.diloco.community.orchestrator.update_collector import WITHHELD, UpdateCollector
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
 from p2pnet.features.diloco.community.orchestrator.verification_task import Ruling
+from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.features.diloco.orchestrator.round_strategy import opened
-from p2pnet.features.diloco.planning.planners import Plan, RoundPlanner
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import clip
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -67,7 +67,7 @@ class PendingRound:
 
     Args:
         start: its starting weights.
-        planner: has planned this round, and no later one.
+        ledger: has begun this round, and no later one.
         slack_s: see `RoundClock`.
 
     Attributes:
@@ -84,18 +84,18 @@ class PendingRound:
         roster: Roster,
         verification: CommunityVerification,
         start: RoundStart,
-        planner: RoundPlanner,
-        plan: Plan,
+        ledger: RoundLedger,
         slack_s: float,
     ) -> None:
         self._network = network
         self._roster = roster
         self._verification = verification
         self.start = start
-        self.planner = planner
-        self.plan = plan
+        self.ledger = ledger
+        self.assignments = ledger.plan.assignments
         self._loads = {
-            peer: each.samples_in(each.steps) * each.length for peer, each in plan.items()
+            peer: each.samples_in(each.steps) * each.length
+            for peer, each in self.assignments.items()
         }
         self.clock, self.trainers = self._start_clock(slack_s)
         self.new_step = 0
@@ -118,7 +118,7 @@ class PendingRound:
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
         self.trainers.check()
-        assert self._updates.keys() <= self._asked_at.keys() <= self.plan.keys()
+        assert self._updates.keys() <= self._asked_at.keys() <= self.assignments.keys()
         if self._phase is not Phase.COLLECTING:
             assert self.trainers.is_complete
         if self._phase in (Phase.COLLECTING, Phase.VERIFYING):
@@ -179,7 +179,7 @@ class PendingRound:
     @property
     def needed_more_slack(self) -> bool:
         """Whether a deadline has interrupted the transfers of most of its volunteers."""
-        volunteers = sum(peer not in self._roster.trust.exempt for peer in self.plan)
+        volunteers = sum(peer not in self._roster.trust.exempt for peer in self.assignments)
         return 2 * self._interrupted_transfers > volunteers
 
     def deadline(self) -> float:
@@ -205,17 +205,17 @@ class PendingRound:
 
     def _start_clock(self, slack_s: float) -> tuple[RoundClock, UpdateCollector]:
         """Estimates the round's length from the speeds that earlier rounds have shown."""
-        graph, roster, plan = self._network.graph, self._roster, self.plan
-        times = [self._loads[peer] / roster.speeds[peer] for peer in plan if peer in roster.speeds]
+        graph, roster, speeds = self._network.graph, self._roster, self._roster.assumed_speeds
+        times = [load / speeds[peer] for peer, load in self._loads.items() if peer in speeds]
         clock = RoundClock(self._network.now, statistics.median_low(times or [0.0]), slack_s)
-        are_most_speeds_known = 2 * len(times) > len(plan)
-        if graph.rules.publishes_weights and len(plan) > 1 and are_most_speeds_known:
+        are_most_speeds_known = 2 * len(times) > len(self.assignments)
+        if graph.rules.publishes_weights and len(self.assignments) > 1 and are_most_speeds_known:
             clock.planned_s = clock.expected_s
         return clock, UpdateCollector(
-            {peer: each.samples for peer, each in plan.items()},
+            {peer: each.samples for peer, each in self.assignments.items()},
             clock,
-            roster.trust.timekeepers,
-            timekeeper_s=self.usual_load / (roster.timekeeper_speed or math.inf),
+            roster.trust.referees,
+            trusted_s=self.usual_load / (roster.trusted_speed or math.inf),
             slow_s=mode_of(graph).slow_pass_s() + slack_s,
         )
 
@@ -231,15 +231,15 @@ class PendingRound:
 
     def progressed(self, peer: str, reply: RoundReply) -> None:
         """Takes a trainer's progress, of which it cannot claim more than was assigned."""
-        assigned = self.plan[peer]
+        assigned = self.assignments[peer]
         steps = min(reply.steps, assigned.steps)
-        micro_batches = min(reply.micro_batches, self.planner.micro_batches_max(assigned))
+        micro_batches = min(reply.micro_batches, self.ledger.micro_batches_max(assigned))
         self.trainers.parts[peer].advance(steps, micro_batches, self._network.now, reply.step_share)
 
     def reported(self, peer: str, signed: common_pb2.Signed, unit: Unit) -> float:
         """Takes a trainer's update, and returns how long it took. Raises MalformedError."""
         update = result_of(signed, unit, peer, self._roster.trust.group_of(peer))
-        update = replace(update, length=self.plan[peer].length)
+        update = replace(update, length=self.assignments[peer].length)
         self._verification.check_build(update)
         self._updates[peer] = update
         self.trainers.finished(peer, samples_of(unit), unit.steps, self._network.now)
@@ -302,7 +302,7 @@ class PendingRound:
                 self._remaining_updates(),
                 self.after,
                 self.clock.replay_s,
-                is_last=self.planner.is_last,
+                is_last=self.ledger.plan.is_last,
                 round_s=self.clock.round_s,
                 passed_screens=self._verification.screens.screen_round(self._sketches),
             )
@@ -318,12 +318,14 @@ class PendingRound:
                 self._interrupted_transfers += 1
             roster.missed(roster.trust.group_of(peer))
             if peer not in self._updates:
-                samples = self.plan[peer].samples_in(max(1, trainers.parts[peer].steps))
-                roster.too_slow(peer, samples * self.plan[peer].length, now - self._asked_at[peer])
+                samples = self.assignments[peer].samples_in(max(1, trainers.parts[peer].steps))
+                roster.too_slow(
+                    peer, samples * self.assignments[peer].length, now - self._asked_at[peer]
+                )
 
     @property
     def _wrap_up_at(self) -> float:
-        if self.has_wrapped_up or self.planner.waits_for_all_steps:
+        if self.has_wrapped_up or self.ledger.plan.waits_for_all_steps:
             return math.inf
         return self.trainers.wrap_up_at
 
@@ -338,7 +340,7 @@ class PendingRound:
         """Times a trainer on this node's clock, since its own word must not raise its share."""
         took_s = self._network.now - self._asked_at[peer]
         load, seconds = self._updates[peer].load, took_s
-        if self.plan[peer].is_gradient and (speed := self._roster.speeds.get(peer)):
+        if self.assignments[peer].is_gradient and (speed := self._roster.assumed_speeds.get(peer)):
             load, seconds = load + SMOOTHING_SAMPLES, seconds + SMOOTHING_SAMPLES / speed
         self._roster.trained(peer, load, seconds, seconds)
         return took_s
@@ -377,14 +379,14 @@ class PendingRound:
 
     @property
     def may_be_provisional(self) -> bool:
-        """Whether nothing speaks against any of its updates, although rulings are outstanding."""
+        """Whether later rounds may build on it: all authors have standing, and none is disputed."""
         return all(map(self._verification.may_build_on, self._remaining_updates()))
 
     def request_outer_step(self, authors: tuple[str, ...]) -> None:
         """Fixes the updates for the outer step. The aggregator's next poll asks for it."""
         self._enter(Phase.OUTER_STEP)
         self.trainers.counted = authors
-        self.new_step = self.planner.conclude(opened(self.units), {})
+        self.new_step = self.ledger.conclude(opened(self.units), {})
         self._outer_step_began = self._network.now
 
     # OUTER_STEP and PROVISIONAL

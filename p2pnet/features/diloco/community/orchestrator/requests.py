@@ -12,7 +12,7 @@ from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.community.orchestrator.scheduler import Scheduler
 from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
-from p2pnet.features.diloco.planning.planners import RoundPlanner
+from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.commits import trusted_holders
@@ -49,8 +49,8 @@ class Requests:
             involved.add(chain.aggregator)
         return involved
 
-    def work_of(self, peer: str, *, planner: RoundPlanner, may_commit: bool) -> RoundRequest:
-        """All that an involved peer should be doing now. This starts its time for new work."""
+    def work_of(self, peer: str, *, ledger: RoundLedger, may_commit: bool) -> RoundRequest:
+        """The request with a peer's current work. The deadline of new work runs from this call."""
         chain = self._chain
         request = RoundRequest(after_step=(chain.newest or chain.committed).step)
         if chain.newest is not None and peer in self._scheduler.prefetching:
@@ -62,7 +62,7 @@ class Requests:
         elif chain.rounds:
             self._ask_trainer(peer, request, is_trainer=is_trainer, is_replaying=is_replaying)
         if peer == chain.aggregator:
-            self._ask_aggregator(request, planner, may_commit=may_commit)
+            self._ask_aggregator(request, ledger, may_commit=may_commit)
         elif (uncommitted := chain.first_provisional) and peer in self.repeating(uncommitted):
             request.commit = uncommitted.result_digest
         return request
@@ -82,25 +82,25 @@ class Requests:
                 current.ask(peer)
             if current.was_asked(peer):
                 request.base = current.start.base
-                request.MergeFrom(current.planner.request(current.plan[peer], None))
+                request.MergeFrom(current.ledger.request(current.assignments[peer], None))
         elif not self._publishes_weights and current.phase is not Phase.COMMITTING:
             request.base = current.start.base
 
     def _ask_aggregator(
-        self, request: RoundRequest, planner: RoundPlanner, *, may_commit: bool
+        self, request: RoundRequest, ledger: RoundLedger, *, may_commit: bool
     ) -> None:
         chain = self._chain
         request.inspect.extend(self._inspections())
         if chain.lacks_start:
             request.publish = bool(chain.committed.base)
             request.base = chain.committed.base
-            request.upcoming.extend(planner.upcoming)
+            request.upcoming.extend(ledger.upcoming)
         for each in chain.rounds:
             if each.phase is Phase.OUTER_STEP:
-                request.MergeFrom(each.planner.request(None, None))
+                request.MergeFrom(each.ledger.request(None, None))
                 request.over = True
                 request.units.extend(each.units)
-                request.upcoming.extend(each.planner.upcoming)
+                request.upcoming.extend(each.ledger.upcoming)
             elif may_commit and chain.awaits_copies(each) and not self.repeating(each):
                 request.commit = each.result_digest
                 request.held_by.extend(peer for peer in self._holders if peer in each.held_by)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 
+from p2pnet.features.diloco.community.orchestrator.assumed_speeds import AssumedSpeeds
 from p2pnet.features.diloco.community.orchestrator.backoff import Backoff, Backoffs
 from p2pnet.features.diloco.community.orchestrator.compatibility import Compatibility
 from p2pnet.features.diloco.community.orchestrator.trust import Trust, TrustRecords
@@ -27,6 +28,7 @@ class Roster(Participants):
         rejected: by peer, why its last update did not count.
         round: the number of the current round.
         weights_held: by peer, the digest of the newest starting weights that it says it has.
+        assumed_speeds: the observed `speeds`, or higher guesses for peers that were passed over.
         trial_speeds: by peer, the most samples per second that its slow trial suggests.
         claimed_speeds: by peer, the samples per second of its last inner loop, by its own word.
             Unlike `speeds`, they do not include its transfers.
@@ -40,6 +42,7 @@ class Roster(Participants):
         self.rejected: dict[str, str] = {}
         self.round = 0
         self.weights_held: dict[str, bytes] = {}
+        self.assumed_speeds = AssumedSpeeds(self.speeds)
         self.trial_speeds: dict[str, float] = {}
         self.claimed_speeds: dict[str, float] = {}
         self.fast: Container[str] = ()
@@ -184,9 +187,13 @@ class Roster(Participants):
         return [peer for peer in pool if workers[peer].ready or self._ready_at[peer] > since]
 
     @property
-    def timekeeper_speed(self) -> float:
-        """The fastest timekeeper's samples per second; 0 if none has trained yet."""
-        return max(self.speeds.get(peer, 0.0) for peer in self.trust.timekeepers)
+    def trusted_speed(self) -> float:
+        """The fastest trusted node's samples per second; 0 if none has trained yet."""
+        return max(self.assumed_speeds.get(peer, 0.0) for peer in self.trust.referees)
+
+    def _observe(self, peer: str, speed: float) -> None:
+        super()._observe(peer, speed)
+        self.assumed_speeds.drop_guess(peer)
 
     # Work that was not delivered
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
-from p2pnet.features.diloco.planning.planners import RoundPlanner
+from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.graph.round_needs import DELTAS_MAX, UNCOMMITTED_MAX
 from p2pnet.graph.training_rules import TrainingRules
 from p2pnet.log.jobs import Job
@@ -104,11 +104,11 @@ class RoundChain:
         """Removes the first round, now that the log has its commit."""
         del self.rounds[0]
 
-    def remove_from(self, first: PendingRound) -> RoundPlanner:
-        """Removes a round and all later ones. Returns the planner to continue with."""
+    def remove_from(self, first: PendingRound) -> RoundLedger:
+        """Removes a round and all later ones. Returns the ledger to continue with."""
         self.rounds = self.rounds[: self.rounds.index(first)]
         self.continue_from(first.start)
-        return self.rounds[-1].planner if self.rounds else first.planner
+        return self.rounds[-1].ledger if self.rounds else first.ledger
 
     # Their starting weights
 

@@ -18,7 +18,7 @@ from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.community.orchestrator.verification_queue import VerificationQueue
 from p2pnet.features.diloco.community.orchestrator.verification_task import Kind, Task
-from p2pnet.features.diloco.planning.planners import RoundPlanner
+from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, pnode_pb2
 
@@ -88,7 +88,7 @@ class Trials:
         return [trial.start.base for trial in self.running.values()]
 
     def advance(
-        self, start: pnode_pb2.RoundStart | None, patience_s: float, planner: RoundPlanner
+        self, start: pnode_pb2.RoundStart | None, patience_s: float, ledger: RoundLedger
     ) -> None:
         """Ends the trials that are late, and begins those of random newcomers."""
         roster, now = self._roster, self._network.now
@@ -104,7 +104,7 @@ class Trials:
             peer = self._rng.choice(list(self._waiting))
             del self._waiting[peer]
             if self._is_due(peer):
-                assignment = planner.trial(min(TRIAL_STEPS, self._network.graph.rounds), self._rng)
+                assignment = ledger.trial(min(TRIAL_STEPS, self._network.graph.rounds), self._rng)
                 due = now + FETCH_PATIENCE * patience_s
                 self.running[peer] = Trial(self._start_for_new(start), assignment, patience_s, due)
                 self._begun += 1

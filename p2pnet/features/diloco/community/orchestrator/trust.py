@@ -75,9 +75,8 @@ class Trust:
 
     Attributes:
         exempt: the peers that need no standing, and whose updates count without a replay.
-        referees: those whose replay settles a dispute.
+        referees: those whose replay settles a dispute, and whose speed sets a round's deadlines.
         aggregators: those that may hold the updates, apply the outer step and keep its states.
-        timekeepers: those whose speed may set a round's deadlines.
         witnesses: those that may attest the address from which a volunteer connects.
         referee_record: which referees have turned out to compute wrongly.
     """
@@ -88,7 +87,6 @@ class Trust:
         self.exempt = trusted
         self.referees = trusted
         self.aggregators = trusted
-        self.timekeepers = trusted
         self.witnesses = trusted
         self.referee_record = RefereeRecord()
         self.standings = records.standings.table

@@ -15,8 +15,8 @@ class UpdateCollector(Contributions):
 
     Args:
         shares: each trainer's samples per step.
-        timekeepers: the first of these that finishes sets the clock.
-        timekeeper_s: what one of them would need for the median share, in case none trains.
+        trusted: the first of these nodes that finishes sets the clock.
+        trusted_s: what one of them would need for the median share, in case none trains.
         slow_s: see `Contributions`.
     """
 
@@ -24,17 +24,17 @@ class UpdateCollector(Contributions):
         self,
         shares: Mapping[str, int],
         clock: RoundClock,
-        timekeepers: Container[str],
+        trusted: Container[str],
         *,
-        timekeeper_s: float = 0.0,
+        trusted_s: float = 0.0,
         slow_s: float = 0.0,
     ) -> None:
         super().__init__(shares, clock.began, slow_s=slow_s)
         self._clock = clock
-        self._timekeepers = timekeepers
+        self._trusted = trusted
         self._fetched: set[str] = set()
-        if not self._awaited_timekeepers():
-            clock.set(clock.began + timekeeper_s)
+        if not self._awaited_trusted():
+            clock.set(clock.began + trusted_s)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -67,7 +67,7 @@ class UpdateCollector(Contributions):
         """Takes a trainer's report of its update."""
         self.parts[peer].update = samples
         self.parts[peer].steps = steps
-        if peer in self._timekeepers:
+        if peer in self._trusted:
             self._clock.set(now)
 
     def fetched(self, peer: str) -> None:
@@ -85,10 +85,10 @@ class UpdateCollector(Contributions):
 
     def tick(self, now: float) -> list[str]:
         """Leaves out the trainers whose time is up, and returns them."""
-        for peer in self._awaited_timekeepers():
+        for peer in self._awaited_trusted():
             if now >= self._stalls_at(self.parts[peer]):
                 self.leave_out(peer, "has stalled")
-        if not self._awaited_timekeepers():
+        if not self._awaited_trusted():
             self._clock.set(now)
         late = self.working if now >= self._clock.close_at else []
         for peer in late:
@@ -106,12 +106,12 @@ class UpdateCollector(Contributions):
 
     def deadline(self) -> float:
         """When `tick` must be called next."""
-        times = [self._stalls_at(self.parts[peer]) for peer in self._awaited_timekeepers()]
+        times = [self._stalls_at(self.parts[peer]) for peer in self._awaited_trusted()]
         times.append(self._clock.close_at if self.working else self._clock.fetched_by)
         return min(times)
 
-    def _awaited_timekeepers(self) -> list[str]:
-        """The trainers that may yet set the clock."""
+    def _awaited_trusted(self) -> list[str]:
+        """The trusted trainers for which the clock is still waiting."""
         if self._clock.is_set:
             return []
-        return [peer for peer in self.working if peer in self._timekeepers]
+        return [peer for peer in self.working if peer in self._trusted]

@@ -134,7 +134,7 @@ class CommunityVerification:
         return Kind.SAMPLED
 
     def _limit_s(self, round_s: float) -> float:
-        """The value of `Task.limit_s`."""
+        """How long a verifier may need for its replays before it counts as too slow."""
         if self._roster.has_fast_pool:
             # Nobody in it counts as too slow. Otherwise accomplices that are faster still would
             # replace its few honest verifiers.
@@ -149,7 +149,7 @@ class CommunityVerification:
         Leaving out one is as safe as if it had not joined. Leaving out all slow ones would raise
         the share of accomplices, who are always fast.
         """
-        pool, speeds = self._roster.pool(), self._roster.speeds
+        pool, speeds = self._roster.pool(), self._roster.assumed_speeds
         measured = [peer for peer in pool if peer in speeds and peer not in self._trust.referees]
         if tasks and measured:
             slowest = min(measured, key=speeds.__getitem__)
@@ -169,7 +169,8 @@ class CommunityVerification:
             builds.declared[peer], builds.of(task.update)
         ):
             return math.inf
-        return task.update.load / roster.speeds.get(peer, roster.trial_speeds.get(peer, math.inf))
+        speed = roster.assumed_speeds.get(peer, roster.trial_speeds.get(peer, math.inf))
+        return task.update.load / speed
 
     def _agrees(self, referee: str, result: Result) -> bool:
         builds = self._roster.builds
@@ -193,22 +194,25 @@ class CommunityVerification:
         # On probation, an update still counts if a referee has reproduced it.
         return penalty.quarantined or update not in self._refereed
 
-    def replays_per_update(self, volunteers: Sequence[str]) -> float:
-        """The expected average for the next updates of these peers."""
-        rates = []
-        for peer in volunteers:
-            rate = self._trust.verification_rate(peer)
-            if self._trust.is_screened(peer):  # in some jobs, most honest updates fail
-                rate += (1 - rate) * self.screens.failed_share
-            rates.append(rate)
-        return self._trust.verifiers_per_update * statistics.fmean(rates or [1.0])
+    def replay_chance(self, peer: str) -> float:
+        """The probability that a peer's next update is verified."""
+        if peer in self._trust.exempt:
+            return 0.0
+        rate = self._trust.verification_rate(peer)
+        if self._trust.is_screened(peer):  # in some jobs, most honest updates fail
+            rate += (1 - rate) * self.screens.failed_share
+        return rate
 
-    def backlog_s(self, usual_speed: float) -> dict[str, float]:
-        """How long each verifier will still be busy, by its speed as a trainer."""
+    def backlog_s(self) -> dict[str, float]:
+        """How long each verifier will still be busy; empty until some trainer has been timed."""
+        speeds = self._roster.assumed_speeds
+        if not speeds:
+            return {}
+        median_speed = statistics.median(speeds.values())
         backlog: dict[str, float] = {}
         for task in self.queue:
             for peer in task.awaited:
-                takes_s = task.update.load / self._roster.speeds.get(peer, usual_speed)
+                takes_s = task.update.load / speeds.get(peer, median_speed)
                 done_s = self.queue.busy_s(task, peer, self._network.now)
                 # A replay that is overdue by some time is expected to need that much more.
                 backlog[peer] = backlog.get(peer, 0.0) + abs(takes_s - done_s)
@@ -280,7 +284,10 @@ class CommunityVerification:
     # Rulings and commits
 
     def advance(self) -> list[Ruling]:
-        """Carries out what is decided or due. Returns the rulings on updates and trials."""
+        """Replaces verifiers that are late or gone, and enforces the rulings of finished tasks.
+
+        Returns the rulings on updates and trials.
+        """
         verifiers = (peer for task in self.queue for peer in task.verifiers)
         ready = self._roster.ready((*self._trust.referees, *verifiers))
         rulings = []

@@ -1,0 +1,84 @@
+"""What the planner knows about a job before a round. Sans-I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+from p2pnet.features.diloco.algorithm.assignments import Assignment, Positions
+from p2pnet.features.diloco.planning.round_sizes import Choice, Conditions, Workload, choose
+from p2pnet.graph.compiled import CompiledGraph
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobView:
+    """A job at the start of a round.
+
+    Attributes:
+        after: the network's step from which the round starts.
+        last_step: the network's step at which the job ends.
+        expects_peers: more peers will soon be ready, so the round should be short.
+        measured_batch: the median trainer's samples per step in the last round; 0 before the first.
+        was_gradient: whether that was a round of gradients; None before the first.
+
+    A packed network's assignments name their samples, so its view also has these:
+
+        untrained: the positions of the samples that are left.
+        lengths: by position, the next samples' tokens relative to the job's mean, if measured.
+        previous: what each peer was last assigned. It has the shards of those samples.
+        started: the inner loops that peers may have begun already, and therefore keep.
+    """
+
+    graph: CompiledGraph
+    work: Workload
+    conditions: Conditions
+    after: int
+    last_step: int
+    expects_peers: bool = False
+    measured_batch: float = 0.0
+    was_gradient: bool | None = None
+    untrained: Positions = ()
+    lengths: Mapping[int, float] = field(default_factory=dict)
+    previous: Mapping[str, Assignment] = field(default_factory=dict)
+    started: Mapping[str, Assignment] = field(default_factory=dict)
+
+    @property
+    def steps_left(self) -> int:
+        """The job's remaining steps, including those of this round."""
+        return self.last_step - self.after
+
+    @cached_property
+    def choice(self) -> Choice:
+        """The size of rounds that ends the job soonest."""
+        return self._choose(self.work, self.conditions)
+
+    def choice_for(self, trainers: int) -> Choice:
+        """Like `choice`, if only this many peers can train."""
+        work, given = self.work, self.conditions
+        machines = round(trainers * max(1.0, given.machines / max(1.0, given.trainers)))
+        if work.has_gradients:  # the kind of round does not depend on who is free
+            work = replace(work, has_gradients=self.choice.is_gradient)
+        return self._choose(work, replace(given, machines=machines, trainers=trainers))
+
+    @property
+    def slots(self) -> int:
+        """The most trainers in this round.
+
+        That is as many as can have a sample in each step. If the user has left the rounds' length
+        to the planner (`plans_steps`), it is only as many as end the job sooner.
+        """
+        if self.graph.plans_steps:
+            best, given = self.choice.trainers, self.conditions
+            if best < given.trainers or best == 1 < given.machines:
+                return math.ceil(best)
+        return self.work.slots
+
+    @property
+    def plans_gradients(self) -> bool:
+        """Whether this round is one step, in which the peers share a batch."""
+        return self.work.has_gradients and (self.expects_peers or self.choice.is_gradient)
+
+    def _choose(self, work: Workload, given: Conditions) -> Choice:
+        return choose(work, given, self.measured_batch, was_gradient=self.was_gradient)

@@ -1,0 +1,165 @@
+"""Gives a round's trainers their samples, with one function for each kind of round. Sans-I/O."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import chain
+
+from p2pnet.features.diloco.algorithm.assignments import (
+    RANGES_MAX,
+    TRAINERS_MAX,
+    Assignment,
+    Positions,
+    count,
+    first,
+    without,
+)
+from p2pnet.features.diloco.planning.job_view import JobView
+from p2pnet.features.diloco.planning.round_plan import Idle, RoundPlan
+from p2pnet.features.diloco.planning.round_sizes import LIMITS
+from p2pnet.features.diloco.planning.sample_shares import (
+    BATCH_FACTOR_MAX,
+    Speeds,
+    batch_sizes,
+    divide_batch,
+    divide_by_count,
+    divide_by_tokens,
+)
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON
+
+# Rounds of up to so many samples are divided by tokens. In larger ones, the lengths average out.
+MEASURED_MAX = RANGES_MAX
+
+Assignments = dict[str, Assignment]  # by peer
+
+
+def plan_round(job: JobView, speeds: Speeds) -> RoundPlan:
+    """Plans a round in which all these peers may train, as in an open swarm."""
+    assignments = assign(job, speeds, {})
+    idle = {peer: Idle.NO_SAMPLES for peer in speeds if peer not in assignments}
+    return RoundPlan(job, assignments, idle, note_for(job, len(speeds)))
+
+
+def assign(job: JobView, speeds: Speeds, backlogs: Mapping[str, float]) -> Assignments:
+    """Divides a round among peers. If it has few samples, the slowest ones may get none.
+
+    Args:
+        backlogs: the samples that peers must replay first. Only rounds of gradients allow for them.
+    """
+    if not job.graph.is_packed:
+        return _assign_batch_shares(job, speeds)
+    started = {peer: each for peer, each in job.started.items() if peer in speeds}
+    if job.plans_gradients:
+        return started or _assign_gradients(job, speeds, backlogs)
+    return _assign_inner_loops(job, speeds, started)
+
+
+def _assign_batch_shares(job: JobView, speeds: Speeds) -> Assignments:
+    """Each inner step is a step of the job, whose batch is divided among the peers."""
+    steps = min(job.graph.rounds, job.steps_left)
+    shares = divide_batch(job.work.batch_size, speeds, job.graph.micro_batches)
+    return {peer: Assignment(steps, share) for peer, share in shares.items()}
+
+
+def _assign_gradients(job: JobView, speeds: Speeds, backlogs: Mapping[str, float]) -> Assignments:
+    """The peers share the job's next batch, and return its gradient."""
+    # What stragglers have left is spread over the remaining steps.
+    size = math.ceil(count(job.untrained) / max(1, job.steps_left))
+    lengths = _lengths_of(job, first(job.untrained, size))
+    samples_max = min(RANGES_MAX, BATCH_FACTOR_MAX * job.work.batch_size)
+    taken = divide_by_tokens(lengths, batch_sizes(1, speeds, job.slots), samples_max, backlogs)
+    return {
+        peer: _with_length(job, replace(Assignment.of(own, 1, span=1), is_gradient=True))
+        for peer, own in taken.items()
+    }
+
+
+def _assign_inner_loops(job: JobView, speeds: Speeds, started: Assignments) -> Assignments:
+    """Each peer trains batches of its own, and the job's steps count all of them."""
+    steps, shares = _inner_loop_sizes(job, speeds)
+    total = sum(shares.values())
+    lengths = _lengths_of(job, first(job.untrained, total)) if total <= MEASURED_MAX else {}
+    if not started and len(set(lengths.values())) > 1:
+        samples_max = steps * BATCH_FACTOR_MAX * job.work.batch_size
+        taken = divide_by_tokens(lengths, shares, samples_max, {})
+    else:
+        begun = chain.from_iterable(each.positions for each in started.values())
+        others = [peer for peer in shares if peer not in started][: TRAINERS_MAX - len(started)]
+        before = {peer: each.positions for peer, each in job.previous.items()}
+        wanted = {peer: shares[peer] for peer in others}
+        taken = divide_by_count(without(job.untrained, begun), wanted, before)
+
+    # Beyond the job's last step, its schedule would not apply.
+    span = min(math.ceil(total / job.work.batch_size), job.steps_left)
+    assignments, peers = dict(started), _peers_for_rate(job, steps, shares)
+    for peer, positions in taken.items():
+        own = Assignment.of(positions, min(steps, count(positions)), span, peers)
+        assignments[peer] = _with_length(job, own)
+    return assignments
+
+
+def _inner_loop_sizes(job: JobView, speeds: Speeds) -> tuple[int, dict[str, int]]:
+    """Returns a round's inner steps, and each peer's samples in all of them.
+
+    The job's remaining samples are divided into rounds of equal length.
+    """
+    work, left = job.work, count(job.untrained)
+    if work.steps:
+        sizes = batch_sizes(work.batch_size, speeds)
+        steps, in_step_max = work.steps, work.in_step_max
+    else:
+        choice = job.choice
+        # Rounds that alternate between two numbers of trainers keep the same length.
+        if not choice.trainers - 1 < len(speeds) < job.conditions.trainers + 1:
+            choice = job.choice_for(len(speeds))
+        sizes = batch_sizes(choice.batch, speeds, math.ceil(choice.trainers))
+        steps, in_step_max = choice.steps, math.inf
+    in_step = max(1.0, min(math.fsum(sizes.values()), in_step_max))
+    steps_left = math.ceil(left / in_step)
+    rounds_left = math.ceil(steps_left / steps)
+    if not work.steps:  # a round that trained less than a batch would skip the rest
+        rounds_left = max(1, min(rounds_left, left // work.batch_size))
+    shares = divide_batch(math.ceil(left / rounds_left), sizes, most=int(in_step))
+    return math.ceil(steps_left / rounds_left), shares
+
+
+def _lengths_of(job: JobView, positions: Positions) -> dict[int, float]:
+    """Their relative lengths. A sample that has not been measured counts as an average one."""
+    return {at: job.lengths.get(at, 1.0) for at in chain.from_iterable(positions)}
+
+
+def _with_length(job: JobView, assigned: Assignment) -> Assignment:
+    if not job.lengths or count(assigned.positions) > MEASURED_MAX:
+        return assigned
+    lengths = _lengths_of(job, assigned.positions)
+    return replace(assigned, length=statistics.fmean(lengths.values()))
+
+
+def _peers_for_rate(job: JobView, steps: int, shares: Mapping[str, int]) -> int:
+    """The number of peers by which the inner learning rate is scaled."""
+    if job.graph.optimizer.type != MUON or not job.graph.rules.scales_muon_by_batch:
+        return len(shares)
+    batches = sum(shares.values()) / steps / job.work.batch_size
+    return min(len(shares), max(1, round(batches)))
+
+
+def note_for(job: JobView, peers: int) -> str:
+    """Why a round gains less than it could from this many possible trainers; may be empty."""
+    if not job.graph.is_packed:
+        return ""
+    if job.graph.plans_steps:
+        choice = job.choice_for(peers) if peers > job.conditions.machines else job.choice
+        if (idle := max(peers, job.conditions.machines) - choice.machines) <= 0:
+            return ""
+        stay = "machine stays" if idle == 1 else "machines stay"
+        why = f"the limit is {LIMITS[choice.limit]}"
+        return f"{idle} {stay} idle, as more would not end the job sooner: {why}"
+    peers, samples = min(peers, TRAINERS_MAX), int(job.work.in_step_max)
+    if peers * job.work.batch_size <= job.work.in_step_max:
+        return ""
+    idle = peers - samples
+    text = f"the job is short, so the peers share {samples} samples per step"
+    return f"{text}, and --batch-size leaves {idle} of them idle" if idle > 0 else text
