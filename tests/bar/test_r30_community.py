@@ -23,6 +23,7 @@ from scale import Scale
 
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.features.diloco.community.orchestrator import verification_queue
+from p2pnet.features.diloco.community.orchestrator.aggregation import Aggregation
 from p2pnet.features.diloco.community.orchestrator.coordinator import CommunityTraining
 from p2pnet.features.diloco.community.orchestrator.penalties import Penalties
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound
@@ -201,7 +202,7 @@ def with_a_stranger(original: Any, network: ControllerState) -> tuple[str, ...]:
     return tuple(sorted((*network.trusted, *strangers[:1])))
 
 
-def the_fastest_aggregates(original: Any, self: CommunityTraining) -> None:
+def the_fastest_aggregates(original: Any, self: Aggregation) -> None:
     if not self._chain.rounds:
         original(self)
         members, ready = self._network.hosts.members, self._roster.ready()
@@ -263,7 +264,7 @@ MUTANTS = {
         "an eclipsed record", NodeDht, "extra_holders", lambda *_: (), rounds=1, sybils=20
     ),
     "they aggregate": Mutant(
-        "false sum", CommunityTraining, "_choose_aggregator", the_fastest_aggregates, version=1
+        "false sum", Aggregation, "choose_aggregator", the_fastest_aggregates, version=1
     ),
     "they settle disputes": Mutant(
         "honest node is quarantined", Task, "referee_ruling", the_accuser_wins

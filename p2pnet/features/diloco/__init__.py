@@ -15,7 +15,8 @@ Read what all rounds share first:
 For a community, where strangers train and may cheat, continue in `community.orchestrator`:
 
 4. `pending_round`: the phases of a round, and when an update counts.
-5. `coordinator` and `round_chain`: the main loop, and what a false update makes it discard.
+5. `coordinator`, `round_chain` and `aggregation`: the main loop, the outer step, and what a false
+   update makes it discard.
 6. `trust` and `roster`: who may train, verify and referee.
 7. `verification`, `verification_queue` and `verification_task`: which updates are replayed, what
    happens if a verifier vanishes, and how a dispute is settled. `screens` picks the updates of

@@ -36,10 +36,10 @@ from p2pnet.errors import RefusedError
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.assignments import assignment_of, first, samples_of
 from p2pnet.features.diloco.community.orchestrator import (
-    coordinator,
     roster,
     verification_task,
 )
+from p2pnet.features.diloco.community.orchestrator.aggregation import DISCARDED
 from p2pnet.features.diloco.community.orchestrator.penalties import Penalties
 from p2pnet.features.diloco.community.orchestrator.results import Result
 from p2pnet.features.diloco.community.orchestrator.verification_task import (
@@ -98,10 +98,10 @@ def order(swarm: FedSwarm) -> str:
     """A letter for each round that begins (b), is committed (c) or is discarded (d)."""
     letters = {"round_begun": "b", "round_over": "c"}
     return "".join(
-        "d" if fields.get("reason") == coordinator.DISCARDED else letters[name]
+        "d" if fields.get("reason") == DISCARDED else letters[name]
         for _, name, fields in swarm.events
         if name == "round_begun" or (name == "round_over" and "reason" not in fields)
-        or fields.get("reason") == coordinator.DISCARDED
+        or fields.get("reason") == DISCARDED
     )  # fmt: skip
 
 

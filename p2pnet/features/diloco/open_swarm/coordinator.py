@@ -39,6 +39,7 @@ from p2pnet.features.diloco.open_swarm.round import (
 from p2pnet.features.diloco.open_swarm.verification import Finding, RoundVerification, SignedUpdate
 from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
 from p2pnet.features.diloco.orchestrator.round_commits import with_holders
+from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.features.diloco.orchestrator.round_status import round_detail, round_status
 from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.planning.round_planner import plan_round
@@ -66,6 +67,7 @@ class DilocoTraining(RoundStrategy):
             self._verifier = RoundVerification(verifier.arbiter(network.graph))
         self._workers = Participants(network)
         self._round: Round | None = None
+        self._ledger: RoundLedger  # set when a job begins
         self._base = b""
         self._after = self._new_step = 0  # the steps before and after the round
         self._made: dict[str, common_pb2.Signed] = {}  # signed pseudo-gradients, by peer
@@ -165,6 +167,7 @@ class DilocoTraining(RoundStrategy):
 
     def _forget_rounds(self) -> None:
         self._round, self._ahead_since = None, math.inf
+        self._ledger = self._new_ledger()
 
     def _after_poll(self, peer: str, event: m.HostReplied | m.HostFailed) -> None:
         self._advance()
@@ -210,7 +213,7 @@ class DilocoTraining(RoundStrategy):
         if not speeds or not self._may_begin(self._is_anybody_coming):
             return
         if network.committed_step not in (self._after, self._new_step):  # by a rollback
-            self._plan_afresh()
+            self._ledger = self._new_ledger()
         links = [network.hosts.members.get(peer) for peer in speeds]
         self._after = network.committed_step
         plan = plan_round(self._ledger.view(self._after, self._times.conditions(links)), speeds)
@@ -289,7 +292,7 @@ class DilocoTraining(RoundStrategy):
             return
         elif reply.HasField("unit") and host not in self._made:
             try:
-                unit = self._open_update(host, reply.unit, self._base, self._assignments[host])
+                unit = self._open_update(host, reply.unit, self._base, self._ledger)
             except RemoteError as error:  # it still votes on the outer step
                 self._feed_round(Failed(host, str(error)))
                 return

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from p2pnet.base.keys import short
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.algorithm.assignments import Assignment
 from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
 from p2pnet.features.diloco.orchestrator.round_commits import serve_commit
 from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger, ledger_for
@@ -48,7 +47,6 @@ class RoundStrategy(TrainingStrategy):
         super().__init__(network, verifier)
         self._step = network.committed_step
         self._job = b""  # the statement of the job that rounds are run for
-        self._ledger: RoundLedger  # of the job; set before its first round
         self._times = RoundTimes()
         self._abort_reason = ""  # why the last round failed
         self._gather_until: float | None = None
@@ -93,7 +91,7 @@ class RoundStrategy(TrainingStrategy):
 
     @abstractmethod
     def _forget_rounds(self) -> None:
-        """Drops the rounds of the last job."""
+        """Drops the rounds of the last job, and starts a `_new_ledger`."""
 
     @abstractmethod
     def _take_reply(
@@ -148,11 +146,11 @@ class RoundStrategy(TrainingStrategy):
             self._network.send_to_feeder(refused(BAD_REQUEST, error))
 
     def _open_update(
-        self, peer: str, signed: common_pb2.Signed, base: bytes, assigned: Assignment
+        self, peer: str, signed: common_pb2.Signed, base: bytes, ledger: RoundLedger
     ) -> pnode_pb2.Unit:
         """A peer's unit for its assignment. Raises MalformedError, ForgedError."""
         signer, unit = rounds.open_update(signed, self._network.network_id, (base,))
-        if signer != peer or not self._ledger.accepts(assigned, unit):
+        if signer != peer or not ledger.accepts(ledger.plan.assignments[peer], unit):
             raise MalformedError("sent an update for the wrong share")
         return unit
 
@@ -175,15 +173,14 @@ class RoundStrategy(TrainingStrategy):
         if network.job.signed.payload != self._job:
             self._job, self._times = network.job.signed.payload, RoundTimes()
             self._gather_until, self._abort_reason = None, ""
-            self._plan_afresh()
             self._workers.job_begins()
             self._forget_rounds()
 
-    def _plan_afresh(self) -> None:
-        """Plans the rest of the job from the last commit."""
+    def _new_ledger(self) -> RoundLedger:
+        """The ledger for the rest of the job, from the last commit."""
         network = self._network
         assert network.job is not None
-        self._ledger = ledger_for(
+        return ledger_for(
             network.graph, network.job, network.history.commit, keeps_work=self._keeps_work
         )
 

@@ -6,23 +6,19 @@
 
 Members only answer polls. After a reply or a deadline, `CommunityTraining._advance` moves each
 round on, and polls the members whose work has changed.
-
-A trusted node, the *aggregator*, holds the updates, compares them and applies the outer step. That
-is this node, unless it cannot train the network. Nothing that volunteers store is needed later.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
 
 from p2pnet.base.keys import short
-from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.algorithm.assignments import assignment_in, samples_of
+from p2pnet.features.diloco.community.orchestrator.aggregation import Aggregation
 from p2pnet.features.diloco.community.orchestrator.notices import Notices
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
 from p2pnet.features.diloco.community.orchestrator.polls import Polls
@@ -35,7 +31,7 @@ from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.trust import TrustRecords
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
 from p2pnet.features.diloco.orchestrator.participants import Participant
-from p2pnet.features.diloco.orchestrator.round_status import report_end, round_detail, round_status
+from p2pnet.features.diloco.orchestrator.round_status import round_detail, round_status
 from p2pnet.features.diloco.orchestrator.round_strategy import GATHER_S, RoundStrategy
 from p2pnet.features.diloco.planning.round_plan import Wait
 from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
@@ -54,8 +50,6 @@ UNBATCHED_MAX = 12
 BATCH_EVERY_S = 0.25
 SCANNED_PER_S = 500
 WITHOUT_RESERVE_MAX = 64  # with more members, the idle ones are polled less often
-
-DISCARDED = "it has built on a result that was not committed"
 
 
 class CommunityTraining(RoundStrategy):
@@ -85,7 +79,15 @@ class CommunityTraining(RoundStrategy):
     def _start_chain(self) -> None:
         """Creates the parts that last for one job."""
         self._chain = RoundChain(self._rules)
-        self._waits_for = ""  # why the aggregator cannot go on, according to its last reply
+        self._aggregation = Aggregation(
+            self._network,
+            self._roster,
+            self._verification,
+            self._chain,
+            self._times,
+            self._commit,
+            self._report,
+        )
         self._wait: Wait | None = None  # why the planner has not begun the next round
         self._trials = Trials(self._network, self._roster, self._verification.queue, self._rng)
         self._requests = Requests(
@@ -133,9 +135,9 @@ class CommunityTraining(RoundStrategy):
         """A sentence about the round's progress, or why the job is blocked."""
         if not self._may_commit:
             return super().detail
-        if self._waits_for and self._chain.aggregator:
+        if (waits_for := self._aggregation.waits_for) and self._chain.aggregator:
             node = short(self._chain.aggregator)
-            return f"the trusted node {node} keeps trying to store a round: {self._waits_for}"
+            return f"the trusted node {node} keeps trying to store a round: {waits_for}"
         is_full, first = len(self._chain.rounds) >= UNCOMMITTED_MAX, self._chain.first_provisional
         if is_full and first is not None and (behind := self._requests.repeating(first)):
             return f"the trusted node {short(behind[0])} is still fetching and storing a round"
@@ -188,7 +190,7 @@ class CommunityTraining(RoundStrategy):
         self._advance()
 
     def _allow_for_stalls(self) -> None:
-        """Keeps a stall of this node from being held against the members."""
+        """Extends the members' deadlines by the time for which this node was suspended."""
         now, roster = self._network.now, self._roster
         # During a job this runs at least every `IDLE_POLL_S`, so a longer gap was a stall.
         stalled_s = now - self._ran_at - IDLE_POLL_S
@@ -211,11 +213,12 @@ class CommunityTraining(RoundStrategy):
 
     def _forget_rounds(self) -> None:
         self._start_chain()
+        self._chain.ledger = self._new_ledger()
         self._verification.job_begins()
         self._polls.start_afresh(*self._roster.by_peer)
 
     def _advance(self) -> None:
-        """Does everything that has become possible or due."""
+        """Moves every pending round on, begins new work, and polls the members about it."""
         network = self._network
         self._has_waiting_replies = False
         if not network.ready or not self._has_active_job:
@@ -227,7 +230,9 @@ class CommunityTraining(RoundStrategy):
         self._roster.follow_members(requests.working())
         if self._seen_slot != network.history.next_slot or not chain.committed.base:
             self._follow_commits()
-        self._choose_aggregator()
+        if chain.committing is not None and not self.commits.busy:
+            self._aggregation.discard(chain.rounds)  # a new term has dropped that commit
+        self._aggregation.choose_aggregator()
 
         # 2. Collect the updates of the newest round, and then draw their verifiers.
         for each in chain.rounds:
@@ -244,14 +249,14 @@ class CommunityTraining(RoundStrategy):
         # 4. Request or repeat outer steps. Doing so for one round may discard the later ones.
         for each in list(chain.rounds):
             if each in chain.rounds and each.phase not in (Phase.COLLECTING, Phase.COMMITTING):
-                self._choose_updates(each)
+                self._aggregation.choose_updates(each, overlaps=self._scheduler.overlaps)
 
         # 5. Begin new work.
         self._advance_trials()
         self._begin_round()
 
         # 6. Tell the members. They are polled even during a validation, or their leases would end.
-        work_of = partial(requests.work_of, ledger=self._ledger, may_commit=self._may_commit)
+        work_of = partial(requests.work_of, may_commit=self._may_commit)
         self._polls.send(requests.involved(), work_of, requests.add_starts)
 
         self._seen_slot = network.history.next_slot
@@ -259,8 +264,6 @@ class CommunityTraining(RoundStrategy):
         members = len(self._roster.by_peer)
         if members > UNBATCHED_MAX:
             self._batch_at = network.now + max(BATCH_EVERY_S, members / SCANNED_PER_S)
-
-    # The log and the aggregator
 
     def _follow_commits(self) -> None:
         """Drops the round that has been committed, and those that no longer follow the log."""
@@ -278,32 +281,10 @@ class CommunityTraining(RoundStrategy):
             if committing.result is None or committing.result_digest == digest:
                 return
         # The network was rolled back, or the job's terms have changed.
-        self._discard(chain.rounds)
+        self._aggregation.discard(chain.rounds)
         chain.continue_from(None)
         if before.step != step:
-            self._plan_afresh()
-
-    def _choose_aggregator(self) -> None:
-        """Keeps the aggregator while it holds updates, and otherwise prefers this node."""
-        chain, old = self._chain, self._chain.aggregator
-        ready = self._roster.ready((self._network.key.peer_id, *self._trust.aggregators))
-        if chain.committing is not None and not self.commits.busy:
-            self._discard(chain.rounds)  # a new term has dropped that commit
-        if old not in ready:
-            self._aggregator_failed(old)
-        holds_updates = bool(chain.rounds) or not self._verification.queue.is_empty
-        if old not in ready or not holds_updates:
-            chain.aggregator = next(iter(ready), "")
-        if chain.aggregator != old:
-            chain.continue_from(None)
-
-    def _aggregator_failed(self, peer: str) -> None:
-        """Gives up the rounds whose updates and results only that node has."""
-        lost = [each for each in self._chain.rounds if each.phase is not Phase.COMMITTING]
-        if lost:
-            worker = self._roster.by_peer.get(peer)
-            why = "it has left" if worker is None else worker.why or "it computes wrongly"
-            self._give_up(lost[0], f"its aggregator, {short(peer)}, has failed: {why}")
+            chain.ledger = self._new_ledger()
 
     # The beginning of a round
 
@@ -317,7 +298,7 @@ class CommunityTraining(RoundStrategy):
         if not self._may_begin(self._should_wait_for_peers):
             return
         links = [network.hosts.members.get(chain.aggregator)]
-        job = self._ledger.view(int(start.step), self._times.conditions(links, has_aggregator=True))
+        job = chain.ledger.view(int(start.step), self._times.conditions(links, has_aggregator=True))
         is_early = network.now < (self._gather_until or 0.0)
         if is_early and not self._is_brief and self._is_anybody_coming():
             job = replace(job, expects_peers=True)
@@ -328,11 +309,9 @@ class CommunityTraining(RoundStrategy):
             self._wait = plan
             return
         # The last round keeps its own ledger, in case this one is discarded.
-        self._ledger = copy(self._ledger)
-        self._ledger.begin(plan)
-        begun = PendingRound(
-            network, roster, self._verification, start, self._ledger, self._slack_s
-        )
+        ledger = copy(chain.ledger)
+        ledger.begin(plan)
+        begun = PendingRound(network, roster, self._verification, start, ledger, self._slack_s)
         chain.append(begun, self._requests.weights_in_use())
         self._verification.queue.allow_trials(begun.usual_load)
         self._begun(plan)
@@ -343,14 +322,17 @@ class CommunityTraining(RoundStrategy):
         if chain.last_begun is not None:
             takes_s = min(takes_s, chain.last_begun.clock.replay_s)
         start = chain.newest if self._rules.publishes_weights else chain.committed
-        self._trials.advance(start, takes_s + self._slack_s, self._ledger)
+        self._trials.advance(start, takes_s + self._slack_s, chain.ledger)
 
     @property
     def _slack_s(self) -> float:
         return self._slack.seconds(self._chain.aggregator, self._scheduler.prefetching)
 
     def _should_wait_for_peers(self) -> bool:
-        """The planner's first rounds are short, so the trusted nodes need not be idle meanwhile."""
+        """Whether the job's first round should wait for peers that are still getting ready.
+
+        It need not if the planner sizes the rounds, since that keeps the first ones short.
+        """
         if self._network.graph.plans_steps and not self._is_brief:
             return False
         return self._chain.last_begun is None and self._is_anybody_coming()
@@ -358,7 +340,7 @@ class CommunityTraining(RoundStrategy):
     @property
     def _is_brief(self) -> bool:
         """Whether the job could be over before any volunteer is ready."""
-        return self._ledger.usual_alone_s < GATHER_S
+        return self._chain.ledger.usual_alone_s < GATHER_S
 
     def _is_anybody_coming(self) -> bool:
         return any(map(self._is_coming, self._roster.by_peer))
@@ -377,31 +359,6 @@ class CommunityTraining(RoundStrategy):
 
     # The end of a round
 
-    def _choose_updates(self, current: PendingRound) -> None:
-        """Requests the outer step on a round's valid updates, and again if one proves false."""
-        chain = self._chain
-        if not self._rules.publishes_weights and not current.has_required_rulings:
-            if current.phase is Phase.OUTER_STEP:  # a sampled update has just been disputed
-                current.withdraw_outer_step()
-            return
-        current.leave_out_penalized()
-        authors = current.valid_authors
-        if not authors:
-            reasons = (part.why for part in current.trainers.parts.values() if part.why)
-            self._give_up(current, next(reasons))
-            return
-
-        if current.phase is not Phase.VERIFYING and authors != current.trainers.counted:
-            # The outer step includes a rejected update, and so does all that was built on it.
-            self._discard(chain.later_than(current))
-            chain.continue_from(current.start)
-            current.withdraw_outer_step()
-
-        if current.phase is Phase.VERIFYING:
-            may_overlap = self._scheduler.overlaps and current.may_be_provisional
-            if current.has_required_rulings or may_overlap:
-                current.request_outer_step(authors)
-
     def _commit(self, current: PendingRound, reply: RoundReply) -> None:
         """Appends the commit of a verified round, whose states the aggregator has stored."""
         self._report(current)
@@ -416,23 +373,6 @@ class CommunityTraining(RoundStrategy):
             credits,
             current.unverified_authors,
         )
-
-    def _give_up(self, current: PendingRound, why: str) -> None:
-        """Ends a round without a result. Another one will start from the same weights."""
-        self._discard(self._chain.later_than(current))
-        self._report(current, why)
-        self._ledger = self._chain.remove_from(current)
-
-    def _discard(self, last_rounds: Sequence[PendingRound]) -> None:
-        """Drops the chain's last rounds without blame. Their samples are assigned again.
-
-        Their updates are still verified, so that a cheater does not escape with its round.
-        """
-        for each in last_rounds:
-            if each.phase is not Phase.COMMITTING:  # a committing round has reported its end
-                report_end(self._network, each.trainers, each.after, DISCARDED)
-        if last_rounds:
-            self._ledger = self._chain.remove_from(last_rounds[0])
 
     def _report(self, current: PendingRound, why: str = "") -> None:
         self._ended(current.trainers, current.after, why)
@@ -507,9 +447,7 @@ class CommunityTraining(RoundStrategy):
         if request.HasField("replay"):
             self._verification.replayed(peer, request, reply)
         if peer == self._chain.aggregator:
-            self._waits_for = clip(reply.waits_for)
-            self._take_inspections(request, reply)
-            self._take_aggregation(request, reply)
+            self._aggregation.take_reply(request, reply, may_commit=self._may_commit)
         elif request.commit and reply.states:
             for each in self._chain.rounds:
                 if each.result_digest == request.commit:
@@ -526,47 +464,6 @@ class CommunityTraining(RoundStrategy):
         if worker.ready and not is_fetching and not has_work(request):
             self._polls.slow_down(peer, is_reserve=len(self._roster.by_peer) > WITHOUT_RESERVE_MAX)
 
-    def _take_inspections(self, request: RoundRequest, reply: RoundReply) -> None:
-        """Takes the aggregator's downloads and comparisons of updates."""
-        for found in reply.inspected:
-            if found.index >= len(request.inspect):
-                raise MalformedError("it reports an inspection that nobody asked for")
-            asked = request.inspect[found.index]
-            if asked.HasField("reference"):
-                self._verification.compared(asked, found)
-            elif self._chain.rounds:
-                self._chain.rounds[-1].fetch_ended(asked.unit, found)
-
-    def _take_aggregation(self, request: RoundRequest, reply: RoundReply) -> None:
-        """Takes the weights that the aggregator has published, and the states it has stored."""
-        chain = self._chain
-        if request.publish and chain.lacks_start and reply.start.base == chain.committed.base:
-            chain.continue_from(reply.start)
-            self._ledger.measured(reply.upcoming_tokens)
-        for each in list(chain.rounds):
-            if each.phase is Phase.OUTER_STEP and list(request.units) == each.units:
-                self._take_outer_step(each, reply)
-                continue
-            is_stored = bool(reply.states) and request.commit == each.result_digest
-            if is_stored and self._may_commit and chain.awaits_copies(each):
-                self._commit(each, reply)
-
-    def _take_outer_step(self, current: PendingRound, reply: RoundReply) -> None:
-        if reply.missing or reply.invalid:
-            self._give_up(current, "the aggregator has lost an update")
-        elif reply.HasField("start"):
-            waited_s = current.outer_step_published(self._chain.aggregator, reply.start)
-            self._chain.continue_from(reply.start)
-            current.ledger.measured(reply.upcoming_tokens)
-            self._times.ended(waited_s)
-        elif (
-            not self._rules.publishes_weights
-            and reply.states
-            and self._may_commit
-            and current.has_required_rulings
-        ):
-            self._commit(current, reply)
-
     def _take_progress(
         self, peer: str, current: PendingRound, request: RoundRequest, reply: RoundReply
     ) -> None:
@@ -574,7 +471,7 @@ class CommunityTraining(RoundStrategy):
         if request.base != current.start.base or assignment_in(request) != assigned:
             return  # that poll was about other work
         if reply.HasField("unit"):
-            unit = self._open_update(peer, reply.unit, current.start.base, assigned)
+            unit = self._open_update(peer, reply.unit, current.start.base, current.ledger)
             took_s = current.reported(peer, reply.unit, unit)
             load = samples_of(unit) * assigned.length
             self._roster.claimed_speeds[peer] = self._times.reported(load, reply.seconds, took_s)

@@ -12,7 +12,6 @@ from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.community.orchestrator.scheduler import Scheduler
 from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
-from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.commits import trusted_holders
@@ -49,7 +48,7 @@ class Requests:
             involved.add(chain.aggregator)
         return involved
 
-    def work_of(self, peer: str, *, ledger: RoundLedger, may_commit: bool) -> RoundRequest:
+    def work_of(self, peer: str, *, may_commit: bool) -> RoundRequest:
         """The request with a peer's current work. The deadline of new work runs from this call."""
         chain = self._chain
         request = RoundRequest(after_step=(chain.newest or chain.committed).step)
@@ -62,7 +61,7 @@ class Requests:
         elif chain.rounds:
             self._ask_trainer(peer, request, is_trainer=is_trainer, is_replaying=is_replaying)
         if peer == chain.aggregator:
-            self._ask_aggregator(request, ledger, may_commit=may_commit)
+            self._ask_aggregator(request, may_commit=may_commit)
         elif (uncommitted := chain.first_provisional) and peer in self.repeating(uncommitted):
             request.commit = uncommitted.result_digest
         return request
@@ -86,15 +85,13 @@ class Requests:
         elif not self._publishes_weights and current.phase is not Phase.COMMITTING:
             request.base = current.start.base
 
-    def _ask_aggregator(
-        self, request: RoundRequest, ledger: RoundLedger, *, may_commit: bool
-    ) -> None:
+    def _ask_aggregator(self, request: RoundRequest, *, may_commit: bool) -> None:
         chain = self._chain
         request.inspect.extend(self._inspections())
         if chain.lacks_start:
             request.publish = bool(chain.committed.base)
             request.base = chain.committed.base
-            request.upcoming.extend(ledger.upcoming)
+            request.upcoming.extend(chain.ledger.upcoming)
         for each in chain.rounds:
             if each.phase is Phase.OUTER_STEP:
                 request.MergeFrom(each.ledger.request(None, None))

@@ -23,6 +23,7 @@ class RoundChain:
     Attributes:
         aggregator: the trusted node that holds their updates; "" if none is ready.
         rounds: the earliest first.
+        ledger: what the next round is planned from.
         last_begun: the last round that has begun, even if it is over.
         committed: the step and the digest of the last commit.
         newest: the published weights that the next round starts from, if there are any.
@@ -31,6 +32,7 @@ class RoundChain:
     def __init__(self, rules: TrainingRules) -> None:
         self.aggregator = ""
         self.rounds: list[PendingRound] = []
+        self.ledger: RoundLedger  # set when a job begins
         self.last_begun: PendingRound | None = None
         self.committed = RoundStart()
         self.newest: RoundStart | None = None
@@ -74,6 +76,7 @@ class RoundChain:
             in_use: the digests of those that earlier rounds, replays and trials start from.
         """
         self.last_begun = begun
+        self.ledger = begun.ledger
         self.rounds.append(begun)
         needed = {*in_use, *self.recent()}
         self._starts = {digest: each for digest, each in self._starts.items() if digest in needed}
@@ -104,11 +107,11 @@ class RoundChain:
         """Removes the first round, now that the log has its commit."""
         del self.rounds[0]
 
-    def remove_from(self, first: PendingRound) -> RoundLedger:
-        """Removes a round and all later ones. Returns the ledger to continue with."""
+    def remove_from(self, first: PendingRound) -> None:
+        """Removes a round and all later ones. Their samples will be assigned again."""
         self.rounds = self.rounds[: self.rounds.index(first)]
         self.continue_from(first.start)
-        return self.rounds[-1].ledger if self.rounds else first.ledger
+        self.ledger = self.rounds[-1].ledger if self.rounds else first.ledger
 
     # Their starting weights
 
