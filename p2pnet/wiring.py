@@ -1,6 +1,6 @@
 """Connects the core to the code that is built on it, without importing that code.
 
-A package that needs one thing from a feature calls `load`; one that chooses among several has a
+A package that needs one thing from a feature has a `Hook`; one that chooses among several has a
 `Slot`. Both import at first use. So a node loads only what it uses, and the core still works when a
 package under `p2pnet.features` is deleted.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from importlib.util import find_spec
 from pkgutil import resolve_name
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Generic, NoReturn, TypeVar, cast
 
 from p2pnet.errors import UsageError
 
@@ -157,14 +157,23 @@ TABLE: Mapping[str, Mapping[str, str]] = {
 }
 
 
-def load(hook: str) -> Any:
-    """Imports an entry of `HOOKS`. Raises `UsageError` if its feature is not installed."""
-    return _resolve(HOOKS[hook])
+class Hook(Generic[T]):
+    """One entry of `HOOKS`, with the type that its callers expect.
 
+    It is declared beside them. mypy checks its implementation in `tests/hook_types.py`.
+    """
 
-def has(hook: str) -> bool:
-    """Whether the feature that provides an entry of `HOOKS` is installed."""
-    return _is_present(HOOKS[hook])
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def load(self) -> T:
+        """Imports the implementation. Raises `UsageError` if its feature is not installed."""
+        return cast(T, _resolve(HOOKS[self.name]))
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether the feature that implements it is installed."""
+        return _is_present(HOOKS[self.name])
 
 
 class Slot(Mapping[str, T]):
@@ -213,5 +222,5 @@ def _is_present(target: str) -> bool:
     return not target.startswith("p2pnet.features.") or is_installed(target.split(".")[2])
 
 
-def _resolve(target: str) -> Any:
+def _resolve(target: str) -> object:
     return resolve_name(target) if _is_present(target) else _refuse(target.split(".")[2])

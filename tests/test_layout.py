@@ -30,8 +30,10 @@ def test_every_wired_implementation_exists(kind: str) -> None:
     assert None not in slot.values()
 
 
-def test_every_hook_exists() -> None:
-    assert all(wiring.has(hook) and wiring.load(hook) for hook in wiring.HOOKS)
+def test_every_hook_loads_the_implementation_that_mypy_has_checked() -> None:
+    from hook_types import IMPLEMENTATIONS  # imports every feature
+
+    assert dict(IMPLEMENTATIONS) == {name: wiring.Hook(name).load() for name in wiring.HOOKS}
 
 
 def test_missing_feature_is_left_out_and_refused(monkeypatch: pytest.MonkeyPatch) -> None:

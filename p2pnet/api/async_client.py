@@ -27,7 +27,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.training import jobs as training_jobs
 from p2pnet.client.training.community_data import mix_references
 from p2pnet.client.training.data_sources import Data, opened
-from p2pnet.client.training.language_data import is_checkpoint
+from p2pnet.client.training.language_data import DATA_PREVIEW, is_checkpoint
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.net import identity
@@ -341,9 +341,9 @@ class AsyncClient(Governance, ModelImporter):
             objective: as for `train`; by default `dpo` for rows that are only preference pairs.
         """
         found = model if is_checkpoint(model) else await (await self.network(model)).graph()
-        preview = wiring.load("data preview")
-        return dict(
-            await preview(self.session, found, ref, max_length, samples, lines, reward, objective)
+        preview = DATA_PREVIEW.load()
+        return await preview(
+            self.session, found, ref, max_length, samples, lines, reward, objective
         )
 
     async def datasets(self) -> list[dict[str, Any]]:

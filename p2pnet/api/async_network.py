@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pnet import wiring
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.inference.network_inference import NetworkInference
+from p2pnet.client.session import Session
 from p2pnet.client.training.trainer import NetworkTrainer
 from p2pnet.client.weights import FILE_SUFFIXES, GGUF, Exported, NetworkWeights
 from p2pnet.errors import UsageError
@@ -24,6 +25,10 @@ else:
     HostStanding = wiring.MissingClass("verification")
 
 __all__ = ["AsyncNetwork", "HostStanding", "LanguageModel"]
+
+RELEASE_SIGNER: wiring.Hook[Callable[[Session, str, Path], Awaitable[Callable[[Path], Path]]]] = (
+    wiring.Hook("release signer")
+)
 
 
 class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference, NetworkWeights):
@@ -65,9 +70,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             if not self.info.charter:
                 raise UsageError("only a release is signed: name the model by its charter's id")
             session, charter_id = self._client.session, self.info.charter.partition("@")[0]
-            signer = await with_timeout(
-                wiring.load("release signer")(session, charter_id, Path(sign))
-            )
+            signer = await with_timeout(RELEASE_SIGNER.load()(session, charter_id, Path(sign)))
         suffix = path.suffix.lower()
         is_checkpoint = (await self.graph()).tokenizer and suffix not in FILE_SUFFIXES
         if is_checkpoint or suffix == GGUF or await asyncio.to_thread(path.is_dir):

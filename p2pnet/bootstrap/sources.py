@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import os
+import random
 import re
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import resources, util
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
+from p2pnet import wiring
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.base.text import decode_text, unwrapped
 from p2pnet.bootstrap.link import DNSADDR, Link, is_link, parse_link, redacted
 from p2pnet.errors import MalformedError, UnreachableError, UsageError, reraised
 from p2pnet.net.multiaddr import encode, parse
 from p2pnet.platforms import system
+
+if TYPE_CHECKING:
+    from p2pnet.bootstrap.introduction import OpenIntroduction
 
 LIST_NAME = "bootstrap_peers.txt"
 _CLONE_FILES = (LIST_NAME, "p2pnet/__init__.py", "setup.py")  # these identify a clone
@@ -34,6 +39,10 @@ _COMMAND = re.compile(r"(?:^|[\s/`])p2pnet\s+join(?=\s|$)([^`\n]*)")
 _REMOTE = ("http://", "https://", DNSADDR)
 _MULTIADDRS = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/")
 _NO_FILE = (*_MULTIADDRS, HIVEMIND_PREFIX, *_REMOTE)
+
+BOOTSTRAP_LOOKUP: wiring.Hook[
+    Callable[[HivemindSource, str, random.Random], Awaitable[list[OpenIntroduction]]]
+] = wiring.Hook("bootstrap lookup")
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 
-from p2pnet import wiring
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
@@ -231,7 +230,7 @@ def preview(
     """
     import asyncio
 
-    from p2pnet.client.training.language_data import is_checkpoint
+    from p2pnet.client.training.language_data import DATA_PREVIEW, is_checkpoint
     from p2pnet.data import hub
     from p2pnet.data.corpora import is_text
     from p2pnet.data.datasets import is_local
@@ -250,7 +249,7 @@ def preview(
                 if not (is_checkpoint(model) and hub.is_name(rows_of(whole)[0])):
                     raise
         if client is None:
-            work = wiring.load("data preview")(
+            work = DATA_PREVIEW.load()(
                 None, model, ref, max_length, count, lines, reward, objective
             )
             found = asyncio.run(work)

@@ -6,9 +6,9 @@ import json
 import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -21,11 +21,18 @@ from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
 from p2pnet.node.timings import DRAIN_WAIT_S
 
+if TYPE_CHECKING:
+    from p2pnet.client.session import Session
+
 T = TypeVar("T")
 
 
 VNODES_LISTED_MAX = 20  # `status` summarizes a larger network by host
 MOVES_LISTED_MAX = 5
+
+COMMUNITY_STATUS: wiring.Hook[
+    Callable[[Session], Coroutine[Any, Any, tuple[dict[str, Any], list[str]] | None]]
+] = wiring.Hook("community status")
 
 
 @click.command()
@@ -187,7 +194,7 @@ def status(name: str | None, common: CommonOptions) -> None:
     traffic: {"from", "to", "bytes_per_s"} between VNodes on different hosts
     """
     if name is None:
-        if (found := common.ask(wiring.load("community status"))) is None:
+        if (found := common.ask(COMMUNITY_STATUS.load())) is None:
             raise click.UsageError("Missing argument 'NAME': this node is in no community.")
         common.print(*found)
         return
@@ -200,7 +207,7 @@ def status(name: str | None, common: CommonOptions) -> None:
         session, names = client.session, {}
         if (policy := client.run(session.policy())).community_id:
             is_whole = name in (policy.name, policy.community_id) and not common.as_json
-            if is_whole and (found := client.run(wiring.load("community status")(session))):
+            if is_whole and (found := client.run(COMMUNITY_STATUS.load()(session))):
                 common.print(*found)
                 return
             names, me = client.run(machine_names(session)), client.run(session.info()).peer_id

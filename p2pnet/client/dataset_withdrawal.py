@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from p2pnet import wiring
@@ -17,6 +17,10 @@ from p2pnet.records.datasets import OpenDataset
 from p2pnet.v1.data_pb2 import DatasetStatus
 
 logger = logging.getLogger(__name__)
+
+RELEASES_TRAINED_ON: wiring.Hook[
+    Callable[[Session, str, Sequence[OpenDataset]], Awaitable[list[int]]]
+] = wiring.Hook("releases trained on")
 
 
 async def withdraw(session: Session, owner: KeyPair, name: str) -> dict[str, Any]:
@@ -75,7 +79,7 @@ async def _releases(session: Session, data: Sequence[OpenDataset]) -> list[str] 
     if community is None or community.release is None:
         return []
     try:
-        find = wiring.load("releases trained on")
+        find = RELEASES_TRAINED_ON.load()
         numbers = await with_timeout(find(session, community.community_id, data))
     except P2PNetError as error:
         logger.warning("cannot tell which releases learned from it: %s", error)

@@ -16,11 +16,10 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from p2pnet import wiring
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.waits import waiting
 from p2pnet.bootstrap.link import Link
-from p2pnet.bootstrap.sources import HivemindSource, read_all
+from p2pnet.bootstrap.sources import BOOTSTRAP_LOOKUP, HivemindSource, read_all
 from p2pnet.errors import LocalError, RemoteError, UnreachableError, UsageError, root_of
 
 logger = logging.getLogger(__name__)
@@ -79,9 +78,7 @@ def _introduced(
     for way in hivemind_swarms:
         try:
             with waiting("the hivemind swarm"):
-                found = trio.run(
-                    wiring.load("bootstrap lookup"), way, kad_protocol or KAD_PROTOCOL, rng
-                )
+                found = trio.run(BOOTSTRAP_LOOKUP.load(), way, kad_protocol or KAD_PROTOCOL, rng)
         except RemoteError as error:
             failed.append(error)
         else:

@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
-from p2pnet import wiring
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.joining import NEAR_MAX, Joining, Rendezvous
-from p2pnet.bootstrap.sources import read_all
+from p2pnet.bootstrap.sources import BOOTSTRAP_LOOKUP, read_all
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
@@ -94,9 +93,7 @@ class Discovery:
         """
         config = self._config
         hivemind_swarms = {
-            source.name: partial(
-                wiring.load("bootstrap lookup"), source, config.kad_protocol, self._rng
-            )
+            source.name: partial(BOOTSTRAP_LOOKUP.load(), source, config.kad_protocol, self._rng)
             for source in config.hivemind_swarms
         }
         nursery.start_soon(self.joining.run, config.bootstrap, hivemind_swarms)

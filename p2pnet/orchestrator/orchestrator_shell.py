@@ -83,6 +83,12 @@ SUCCEED_TIMEOUT_S = 6.0
 # Returns the networks that this node hosts or whose logs it replicates.
 ListNetworks = Callable[[], Iterable[KnownNetwork]]
 
+VERIFIER: wiring.Hook[
+    Callable[
+        [Peers, Callable[[], float], Path | None, Callable[[], Iterable[CompiledGraph]]], Verifier
+    ]
+] = wiring.Hook("verifier")
+
 
 class Orchestrator:
     """All networks that this node orchestrates. Runs on the gRPC thread."""
@@ -352,7 +358,7 @@ class Orchestrator:
     def _node_verifier(self) -> Verifier:
         """Raises UsageError if the feature is missing."""
         if self._verifier is None:
-            self._verifier = wiring.load("verifier")(
+            self._verifier = VERIFIER.load()(
                 self._swarm,
                 self._draw,
                 self._reputation_path,

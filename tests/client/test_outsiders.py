@@ -58,7 +58,7 @@ NEVER_SUCCEED = {
     "Orchestrator/Standings",
     "VNode/Compare",
     *(f"{HOPS}:{kind}" for kind in ("follow", "stated", "gradient", "parts", "part", "collect")),
-    *(() if wiring.has("round worker") else ("PNode/Round",)),
+    *(() if wiring.is_installed("diloco") else ("PNode/Round",)),
 }
 
 

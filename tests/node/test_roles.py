@@ -27,7 +27,7 @@ from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import Role, Roles
 from p2pnet.v1 import control_pb2
-from p2pnet.wiring import TABLE, has
+from p2pnet.wiring import TABLE, is_installed
 
 LINES_MAX = 30_000
 # Runs `p2pnet`. For each line of input, prints the size of the p2pnet modules that are loaded.
@@ -113,7 +113,7 @@ def test_an_idle_node_stays_small_until_a_role_is_needed(
 
 
 @pytest.mark.more
-@pytest.mark.skipif(not has("live view"), reason="needs the dashboard feature")
+@pytest.mark.skipif(not is_installed("dashboard"), reason="needs the dashboard feature")
 def test_an_idle_node_stays_small_with_status_rows_in_a_terminal(
     tmp_path: Path, no_peers: tuple[str, str]
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,8 @@ from p2pnet.errors import P2PNetError, RefusedError, UsageError
 
 if TYPE_CHECKING:
     from p2pnet.client.inspection.doctor import Finding
+
+MACHINE_BENCHMARK: wiring.Hook[Callable[[], list[Finding]]] = wiring.Hook("machine benchmark")
 
 
 @click.command()
@@ -50,7 +53,7 @@ def _benchmark() -> list[Finding]:
 
     if why := why_cannot_compute(thorough=True):
         raise UsageError(why)
-    return list(wiring.load("machine benchmark")())
+    return MACHINE_BENCHMARK.load()()
 
 
 def _examine(common: CommonOptions) -> list[Finding]:

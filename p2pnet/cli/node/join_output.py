@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 from p2pnet import wiring
 from p2pnet.base.keys import short
@@ -32,6 +32,12 @@ from p2pnet.records.policy import Policy
 logger = logging.getLogger(__name__)
 
 REPORT_END_S = 2.0
+
+COMMUNITY_INTRODUCTION: wiring.Hook[Callable[[Path], tuple[dict[str, Any], list[str]]]] = (
+    wiring.Hook("introduction")
+)
+COMMUNITY_REPORT: wiring.Hook[Callable[[Path, JoinOutput], None]] = wiring.Hook("community report")
+LIVE_VIEW: wiring.Hook[Callable[[TextIO], LiveView]] = wiring.Hook("live view")
 
 
 class LiveView:
@@ -76,8 +82,8 @@ class JoinOutput(NodeListener):
         self.closed = threading.Event()
         self._reporting = threading.Thread(target=self._report, name="p2pnet-report", daemon=True)
         self._held: list[Callable[[], None]] | None = []  # None once the node is ready
-        is_live = sys.stdout.isatty() and not (as_json or Debug.on) and wiring.has("live view")
-        self.live: LiveView = wiring.load("live view")(sys.stdout) if is_live else LiveView()
+        is_live = sys.stdout.isatty() and not (as_json or Debug.on) and LIVE_VIEW.is_installed
+        self.live: LiveView = LIVE_VIEW.load()(sys.stdout) if is_live else LiveView()
 
     def ready(self, info: NodeInfo) -> None:
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
@@ -102,13 +108,13 @@ class JoinOutput(NodeListener):
 
     def charter_found(self, community_id: str) -> None:
         """See `NodeListener`. Asks the node on a thread, as any command would."""
-        if self._service_link is None and not self._as_json and wiring.has("community report"):
+        if self._service_link is None and not self._as_json and COMMUNITY_REPORT.is_installed:
             self._reporting.start()
         self._service_link = Link(community_id)
 
         def introduce() -> None:
             try:
-                row, lines = wiring.load("introduction")(self._config.data_dir)
+                row, lines = COMMUNITY_INTRODUCTION.load()(self._config.data_dir)
             except P2PNetError as error:
                 logger.info("could not describe the community: %s", error)
                 return
@@ -119,7 +125,7 @@ class JoinOutput(NodeListener):
 
     def _report(self) -> None:
         try:
-            wiring.load("community report")(self._config.data_dir, self)
+            COMMUNITY_REPORT.load()(self._config.data_dir, self)
         except P2PNetError as error:
             logger.info("could not follow the community: %s", error)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +15,8 @@ from p2pnet.cli.node.leave import confirm, membership_or_warn, warn, yes_option
 from p2pnet.cli.options import data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
+
+GATEWAY_CHECK: wiring.Hook[Callable[[Path], None]] = wiring.Hook("gateway check")
 
 
 @click.command()
@@ -46,8 +49,8 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     if files:
         data.open()  # raises if a node is running
         try:
-            if (data.path / "gateway").is_dir() and wiring.has("gateway check"):
-                wiring.load("gateway check")(data.path)  # raises if a gateway still runs
+            if (data.path / "gateway").is_dir() and GATEWAY_CHECK.is_installed:
+                GATEWAY_CHECK.load()(data.path)  # raises if a gateway still runs
             if member := membership_or_warn(data.path):
                 warn(member.losses(with_keys=True))
             if not yes:

@@ -6,7 +6,6 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any
 
-from p2pnet import wiring
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.batched import Chunk, Missing
@@ -15,6 +14,7 @@ from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.serving import SERVING_PEERS_MAX, Serving, serve
 from p2pnet.client.network import NetworkBase
+from p2pnet.client.objective_hooks import OBJECTIVE_VALIDATION, REWARD_EVALUATION
 from p2pnet.client.release_checks import check_hosted
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.client.training.epochs import all_samples, from_hugging_face, is_data
@@ -123,10 +123,10 @@ class NetworkInference(NetworkBase):
         x, y = await self._held_out(data, terms)
         figures = dict.fromkeys(("perplexity", "mean_absolute_error", "confusion"))
         if terms.reference_log_odds:
-            validate = wiring.load("objective validation")
+            validate = OBJECTIVE_VALIDATION.load()
             score = await validate(self._network.session, terms, router, x, y, step)
         elif terms.kind:
-            score_replies = wiring.load("reward evaluation")
+            score_replies = REWARD_EVALUATION.load()
             score, *means = await score_replies(
                 self._network.session, terms, router, x, y, step, progress
             )

@@ -32,6 +32,8 @@ from p2pnet.platforms.paths import has_separator
 _SHORTEST = 128  # tokens; no shorter max_length is suggested
 _SHORT_CONTEXT = 4096
 
+MODEL_OUTLINE: wiring.Hook[Callable[[Path, int], CompiledGraph]] = wiring.Hook("model outline")
+
 
 @dataclass(frozen=True, slots=True)
 class _Model:
@@ -130,7 +132,7 @@ async def _find(session: Session, name: str, context: int) -> _Model:
             f"there is no network or file {name!r}: give a network of `p2pnet networks`, a "
             "checkpoint's directory, a .gguf file, or a model on the hub as owner/name"
         )
-    return _Model(await cancellable(wiring.load("model outline"), Path(name), context))
+    return _Model(await cancellable(MODEL_OUTLINE.load(), Path(name), context))
 
 
 async def _count(session: Session, graph: CompiledGraph, data: TrainingData) -> dict[str, int]:

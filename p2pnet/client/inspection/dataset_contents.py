@@ -12,7 +12,7 @@ from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import dataset_json
 from p2pnet.client.names import is_of_network
 from p2pnet.client.session import Session
-from p2pnet.client.training.language_data import Fields, language_data
+from p2pnet.client.training.language_data import LANGUAGE_DATA, Fields
 from p2pnet.data.arrays import Samples
 from p2pnet.data.fitting import holds_text
 from p2pnet.data.references import rows_of
@@ -78,7 +78,7 @@ async def read_samples(session: Session, ref: str) -> dict[str, Any]:
     x_column, unit, total = about.columns[0], "sample", int(about.samples)
     shown: list[Fields] = []
     if holds_records(about):
-        records = await language_data().fetch_records(session, dataset, holders)
+        records = await LANGUAGE_DATA.load().fetch_records(session, dataset, holders)
         unit, (total, shown) = "record", await asyncio.to_thread(records.read, rows)
     elif holds_text(x_column.dtype, tuple(x_column.shape)) and not holds_tokens(about):
         text = await datasets.download(session, dataset, holders)

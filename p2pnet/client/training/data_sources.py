@@ -7,17 +7,16 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeGuard, cast
+from typing import Any, TypeGuard
 
 import numpy as np
 
-from p2pnet import wiring
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.client.training.batches import as_array, table_of
-from p2pnet.client.training.language_data import Records, language_data, records_in
+from p2pnet.client.training.language_data import LANGUAGE_DATA, Records, records_in
 from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
@@ -268,7 +267,7 @@ class TrainingData:
         if isinstance(source, tuple) and holds_text(str(source[0].dtype), source[0].shape[1:]):
             source = TextInMemory(self.ref, source[0], source[1][-1:])
         if isinstance(source, Corpus):
-            tokens = await language_data().tokenize_corpus(session, graph, source, length)
+            tokens = await LANGUAGE_DATA.load().tokenize_corpus(session, graph, source, length)
             source = tokens.x, tokens.y
         elif not isinstance(source, tuple):
             source = await source.samples(session, graph, length, self.objective)
@@ -285,7 +284,7 @@ class TrainingData:
             dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
             self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
             if holds_records(dataset.about):
-                self._raw = await language_data().fetch_records(session, dataset, holders)
+                self._raw = await LANGUAGE_DATA.load().fetch_records(session, dataset, holders)
 
     async def _stored(
         self, session: Session, graph: CompiledGraph
@@ -294,7 +293,9 @@ class TrainingData:
         dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
         if holds_tokens(dataset.about):
             info = token_info(dataset.about)
-            await language_data().check_stored(session, graph, self.ref, info, self.objective.kind)
+            await LANGUAGE_DATA.load().check_stored(
+                session, graph, self.ref, info, self.objective.kind
+            )
             check_max_length(self.ref, info.totals.longest, self.max_length)
         return dataset, holders
 
@@ -314,7 +315,7 @@ class TrainingData:
             return x, y
         if not graph.tokenizer:
             return sequences(graph, x, y)
-        tokens = await language_data().tokenize(session, graph, np.append(x, y[-1:]))
+        tokens = await LANGUAGE_DATA.load().tokenize(session, graph, np.append(x, y[-1:]))
         x, y = corpora.samples(tokens, sequence_length(graph))
         return self._select(x, y, rows)
 
@@ -448,7 +449,7 @@ class TrainingData:
             x, y = await self.samples(session, graph)
             tokenizer = ""
             if samples_of(x, y) is not None:
-                tokenizer = await language_data().vocabulary_id(session, graph)
+                tokenizer = await LANGUAGE_DATA.load().vocabulary_id(session, graph)
                 tokenizer += self.objective.kind and f"_{self.objective.kind}"
             return await store(x, y, self.ref, tokenizer=tokenizer)
         if self.max_length:
@@ -582,9 +583,9 @@ def _raw(named: Reference, *, needs_labels: bool) -> Records | ImageFolder | Cor
         return corpus_of(named)
     if named.choice != ALL_COLUMNS and plain_suffix(Path(named.place)) in JSON_SUFFIXES:
         raise UsageError(f"{named.place} is not a table: leave out --label and --columns")
-    if named.choice != ALL_COLUMNS or not wiring.has("language data"):
+    if named.choice != ALL_COLUMNS or not LANGUAGE_DATA.is_installed:
         return None
-    return cast("Records | None", language_data().open_records(named))
+    return LANGUAGE_DATA.load().open_records(named)
 
 
 def _network_needed_error(ref: str) -> UsageError:

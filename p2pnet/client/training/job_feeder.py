@@ -14,13 +14,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from p2pnet import wiring
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.objective_hooks import OBJECTIVE_VALIDATION
 from p2pnet.client.release_checks import digest_of
 from p2pnet.client.session import LocalNodeError, NetworkInfo, Session
 from p2pnet.client.training import jobs
@@ -217,7 +217,7 @@ async def _validate(
         x, y = fit_job_data(graph, data, graph.micro_batches)
     score: Callable[..., Awaitable[log_pb2.JobScore]] = evaluate
     if objective.kind:
-        score = partial(wiring.load("objective validation"), session, objective)
+        score = partial(OBJECTIVE_VALIDATION.load(), session, objective)
     for _ in range(JOB_TRIES):
         try:
             return await score(router, x, y, step)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypedDict, Unpack
 
@@ -18,6 +18,7 @@ from p2pnet.client.connection import CALL_TIMEOUT_S
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import access_of
+from p2pnet.client.objective_hooks import OBJECTIVE_REFERENCE, OBJECTIVE_TERMS
 from p2pnet.client.participation import participation
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import Data
@@ -58,6 +59,10 @@ from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 logger = logging.getLogger(__name__)
 
 RUNNING, WAITING = "running", "waiting"
+
+TRAINER_SLOTS: wiring.Hook[Callable[[CompiledGraph, log_pb2.JobBegin], int]] = wiring.Hook(
+    "trainer slots"
+)
 
 
 def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
@@ -152,7 +157,7 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
         raise UsageError("validate_every and stop_after need validation data")
     given = {name: options.get(name) for name in ObjectiveOptions.__annotations__}
     if given := {name: value for name, value in given.items() if value not in (None, ())}:
-        terms.objective.CopyFrom(wiring.load("objective terms")(given))
+        terms.objective.CopyFrom(OBJECTIVE_TERMS.load()(given))
     return terms
 
 
@@ -219,7 +224,7 @@ async def begin(
         await _check_community(session, graph, terms)
     await check_reward_version(session, terms, status.orchestrator)
     if terms.objective.kind == DPO:
-        await wiring.load("objective reference")(session, network, status, terms)
+        await OBJECTIVE_REFERENCE.load()(session, network, status, terms)
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
     await warn_of_outdated_trainers(session, graph)
     if access.in_community and not terms.HasField("objective"):
@@ -232,7 +237,7 @@ async def _check_community(session: Session, graph: CompiledGraph, terms: log_pb
     await check_trusted_can_train(session, graph.name, host_bytes(graph))
     # About half of the machines train, while the others verify.
     trainers = len(await session.hosting_member_records()) // 2 + 1
-    trainers = min(trainers, wiring.load("trainer slots")(graph, terms))
+    trainers = min(trainers, TRAINER_SLOTS.load()(graph, terms))
     kept = terms.keep_best + max(0, terms.keep_last - graph.keep) + (terms.objective.kind == DPO)
     if why := await why_disk_is_short(session, graph, trainers, kept):
         raise UsageError(why)

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from p2pnet import wiring
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
+from p2pnet.data.corpus_files import Corpus
+from p2pnet.data.references import Reference
+from p2pnet.data.token_samples import TokenSamples
+from p2pnet.data.token_shards import TokenInfo
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.tensors import Array
 from p2pnet.platforms.paths import has_separator
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.v1 import log_pb2
 
 Fields = list[tuple[str, str]]
@@ -41,9 +47,47 @@ class Records(ABC):
         """Returns the number of records, and everything that a model would read of some of them."""
 
 
-def language_data() -> Any:
-    """The language feature's module `training_data`. Raises UsageError if it is not installed."""
-    return wiring.load("language data")
+class LanguageData(Protocol):
+    """The language feature's module `training_data`, which documents these functions."""
+
+    def open_records(self, named: Reference) -> Records | None: ...
+
+    def program_records(self, records: Iterable[Any]) -> Records | None: ...
+
+    async def fetch_records(
+        self, session: Session, dataset: OpenDataset, holders: Sequence[str]
+    ) -> Records: ...
+
+    async def tokenize(self, session: Session, graph: CompiledGraph, text: Array) -> Array: ...
+
+    async def tokenize_corpus(
+        self, session: Session, graph: CompiledGraph, corpus: Corpus, max_length: int
+    ) -> TokenSamples: ...
+
+    async def vocabulary_id(self, session: Session, graph: CompiledGraph) -> str: ...
+
+    async def check_stored(
+        self, session: Session, graph: CompiledGraph, name: str, info: TokenInfo, objective: str
+    ) -> None: ...
+
+
+class _Preview(Protocol):
+    async def __call__(
+        self,
+        session: Session | None,
+        model: CompiledGraph | str,
+        ref: str,
+        max_length: int | None,
+        count: int,
+        lines: Sequence[int],
+        reward: str | Sequence[str] | None,
+        objective: str | None,
+    ) -> dict[str, Any]:
+        """The result of `p2pnet data preview --json`."""
+
+
+LANGUAGE_DATA: wiring.Hook[LanguageData] = wiring.Hook("language data")
+DATA_PREVIEW: wiring.Hook[_Preview] = wiring.Hook("data preview")
 
 
 def is_checkpoint(model: str) -> bool:
@@ -72,6 +116,6 @@ def is_hugging_face(data: object) -> bool:
 
 async def records_in(data: Any) -> Records | None:
     """Opens the conversations or texts in a list or Hugging Face dataset; None for other data."""
-    if not wiring.has("language data") or not (is_records(data) or is_hugging_face(data)):
+    if not LANGUAGE_DATA.is_installed or not (is_records(data) or is_hugging_face(data)):
         return None
-    return await asyncio.to_thread(language_data().program_records, data)
+    return await asyncio.to_thread(LANGUAGE_DATA.load().program_records, data)

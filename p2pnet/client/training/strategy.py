@@ -25,6 +25,8 @@ from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
 
+ROUNDS: wiring.Hook[type[TrainingStrategy]] = wiring.Hook("rounds")
+
 
 class TrainingStrategy:
     """Synchronous training: a feeder sends each step's batch. Other strategies inherit from it.
@@ -48,7 +50,7 @@ class TrainingStrategy:
 
 def strategy_of(graph: CompiledGraph) -> TrainingStrategy:
     """Returns a network's strategy. Raises UsageError if its feature is not installed."""
-    kind: type[TrainingStrategy] = wiring.load("rounds") if graph.rounds else TrainingStrategy
+    kind = ROUNDS.load() if graph.rounds else TrainingStrategy
     return kind()
 
 

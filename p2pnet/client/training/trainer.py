@@ -17,6 +17,7 @@ from p2pnet.client.inference.routing import TransientError
 from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.client.network import NetworkBase
 from p2pnet.client.networks import access_of
+from p2pnet.client.objective_hooks import OBJECTIVE_CHECK, OBJECTIVE_PRESETS
 from p2pnet.client.session import LocalNodeError
 from p2pnet.client.training import jobs
 from p2pnet.client.training.audits import Audit, AuditedRun
@@ -68,6 +69,10 @@ logger = logging.getLogger(__name__)
 
 GRADIENTS_S = 5.0  # to fetch gradients after a step; after that, their host has probably failed
 STOP_JOB_S = 8.0  # to stop a job after Ctrl-C, which the blocking API awaits for `CANCEL_S`
+
+AUDIT: wiring.Hook[Callable[[AuditedRun, tuple[int, int] | None], Awaitable[Audit]]] = wiring.Hook(
+    "audit"
+)
 
 
 class NetworkTrainer(NetworkBase):
@@ -253,8 +258,8 @@ class NetworkTrainer(NetworkBase):
         if options.get("batch_size") is None:
             terms.batch_size = mode_of(graph).default_batch_size
         if terms.HasField("objective"):
-            wiring.load("objective presets")(graph, terms, options)
-            wiring.load("objective check")(graph, terms.objective)
+            OBJECTIVE_PRESETS.load()(graph, terms, options)
+            OBJECTIVE_CHECK.load()(graph, terms.objective)
             await check_trusted_nodes(self._network.session, graph)
         data = await self._data.open(data)
         data.read_for(terms.objective)
@@ -351,8 +356,7 @@ class NetworkTrainer(NetworkBase):
             UnreachableError: no peer still has the states.
         """
         run = AuditedRun(self._data, batches, epochs, batch_size, seed, began_after)
-        found: Audit = await wiring.load("audit")(run, commits)
-        return found
+        return await AUDIT.load()(run, commits)
 
     async def train_step(self, x: Any, y: Any) -> float:
         """Trains one step and returns its loss. `finish` or the next commit makes it durable."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 
-from p2pnet import wiring
 from p2pnet.base.keys import sha256, short
 from p2pnet.client import datasets
 from p2pnet.client.inspection.explain import entries_of
@@ -25,7 +24,7 @@ from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job, TrainingTerms
 from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2
-from p2pnet.vnode.training.objective import Objective
+from p2pnet.vnode.training.objective import OBJECTIVE, Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 OTHER_DATA = "no pseudo-gradient follows from this data, so the network was trained on other data"
@@ -126,11 +125,13 @@ class RoundReplayer(Replayer):
 
         if not job.begin.HasField("objective"):
             return None
-        reference = job.reference and await self.all_states(
-            Commit(job.reference.step, job.reference.states), outer_step.trained(self.graph)
-        )
-        load = wiring.load("objective")
-        objective: Objective = await load(self.graph, job.begin.objective, reference, tokenizer)
+        reference = None
+        if job.reference is not None:
+            reference = await self.all_states(
+                Commit(job.reference.step, job.reference.states), outer_step.trained(self.graph)
+            )
+        load = OBJECTIVE.load()
+        objective = await load(self.graph, job.begin.objective, reference, tokenizer)
         await self._inner_loop.check(objective)
         return objective
 

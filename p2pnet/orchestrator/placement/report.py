@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from itertools import islice
 from statistics import median_low
-from typing import Any
+from typing import Any, Protocol
 
 from p2pnet import wiring
 from p2pnet.base.units import format_size
@@ -56,6 +56,23 @@ SLOWS_FACTOR = 1.25  # warn about a peer that makes a step this much longer
 _WORTH_S = 0.005
 PIPELINE_BATCHES = 4  # micro-batches per shard in a pipelined network; more gain little
 _SUSPECTS_MAX = 8  # how many hosts are tested as bottlenecks
+
+
+class _Forecast(Protocol):
+    def __call__(
+        self,
+        graph: CompiledGraph,
+        hosts: Sequence[HostView],
+        *,
+        batch_size: int,
+        step_s: float,
+        me: str,
+        job: PlannedJob,
+    ) -> dict[str, Any] | None:
+        """The value of `rounds` in the report; None if no peer has enough memory."""
+
+
+ROUND_FORECAST: wiring.Hook[_Forecast] = wiring.Hook("round forecast")
 
 
 def plan_json(
@@ -154,7 +171,7 @@ def plan_json(
     )
     rounds = None
     if graph.rounds:
-        forecast = wiring.load("round forecast")
+        forecast = ROUND_FORECAST.load()
         rounds = forecast(graph, hosts, batch_size=batch_size, step_s=step_s, me=me, job=job)
     if training and rounds:
         training["tokens_per_s"] = round(rounds["samples_per_s"] * samples.tokens, 2)

@@ -45,7 +45,7 @@ from p2pnet.vnode.hosting.extensions import Gateways, RoundWorker
 from p2pnet.vnode.hosting.hop_handlers import HopHandlers
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, StateOf
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting, Usage
-from p2pnet.vnode.hosting.reservations import Use, Weights
+from p2pnet.vnode.hosting.reservations import Reservations, Use, Weights
 from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
 from p2pnet.vnode.inference.own_release import OwnRelease
 from p2pnet.vnode.inference.serving import Serving
@@ -63,6 +63,10 @@ MOVED_S = 0.5  # dropped VNodes that are not back after this long have moved
 READY_KEPT_S = 300.0  # how long prefetched states are kept if no VNode is placed here
 GPU_RELEASE_AFTER_S = 1.0  # for the tasks of a dropped network to end and let go of its tensors
 READYING_MAX = 4  # concurrent prefetches
+
+ROUND_WORKER: wiring.Hook[
+    Callable[[Peers, BlobService, Limits, ComputePool, Reservations, Breakpoints], RoundWorker]
+] = wiring.Hook("round worker")
 
 
 class Host:
@@ -373,7 +377,7 @@ class Host:
         if self._hosted.draining:
             raise leaving()
         if self._worker is None:
-            self._worker = wiring.load("round worker")(
+            self._worker = ROUND_WORKER.load()(
                 self._swarm, self._blobs, self._limits, self.compute, self._memory, self.faults
             )
         return await self._worker.round(request, caller.peer_id)

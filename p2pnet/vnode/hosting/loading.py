@@ -18,7 +18,7 @@ from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, resul
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
 from p2pnet.graph.memory import KERNEL_BYTES, sharing_key, uses_kernels
-from p2pnet.graph.stages import inference_stages_of
+from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import clip
@@ -43,6 +43,10 @@ logger = logging.getLogger(__name__)
 REPORT_TIMEOUT_S = 5.0
 TIMED_BLOCKS = 2  # of a model, to choose its device
 _TRIMMED_BYTES_MIN = 1 << 20  # a state's size, above which loading leaves garbage in the heap
+
+REMOTE_LAYERS: wiring.Hook[
+    Callable[[CompiledGraph, Sequence[Stage], ComputePool, Gateways], RemoteLayers]
+] = wiring.Hook("remote layers")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +99,7 @@ class LoadedVNodes:
         """Computes the stages whose layers run in other systems."""
         context = self._context
         assert context.neighbours is not None  # without gateways, such VNodes are not admitted
-        remote: Callable[..., RemoteLayers] = wiring.load("remote layers")
+        remote = REMOTE_LAYERS.load()
         return remote(self.net.graph, self._hosted.stages, context.compute, context.neighbours)
 
     async def ready(self) -> StageRunner:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -27,6 +27,10 @@ from p2pnet.vnode.hosting.host_shell import Host
 
 BREAK_TIMEOUT_S, MEASURE_TIMEOUT_S = 600.0, 60.0
 
+FAULT_INJECTOR: wiring.Hook[Callable[[Callable[..., None], str], Breakpoints]] = wiring.Hook(
+    "fault injector"
+)
+
 
 class HostRole(Host, Role, LocalHost):
     """Serves `PNode`, `VNode` and `Control.Break`, and owns the compute workers."""
@@ -35,7 +39,7 @@ class HostRole(Host, Role, LocalHost):
         config = node.config
         faults = Breakpoints(False, node.events.emit)
         if config.faults or config.false_updates:
-            faults = wiring.load("fault injector")(node.events.emit, config.false_updates or "")
+            faults = FAULT_INJECTOR.load()(node.events.emit, config.false_updates or "")
         niceness = 0 if config.dedicated else NICENESS_MAX
         cpus = min(node.record.capabilities.cpus or math.inf, max(usable_cpus(), config.threads))
         super().__init__(

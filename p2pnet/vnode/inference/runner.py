@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 _Sources = Mapping[str, Sequence[str]]
 _STAGES_KEPT = 64
 
+DECODER: wiring.Hook[Callable[[InferenceRunner], Decoder]] = wiring.Hook("decoder")
+
 
 class InferenceRunner:
     """Runs inference on some VNodes of a network. The subclass `StageRunner` loads them.
@@ -52,7 +54,7 @@ class InferenceRunner:
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
         # Created here, as the gRPC thread and a compute worker would otherwise race to do so.
-        frozen_sequences = graph.is_frozen_sequence_model and wiring.has("decoder")
+        frozen_sequences = graph.is_frozen_sequence_model and DECODER.is_installed
         self._fast_decoder = self.decoder if frozen_sequences else None
         self.kernels = True
         self.cores = 1
@@ -60,8 +62,7 @@ class InferenceRunner:
     @cached_property
     def decoder(self) -> Decoder:
         """Runs sessions; raises UsageError if the feature is not installed."""
-        decoder: Decoder = wiring.load("decoder")(self)
-        return decoder
+        return DECODER.load()(self)
 
     def component(self, vnode: str) -> Component:
         """The component of a VNode that is loaded."""

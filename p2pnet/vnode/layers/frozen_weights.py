@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -15,6 +15,13 @@ from p2pnet import wiring
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import quantized_parts
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
+
+QUANTIZED_LAYERS: wiring.Hook[
+    Callable[
+        [nn.Module, dict[str, dict[str, Array]], dict[str, Array], torch.device, bool, bool],
+        nn.Module,
+    ]
+] = wiring.Hook("quantized layers")
 
 
 class _Unfilled(TorchFunctionMode):
@@ -62,7 +69,7 @@ def load_frozen(
     rest = {name: array for name, array in tensors.items() if name not in taken}
     check_state(rest, {name: expected[name] for name in expected if name not in quantized})
     if quantized:
-        module = wiring.load("quantized layers")(module, quantized, rest, device, kernels, exact)
+        module = QUANTIZED_LAYERS.load()(module, quantized, rest, device, kernels, exact)
     for name, array in rest.items():
         path, _, last = name.removeprefix(PARAM).removeprefix(BUFFER).rpartition(".")
         tensor = torch.from_numpy(np.array(array)).to(device)

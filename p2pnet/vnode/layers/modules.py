@@ -6,7 +6,7 @@ Importing this module imports torch, which only compute workers do (`p2pnet.vnod
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from typing import Any
 
@@ -34,6 +34,8 @@ from p2pnet.vnode.layers.functions import (
 )
 from p2pnet.vnode.layers.lora import Adapter, Linear
 from p2pnet.vnode.layers.recurrent import GRU, LSTM
+
+LANGUAGE_LAYERS: wiring.Hook[Mapping[str, Callable[..., nn.Module]]] = wiring.Hook("layer types")
 
 
 class Add(nn.Module):
@@ -228,4 +230,4 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
 
 def module_factory(type: str) -> Callable[..., nn.Module]:
     """The constructor for a type in the catalogue; raises UsageError if its feature is missing."""
-    return (MODULES if type in MODULES else dict(wiring.load("layer types")))[type]
+    return (MODULES if type in MODULES else LANGUAGE_LAYERS.load())[type]

@@ -6,18 +6,33 @@ The language feature implements it, and the inner loop of a round calls it.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from p2pnet import wiring
 from p2pnet.hops.tensors import Array
 from p2pnet.v1.pnode_pb2 import RolloutTotals
 from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.step_events import Metrics
 
 if TYPE_CHECKING:
+    from p2pnet.graph.compiled import CompiledGraph
+    from p2pnet.v1 import log_pb2
     from p2pnet.vnode.training.local_trainer import LocalTrainer
     from p2pnet.vnode.training.stage_runner import StageRunner
+
+OBJECTIVE: wiring.Hook[
+    Callable[
+        [
+            CompiledGraph,
+            log_pb2.Objective,
+            Mapping[str, bytes] | None,
+            Callable[[int], Awaitable[bytes]],
+        ],
+        Awaitable[Objective],
+    ]
+] = wiring.Hook("objective")
 
 
 @dataclass(frozen=True, slots=True)

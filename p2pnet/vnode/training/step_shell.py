@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable,
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from p2pnet import wiring
 from p2pnet.base.driver import TaskSet
@@ -23,10 +23,12 @@ from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.draft import OFF
 from p2pnet.graph.packed import training_graph
 from p2pnet.graph.training_mode import mode_of
+from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LOST, clip
 from p2pnet.hops.tensors import Array, Buffer
 from p2pnet.hops.timings import ROOM_S, SAVE_TIMEOUT_S
 from p2pnet.v1 import pnode_pb2, vnode_pb2
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes, Reporter
 from p2pnet.vnode.state import InputGradients
@@ -34,6 +36,7 @@ from p2pnet.vnode.training import step_events as m
 from p2pnet.vnode.training.all_reduce_shell import AllReduceShell
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.snapshots import StateSnapshots
+from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step import StepCore
 from p2pnet.vnode.training.step_sender import StepSender
 from p2pnet.vnode.training.work_queue import WorkQueue
@@ -43,6 +46,27 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 STEP_END_S = 3.0  # how long an inference request waits for a step
+
+
+class _Comparison(Protocol):
+    async def wrong(self) -> list[str]:
+        """The names of another replica's results that this host cannot reproduce."""
+
+
+RESULT_COMPARISON: wiring.Hook[
+    Callable[
+        [
+            vnode_pb2.CompareRequest,
+            StageRunner,
+            Callable[[str], Sequence[tuple[int, int]]],
+            Callable[[str], Array | None],
+            ComputePool,
+            Peers,
+            float,
+        ],
+        _Comparison,
+    ]
+] = wiring.Hook("result comparison")
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,10 +352,10 @@ class TrainingVNodes(LoadedVNodes):
             return statements.kept(request.repeats, request.step, name)
 
         runner = await self.ready()
-        comparison = wiring.load("result comparison")(
+        comparison = RESULT_COMPARISON.load()(
             request, runner, all_reduce.core.parts, kept, context.compute, context.swarm, timeout_s
         )
-        return list(await comparison.wrong())
+        return await comparison.wrong()
 
     def _stages_in(self, shard: int) -> Sequence[int]:
         if self._all_reduce is None:

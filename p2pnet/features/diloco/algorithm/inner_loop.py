@@ -49,6 +49,8 @@ MAKING_SHARE = 1 / 3  # of a step's time, for an objective's batch; it is only s
 
 Data = tuple[Array, Array]  # inputs and targets
 
+KERNELS_CHECK: wiring.Hook[Callable[[], bool]] = wiring.Hook("kernels check")
+
 
 @dataclass(frozen=True, slots=True)
 class RoundStart:
@@ -298,7 +300,7 @@ def _lacks_kernels(runner: StageRunner) -> bool:
     graph = runner.graph
     if not (graph.rules.fuses_products and runner.device == CPU and uses_kernels(graph)):
         return False
-    return not (runner.kernels and wiring.load("kernels check")())
+    return not (runner.kernels and KERNELS_CHECK.load()())
 
 
 def _advance(making: Generator[float | None, None, WeightedBatch]) -> WeightedBatch | float | None:

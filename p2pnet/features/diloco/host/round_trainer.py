@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, partial
 from importlib import metadata
 
-from p2pnet import wiring
 from p2pnet.base import keys, source_code
 from p2pnet.base.units import CPU
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, UsageError
@@ -32,7 +31,7 @@ from p2pnet.vnode.hosting.device_choice import devices_with_room
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import load_vnode, loading_order, reserve_kernels
 from p2pnet.vnode.hosting.reservations import Reservations, Use
-from p2pnet.vnode.training.objective import Objective
+from p2pnet.vnode.training.objective import OBJECTIVE, Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 logger = logging.getLogger(__name__)
@@ -159,8 +158,10 @@ class RoundTrainer:
             return None
         if self._objective is None or self._objective[0] != job.signed.payload:
             data = WorkerData(self._swarm, self._blobs, self.trusted)
-            reference = job.reference and await self._fetch_trained(net, job.reference.states)
-            loaded = await wiring.load("objective")(
+            reference = None
+            if job.reference is not None:
+                reference = await self._fetch_trained(net, job.reference.states)
+            loaded = await OBJECTIVE.load()(
                 net.graph,
                 job.begin.objective,
                 reference,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 from p2pnet import wiring
@@ -16,11 +16,15 @@ from p2pnet.data.splits import CARD
 from p2pnet.errors import NotFoundError, RemoteError
 from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
 from p2pnet.features.language.export.base_model import base_model_of
-from p2pnet.features.language.export.model_card import ModelCard
+from p2pnet.features.language.export.model_card import ModelCard, TrainingSummary
 from p2pnet.features.language.export.provenance import Provenance
 from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, POOLING, parse_object
 
 logger = logging.getLogger(__name__)
+
+TRAINING_SUMMARY: wiring.Hook[
+    Callable[[Session, NetworkInfo, int], Awaitable[tuple[str, TrainingSummary | None]]]
+] = wiring.Hook("training summary")
 
 
 async def write_card(
@@ -36,8 +40,8 @@ async def write_card(
     The weights are complete by now, so a log that cannot be read only causes a warning.
     """
     name, training = network.name, None
-    if wiring.has("training summary"):
-        summarize = wiring.load("training summary")
+    if TRAINING_SUMMARY.is_installed:
+        summarize = TRAINING_SUMMARY.load()
         try:
             name, training = await with_timeout(summarize(session, network, step))
         except (RemoteError, NotFoundError) as error:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from typing import NamedTuple
 
 from p2pnet.base.tasks import for_each
 from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.client.objective_hooks import RewardScore
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Array
 from p2pnet.errors import UsageError
@@ -20,23 +20,6 @@ from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.features.language.objectives.rewards import parse_reward
 from p2pnet.log.reward_versions import split_version
 from p2pnet.v1 import log_pb2
-
-
-class RewardScore(NamedTuple):
-    """The result of `score_replies`.
-
-    Attributes:
-        score: `loss` is 1 less the mean reward, and `correct` counts the replies with reward 1.
-        reward, reply_length: means.
-        cut_off: the share of replies that reached the limit.
-        terms: for each term of the reward, the share of replies that it accepts.
-    """
-
-    score: log_pb2.JobScore
-    reward: float
-    reply_length: float
-    cut_off: float
-    terms: dict[str, float]
 
 
 async def score_replies(
