@@ -62,7 +62,7 @@ def test_one_of_two_volunteers_is_idle(machine, reason):
 
 
 def test_other_rounding_matters_only_in_an_unstable_job():
-    machines = {"x": replace(USUAL, rounds_differently=True)}
+    machines = {"x": replace(USUAL, has_other_rounding=True)}
     assert decide(job_of(), machines).outcome.idle == {}
     assert decide(job_of(), machines, is_unstable=True).outcome.idle == {"x": Idle.UNSTABLE_JOB}
 

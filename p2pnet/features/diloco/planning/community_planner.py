@@ -18,7 +18,7 @@ from p2pnet.features.diloco.planning.round_sizes import Conditions
 from p2pnet.features.diloco.planning.round_times import with_trainer_links
 from p2pnet.features.diloco.planning.sample_shares import Speeds
 
-FREE_MIN = 0.25  # the share of a round that a verifier must have left to train in it too
+FREE_MIN = 0.25  # the share of a round that a verifier must have left to be a candidate
 CAPACITY_MIN = 0.6  # a round waits until this share of the usual trainers' speed is free
 
 
@@ -26,7 +26,8 @@ CAPACITY_MIN = 0.6  # a round waits until this share of the usual trainers' spee
 class Prefetch:
     """Who fetches every round's weights from now on, besides the trusted nodes.
 
-    Other machines join these `peers` as they become ready, until there are `peers_max`.
+    Other machines join these `peers` as they become ready, until there are `peers_max`, which also
+    counts the trusted nodes.
     """
 
     peers: tuple[str, ...]
@@ -39,8 +40,8 @@ class Decision:
 
     Attributes:
         prefetch: None if that does not change.
-        passed_over: the machines that were left out for their speed, and so are not timed again.
-            The orchestrator raises their `guessed_speed`.
+        passed_over: the machines whose `guessed_speed` should rise, since one slow measurement may
+            be why they get no samples. Those that are `TOO_SLOW` also advertise to be slow.
         fast_verifiers: if there are any, verifiers are drawn only among these.
     """
 
@@ -62,8 +63,8 @@ def plan_community_round(job: JobView, community: CommunityView, rng: random.Ran
     able = Candidates(others, unable)
     if not able.trusted:
         return Decision(able.wait_for(WaitsFor.TRUSTED_NODE))
-    if not rules.publishes_weights:
-        return Decision(_plan_before_replays(job, community, able, rng))
+    if not rules.publishes_weights:  # so rounds cannot overlap
+        return Decision(_plan_version_1(job, community, able, rng))
 
     fast_trainers, fast_verifiers = trainer_slots.fast_machines(
         speed_estimates.assumed_or_slow(able.machines),
@@ -98,7 +99,7 @@ def why_unable(machine: Machine, *, has_trials: bool, is_unstable: bool) -> Idle
         return Idle.BACKED_OFF
     if machine.has_untested_build:
         return Idle.UNTESTED_BUILD
-    if machine.rounds_differently and is_unstable:
+    if machine.has_other_rounding and is_unstable:
         return Idle.UNSTABLE_JOB
     return None
 
@@ -118,7 +119,7 @@ def _with_machines(given: Conditions, community: CommunityView, able: Candidates
 # Who trains
 
 
-def _plan_before_replays(
+def _plan_version_1(
     job: JobView, community: CommunityView, able: Candidates, rng: random.Random
 ) -> RoundPlan:
     """Training version 1: all train, and then all verify."""
@@ -146,7 +147,7 @@ def _plan_alone(job: JobView, community: CommunityView, able: Candidates, truste
 def _plan_beside_replays(
     job: JobView, community: CommunityView, able: Candidates, rng: random.Random
 ) -> Decision:
-    """Some machines train, while the others verify the last round."""
+    """Some machines train, while the others verify the previous round."""
     # 1. Who has time for this round?
     free_shares = _free_shares(job, community, able)
     free = able.without(Idle.LACKS_WEIGHTS, lambda each: not (each.has_weights or each.is_trusted))
@@ -162,8 +163,8 @@ def _plan_beside_replays(
     if _are_too_few(job, able, free, free_shares):
         return Decision(free.wait_for(WaitsFor.MORE_MACHINES))
 
-    # 3. Are they too many? Then the first ones train. With more than `trainers_max`, their
-    # verifiers would be missing from the next round.
+    # 3. Are they too many? Then the first ones train. Each volunteer's update will keep `replays`
+    # machines busy in the next round, so only a share of the volunteers trains in any one round.
     replays = community.replays_per_update(able.volunteers)
     machines_per_trainer = 1 + replays if community.overlaps else 1
     trainers_max = len(able.trusted) + math.ceil(len(able.volunteers) / machines_per_trainer)
@@ -198,8 +199,8 @@ def _least_busy_first(
     if trusted := next((peer for peer in ranked if free.machines[peer].is_trusted), ""):
         ranked.remove(trusted)
         ranked.insert(0, trusted)
-    # In a round of gradients it only wins ties. The aggregator loses them instead: it also commits
-    # every step, so the others would wait for it.
+    # Rounds of gradients go by free time alone. Among equals the aggregator comes last, since it
+    # must also commit every step, and the others would wait for it.
     if job.plans_gradients and community.knows_trusted_speed:
         ranked.sort(key=lambda peer: (-round(free_shares[peer], 1), peer == community.aggregator))
     return ranked
@@ -236,13 +237,13 @@ def _divide(
     drawn: Candidates,
     free_shares: Mapping[str, float],
 ) -> Decision:
-    """Divides the round among the drawn machines by their speeds."""
+    """Divides the round among the drawn machines by their speeds, which may leave out some more."""
     expected = speed_estimates.expected(able.machines)
     speeds = trainer_slots.capped({peer: expected[peer] for peer in drawn.machines}, ())
     plan = _plan_for(job, community, drawn, speeds)
     without_backlog = [peer for peer, each in drawn.machines.items() if each.backlog_s is None]
 
-    # No other round would overlap the verification of the last one.
+    # No other round would overlap the verification of the job's final round.
     ends_sooner_alone = plan.is_last and job.graph.plans_steps and job.choice.ends_alone
     if ends_sooner_alone and speed_estimates.fastest_trusted(able.machines) in without_backlog:
         speeds = {peer: expected[peer] for peer in drawn.trusted if peer in without_backlog}

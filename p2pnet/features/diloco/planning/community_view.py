@@ -18,14 +18,16 @@ class Machine:
         is_newcomer: no trusted node has reproduced a result of it yet.
         is_backed_off: it sits out some rounds, since its work was late, unusable or interrupted.
         has_untested_build: its software differs from the trusted nodes', and has passed no trial.
-        rounds_differently: its floating-point rounding differs from all ready trusted nodes'.
+        has_other_rounding: its floating-point rounding differs from all ready trusted nodes'.
         has_weights: it has the round's starting weights, or is only a few deltas behind.
         verification_rate: the probability that its next update is replayed.
         is_replaying: it has replays to do.
-        backlog_s: how long those will take; None without any, or while no speed is known.
+        backlog_s: how long those will take; None without any, or until some trainer has been timed.
         has_urgent_trial: it is a trusted node that is about to replay a newcomer's trial.
         observed_speed: timed by the orchestrator, including its transfers.
         guessed_speed: higher than that, to give it another chance after rounds without samples.
+            It grows with the root of their number, up to the median speed. While a trusted node
+            trains alone, the limit is that node's speed, or less if this machine advertises less.
         claimed_speed: of its last inner loop by its own word, without transfers.
         gflops, up_bytes_per_s, down_bytes_per_s: as it advertises them.
     """
@@ -35,7 +37,7 @@ class Machine:
     is_newcomer: bool = False
     is_backed_off: bool = False
     has_untested_build: bool = False
-    rounds_differently: bool = False
+    has_other_rounding: bool = False
     has_weights: bool = True
     verification_rate: float = 1.0
     is_replaying: bool = False

@@ -71,7 +71,9 @@ class JobView:
         """
         if self.graph.plans_steps:
             best, given = self.choice.trainers, self.conditions
-            if best < given.trainers or best == 1 < given.machines:
+            # With a single volunteer both are 1, since the trusted node replays all of its work.
+            is_alone = best == 1 and given.machines > 1
+            if best < given.trainers or is_alone:
                 return math.ceil(best)
         return self.work.slots
 

@@ -12,7 +12,7 @@ from p2pnet.features.diloco.planning.job_view import JobView
 
 
 class Idle(Enum):
-    """Why a machine gets no samples in a round, in the order in which the planner asks."""
+    """Why a machine gets no samples in a round. The planner checks these roughly in order."""
 
     NOT_READY = "it is loading the job, has refused it, or has no right to train"
     NEWCOMER = "it must first pass a trial"
@@ -26,7 +26,7 @@ class Idle(Enum):
         "a few much faster machines end the job sooner alone, and only they can verify each other"
     )
     ONE_TRAINER = "a second trainer would not end the job sooner, so a trusted node trains alone"
-    LACKS_WEIGHTS = "it does not have the round's starting weights yet"
+    LACKS_WEIGHTS = "it is still fetching the round's weights, or was not drawn to prefetch them"
     REPLAYING = "it is busy verifying earlier updates"
     ROUND_WAITS = "the round cannot begin yet"
     NO_SLOT = "it waits for its turn, since more machines would not shorten the job"

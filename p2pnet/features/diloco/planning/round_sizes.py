@@ -102,7 +102,7 @@ class Workload:
         usual_speed: samples per second at `batch_size`, until a speed is measured.
         is_divided: the trainers share one batch, however long the job is.
         has_gradients: rounds of one step are possible, in which they share one batch too.
-        waste_share: see `ADAPTER_WASTE_SHARE`.
+        waste_share: how much of the expected waste counts against longer rounds.
     """
 
     samples: int
@@ -168,7 +168,7 @@ class Choice:
         ends_alone: one trainer does the last round sooner than all with its verification.
         machines: how many of them help, as trainers or verifiers.
         limit: what keeps the job from ending sooner; a key of `LIMITS`.
-        is_gradient: see `Assignment`.
+        is_gradient: they are rounds of gradients.
     """
 
     trainers: float
@@ -202,7 +202,7 @@ def choose(
     *,
     was_gradient: bool | None = None,
 ) -> Choice:
-    """The rounds with which a job ends soonest. With fixed steps, all peers train that can.
+    """The rounds with which a job ends soonest. With fixed steps, it uses all `given.trainers`.
 
     Args:
         measured_batch: the batch at which `given.speed` was measured; 0: the job's.

@@ -51,6 +51,8 @@ def average_trainers(trusted: int, volunteers: int, replays: float) -> float:
     """How many machines train on average, if each volunteer's update has this many replays.
 
     Verifiers are drawn among all other machines, so trusted nodes have their share of the replays.
+    A machine trains whenever it does not replay. So a volunteer trains for the share t of its time
+    for which t = 1 - chance * (volunteers - 1) * t.
     """
     others = max(1, trusted + volunteers - 1)
     chance = min(replays, others) / others  # that a given machine replays a given update

@@ -81,7 +81,7 @@ class Scheduler:
 
     def why_idle(self, peer: str) -> str:
         """Why a peer with standing will be idle for more than a round; may be empty."""
-        if self._verification.penalties.is_unstable and self._rounds_differently(peer):
+        if self._verification.penalties.is_unstable and self._has_other_rounding(peer):
             return Idle.UNSTABLE_JOB.value
         if peer in self._too_slow:
             return Idle.TOO_SLOW.value
@@ -143,7 +143,7 @@ class Scheduler:
             is_newcomer=self._trust.status(peer) is Status.NEWCOMER,
             is_backed_off=roster.backoff(peer) is not None,
             has_untested_build=not roster.builds.is_admitted(peer),
-            rounds_differently=self._rounds_differently(peer),
+            has_other_rounding=self._has_other_rounding(peer),
         )
 
     def _can_train(self, peer: str) -> bool:
@@ -153,7 +153,7 @@ class Scheduler:
             is_unstable=self._verification.penalties.is_unstable,
         )
 
-    def _rounds_differently(self, peer: str) -> bool:
+    def _has_other_rounding(self, peer: str) -> bool:
         fingerprints = self._roster.ready(self._trust.referees).values()
         return self._roster.by_peer[peer].fingerprint not in fingerprints
 
