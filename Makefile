@@ -2,7 +2,7 @@
 # make test      lint, types, import rules and the fast tests
 # make more      the slower tests: more cases, more processes
 # make release-check  what is too slow for CI; skips the parts that have passed on this commit; PARTS='core s3'
-# make coverage  branch coverage of the fast tests, in build/coverage; ARGS="-m '' tests/log"
+# make coverage  branch coverage of the faster tests, in build/coverage; ARGS="-m '' tests/log"
 # make other-cpus     the numeric tests on other CPUs' code paths
 # make arm64     compares the ARM64 kernels' results with x86's, under qemu (qemu-user, micromamba)
 # make core      the core's tests, with every feature package deleted
@@ -35,9 +35,13 @@ DIAGRAMS := $(VENV)/diagrams/node_modules
 # Without cached bytecode, every process would compile all of p2pnet, and pytest all tests.
 unexport PYTHONDONTWRITEBYTECODE
 
+# Ends with the slowest tests and files.
+PYTEST := $(BIN)/pytest --durations 10
+
 # The tests of a file often share a swarm, so they run in one worker. Tests on real processes mostly
 # wait, hence more workers than cores. A restarted worker would repeat the test that has ended it.
-TOGETHER := $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+WORKERS := 3
+TOGETHER = $(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 
 # Ends a test of `make test` or `make more` that hangs, with its name and the stacks of its threads.
 DEADLINE := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true
@@ -66,11 +70,12 @@ demo: $(READY)
 
 # Each test is in exactly one of these three targets (tests/test_targets.py).
 test: $(NEIGHBOUR) lint
-	$(TOGETHER) $(DEADLINE) -m 'not more'
+	$(TOGETHER) $(DEADLINE) -m 'not (medium or more)'
 
+more: WORKERS := 4
 more: $(NEIGHBOUR)
-	$(TOGETHER) $(DEADLINE) -m 'more and not alone and not release'
-	$(BIN)/pytest $(DEADLINE) -m 'alone and not release'
+	$(TOGETHER) $(DEADLINE) -m '(medium or more) and not alone and not release'
+	$(PYTEST) $(DEADLINE) -m 'alone and not release'
 
 release-check:
 	@tools/release-check.sh $(PARTS)
@@ -85,7 +90,7 @@ release-others: $(NEIGHBOUR) $(PROGRAMS)/.ready
 	$(TOGETHER) -m 'release and not alone' --ignore tests/cluster/releases --ignore tests/bar --ignore $(WINDOWS_NODES)
 
 release-alone: $(NEIGHBOUR) $(PROGRAMS)/.ready
-	$(BIN)/pytest -m 'release and alone' --ignore $(WINDOWS_NODES)
+	$(PYTEST) -m 'release and alone' --ignore $(WINDOWS_NODES)
 
 bench-smoke:
 	$(MAKE) bench ARGS=--smoke
@@ -115,7 +120,7 @@ arm64: $(ARM64)/.ready
 	done
 
 core: $(READY)
-	sh tools/test-core.sh $(VENV) -n 3 --dist loadfile $(ARGS)
+	sh tools/test-core.sh $(VENV) -n $(WORKERS) --dist loadfile --durations 10 $(ARGS)
 
 s3: $(READY)
 	test -x $(S3)/bin/weed || micromamba create --yes --quiet --prefix $(CURDIR)/$(S3) \
@@ -129,7 +134,7 @@ trl: $(TRL)/.ready
 
 windows: $(WINDOWS)/.ready
 	tools/wine.sh python -m pytest -q @tests/platforms/portable.txt
-	$(BIN)/pytest -m release $(WINDOWS_NODES)
+	$(PYTEST) -m release $(WINDOWS_NODES)
 
 pythons:
 	set -e; for version in $(PYTHONS); do \
@@ -147,7 +152,7 @@ lint: $(READY)
 	$(BIN)/python tests/wire/breaking.py
 
 bar: $(READY)
-	$(BIN)/pytest --as-written -s $(ARGS)
+	$(PYTEST) --as-written -s $(ARGS)
 
 soak: $(READY)
 	@PYTHONPATH=tests:tests/cluster:tests/support $(BIN)/python -m soak $(ARGS)
@@ -178,6 +183,7 @@ $(READY): pyproject.toml constraints.txt setup.py bootstrap_peers.txt $(wildcard
 	test -x $(BIN)/python || { python=$$(PYTHON="$(PYTHON)" sh tools/find-python.sh) && "$$python" -m venv $(VENV); }
 	sh tools/install.sh $(VENV) dev
 	$(BIN)/python -c "import torch._dynamo, p2pnet.api.blocking, p2pnet.node.pnode"
+	$(BIN)/python -m compileall -q -j 0 p2pnet
 	@touch $(READY)
 
 # hivemind and its Go libp2p daemon, for interoperability tests and benchmarks.

@@ -29,9 +29,25 @@ import trio
 import trio.testing
 from scale import SCALE, Scale
 
+pytest_plugins = ["durations"]
+
 _FIGURE = "figure"
 _COLLECTED = pytest.StashKey[list[pytest.Item]]()
-_FORKING = ("tests/cluster/features/", "tests/cluster/", "tests/features/hivemind/processes/")
+_SLOW = (
+    "tests/cluster/",
+    "tests/features/hivemind/processes/",
+    "tests/packaging/",
+    "tests/test_community_benchmark.py",
+    "tests/test_main_job.py",
+)
+_SLOW_BEGUN_BY = 0.7  # as a share of the other files
+_NOT_FAST = (
+    "tests/bar/",
+    "tests/cluster/",
+    "tests/features/hivemind/processes/",
+    "tests/interop/",
+    "tests/packaging/",
+)
 
 Test = Callable[[], Coroutine[Any, Any, None]]
 
@@ -98,21 +114,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--as-written", action="store_true", help="no short forms: hours")
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """With `--dist loadfile`, gives all files that share a fork server to one worker."""
-    from xdist.scheduler import LoadFileScheduling
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Spreads the slow files evenly over the first part of a parallel run.
 
-    class Together(LoadFileScheduling):
-        def _split_scope(self, nodeid: str) -> str:
-            return _forking(nodeid) or str(super()._split_scope(nodeid))
-
-    return Together(config, log) if config.getoption("dist") == "loadfile" else None
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Starts the slowest tests first."""
-    items.sort(key=lambda item: not _forking(item.nodeid))
+    Tests that compute then use the cores while those on real processes wait, and no worker is
+    left with a long file at the end.
+    """
+    if not hasattr(config, "workerinput"):
+        return
+    is_slow = {item.path: item.nodeid.startswith(_SLOW) for item in items}
+    slow = [path for path in is_slow if is_slow[path]]
+    others = [path for path in is_slow if not is_slow[path]]
+    start = {path: _SLOW_BEGUN_BY * number / len(slow) for number, path in enumerate(slow)}
+    start |= {path: number / len(others) for number, path in enumerate(others)}
+    items.sort(key=lambda item: start[item.path])
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -123,15 +139,14 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     gc.freeze()
 
 
-def _forking(nodeid: str) -> str:
-    """The test's directory if its tests share a fork server and perhaps a swarm."""
-    return next((folder for folder in _FORKING if nodeid.startswith(folder)), "")
-
-
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Marks mutants `release`, and keeps tests marked `alone` or `release` out of `make test`."""
+    """Adds the markers that follow from a test's name, folder and other markers."""
     if "mutant" in item.name:
         item.add_marker("release")
+    if (kept := item.get_closest_marker("ci_cases")) and item.callspec.id not in kept.args:
+        item.add_marker("release")
+    if item.nodeid.startswith(_NOT_FAST):
+        item.add_marker("medium")
     if any(map(item.get_closest_marker, ("alone", "release"))):
         item.add_marker("more")
     item.config.stash.setdefault(_COLLECTED, []).append(item)
@@ -160,8 +175,12 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", "runs_on(loop, limit_s=...): the event loop of tests that are coroutines"
     )
     config.addinivalue_line("markers", "alone: measures time, and needs the machine for itself")
+    config.addinivalue_line("markers", "medium: for `make more`, and for `core` and `other-cpus`")
     config.addinivalue_line("markers", "more: for `make more`, not for `make test`")
     config.addinivalue_line("markers", "release: for `make release-check` only")
+    config.addinivalue_line("markers", "ci_cases(*ids): its other cases are marked `release`")
+    # As in `p2pnet sim`: by default, collecting cycles takes a tenth of the time, or more.
+    gc.set_threshold(100_000)
     # As in a node: torch's threads must not spin on cores that other tests need.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     # Tests write thousands of small files: use a RAM disk if it has room.

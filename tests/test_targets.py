@@ -30,7 +30,7 @@ def selections() -> list[argparse.Namespace]:
     parser.add_argument("folder", nargs="?", default="tests")
     parser.add_argument("--ignore", action="append", default=[])
     parser.add_argument("-m", dest="markers", type=lambda text: compile(text, "-m", "eval"))
-    for option in ("-n", "-o", "--dist", "--max-worker-restart"):
+    for option in ("-n", "-o", "--dist", "--max-worker-restart", "--durations"):
         parser.add_argument(option)
     parser.add_argument("--no-loadscope-reorder", action="store_true")
     found = re.findall(r"^\S*/pytest (.*)", commands, re.MULTILINE)
@@ -51,6 +51,15 @@ def test_every_collected_test_belongs_to_one_target(collected: list[pytest.Item]
     for item in collected:
         runs = sum(is_selected(item, options) for options in commands)
         assert runs == 1, f"{item.nodeid} is selected {runs} times"
+
+
+def test_the_cases_that_are_named_for_ci_exist(collected: list[pytest.Item]) -> None:
+    """Otherwise renaming a case would silently take it out of CI."""
+    ids = {item.nodeid for item in collected}
+    for item in collected:
+        for marker in item.iter_markers("ci_cases"):
+            function = item.nodeid.partition("[")[0]
+            assert not {f"{function}[{case}]" for case in marker.args} - ids
 
 
 def test_every_file_with_tests_is_collected() -> None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 
@@ -17,12 +16,3 @@ def figure(request: pytest.FixtureRequest) -> Callable[[str], None]:
         sys.stdout.write(f"\n[{request.node.name}] {text}\n")
 
     return report
-
-
-@pytest.fixture
-def rare_collections() -> Iterator[None]:
-    """Collects cycles as seldom as `p2pnet sim`. Otherwise that takes most of a large run."""
-    before = gc.get_threshold()
-    gc.set_threshold(100_000)
-    yield
-    gc.set_threshold(*before)

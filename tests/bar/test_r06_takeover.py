@@ -44,7 +44,7 @@ def test_r06(seeds: range, scale: Any, figure: Callable[[str], None]) -> None:
     )
 
 
-@pytest.mark.more
+@pytest.mark.release  # CI has takeovers without NAT, and R05 behind it
 def test_r06_behind_nat(scale: Any, figure: Callable[[str], None]) -> None:
     if scale.as_written:
         reports = play("takeover", range(20), AT_HOME)

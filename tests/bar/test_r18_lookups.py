@@ -43,6 +43,7 @@ def play(nodes: int, lookups: int, faulty_hosts: Mapping[str, float], figure: Fi
     ],
 )
 @pytest.mark.more
+@pytest.mark.ci_cases("mixed", "inventors")
 def test_r18(faulty_hosts: Mapping[str, float], scale: Any, figure: Figure) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(1000, 40)]
     for nodes, lookups in sizes:
@@ -83,6 +84,7 @@ def test_r18_mutant_that_stops_at_the_first_replies(
     ],
 )
 @pytest.mark.more
+@pytest.mark.ci_cases("clean")
 def test_r18_behind_nat(faulty_hosts: Mapping[str, float], scale: Any, figure: Figure) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(400, 40)]
     for nodes, lookups in sizes:

@@ -84,6 +84,7 @@ async def outlived(path: Path, writes: Writes) -> str:
 
 @pytest.mark.parametrize("half", [0, 1])
 @pytest.mark.more
+@pytest.mark.ci_cases("0")
 async def test_r24_crash_at_every_write_of_a_commit(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -70,13 +70,13 @@ def test_r26_with_real_membership_after_all_nodes_restarted(seed: int) -> None:
 def test_r26_does_not_depend_on_the_garbage_collector() -> None:
     """In this seed a feeder dies with a stream open, and only the server can keep its handler."""
     before = gc.get_threshold()
-    gc.freeze()  # so that full collections are cheap
+    gc.collect()
+    gc.freeze()  # so that full collections are cheap, in later tests too
     gc.set_threshold(1000, 1, 1)
     try:
         assert SCENARIO.play(SCENARIO.nodes, 594).failures == []
     finally:
         gc.set_threshold(*before)
-        gc.unfreeze()
 
 
 def _caught(options: dict[str, float] | None = None) -> str:

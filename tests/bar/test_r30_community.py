@@ -60,8 +60,6 @@ Figure = Callable[[str], None]
 SEED = 7
 FEW_ODDS = {"false": 300, "rounds": 10}
 
-pytestmark = pytest.mark.usefixtures("rare_collections")
-
 
 @pytest.mark.parametrize(
     ("version", "steps", "verifiers", "nodes", "rounds"),

@@ -19,8 +19,6 @@ from p2pnet.storage import chunk_download, chunk_file, chunk_picker, transfers
 
 SHORT = 16
 
-pytestmark = pytest.mark.usefixtures("rare_collections")
-
 
 @pytest.mark.more
 @pytest.mark.parametrize("trusted", [1, 3])

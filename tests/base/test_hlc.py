@@ -43,6 +43,7 @@ def test_invalid_timestamp_is_malformed(text: str) -> None:
 
 
 @given(st.text(max_size=30))
+@pytest.mark.medium
 def test_any_text_parses_or_is_malformed(text: str) -> None:
     try:
         assert str(parse_timestamp(text)) == text

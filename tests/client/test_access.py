@@ -137,6 +137,7 @@ async def test_owner_revokes_tickets(tmp_path: Path) -> None:
         await train(friend, network, 2 * SNAPSHOT_EVERY, first=SNAPSHOT_EVERY + 1)
 
 
+@pytest.mark.medium
 async def test_owner_reverts_the_last_commit(tmp_path: Path) -> None:
     """Since training is restricted, the log records each commit's feeder."""
     async with MemorySwarm(tmp_path) as swarm:

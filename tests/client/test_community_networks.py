@@ -114,6 +114,7 @@ async def test_charter_governs_access_from_the_first_entry(tmp_path: Path) -> No
         assert access_of(status, graph).governors == swarm.community.governors
 
 
+@pytest.mark.medium
 async def test_any_two_of_five_trusted_nodes_may_fail(tmp_path: Path) -> None:
     async with club(tmp_path, "abcde") as (swarm, session):
         network = await with_weights(session)

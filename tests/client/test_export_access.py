@@ -36,6 +36,7 @@ async def weights(session: Any, network: Any, states: Any) -> str:
     return model_digest(await fetch_weights(session, network, states))
 
 
+@pytest.mark.medium
 async def test_only_the_owner_and_the_hosts_get_the_weights(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")

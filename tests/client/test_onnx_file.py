@@ -47,6 +47,7 @@ CASES = {
 
 @pytest.mark.more
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.ci_cases("resnet", "transformer", "mixed")
 def test_onnx_runtime_gives_the_same_outputs(name: str, tmp_path: Path) -> None:
     runtime = pytest.importorskip("onnxruntime")
     make, shape = CASES[name]

@@ -310,6 +310,7 @@ async def test_a_gateway_cannot_train_with_its_users_keys(tmp_path):
 @pytest.mark.parametrize(
     "change", [{"trust": (X.peer_id,)}, {"distrust": (V.peer_id,)}], ids=["trusted", "distrusted"]
 )
+@pytest.mark.medium
 async def test_an_ended_network_can_be_read_but_not_written(tmp_path, change):
     async with MemorySwarm(tmp_path, "tvx") as swarm:
         community = swarm.found("tv")

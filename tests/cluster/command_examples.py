@@ -85,7 +85,7 @@ EXAMPLES = (
     Example("doctor", "version"),
     Example("config show", "grpc-port"),
     Example("service-file systemd", "Restart="),
-    Example("sim --scenario takeover", "takeover"),
+    Example("sim --scenario takeover", "takeover", "--option point=20"),
     Example("train digits --data digits:train --detach"),
     Example("attach digits", "after"),
     Example("jobs", "digits"),

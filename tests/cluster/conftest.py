@@ -1,4 +1,4 @@
-"""A swarm that many tests share, and its processes' output in failure reports."""
+"""A swarm that a file's tests share, and its processes' output in failure reports."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ import p2pnet
 from p2pnet.vnode.state import model_digest
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def shared_swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    """Five nodes that no test kills. A test that adds nodes removes them again."""
+    """Five nodes that no test kills. A test that adds nodes removes them again.
+
+    They end with the file, since idling through a session would cost more than starting anew.
+    """
     with Swarm(tmp_path_factory.mktemp("shared")) as swarm:
         swarm.grow(5, "--faults")
         yield swarm
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def trained_network(shared_swarm: Swarm) -> p2pnet.Network:
     """The digits network, fully trained without faults; orchestrated by node 1."""
     network = shared_swarm.nodes[1].client.submit({**DIGITS, "name": "quiet"}, hosts_min=5)

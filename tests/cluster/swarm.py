@@ -58,7 +58,8 @@ def _installed(slot: str) -> list[str]:
 @functools.cache
 def preloaded_fork_server() -> ForkServer:
     """A fork server with the modules of nodes, hosts and clients preloaded."""
-    wired = [target for slot in ("node role", "command") for target in _installed(slot)]
+    wired = [target for slot in wiring.TABLE for target in _installed(slot)]
+    wired += [target for name, target in wiring.HOOKS.items() if wiring.Hook(name).is_installed]
     return ForkServer(
         *(target.partition(":")[0] for target in wired),
         *(

@@ -100,6 +100,7 @@ def records_of(count: int) -> dict[bytes, common_pb2.Signed]:
     return {vnode_key(network, name): allocation_record(vnode=name) for name in names}
 
 
+@pytest.mark.medium
 async def test_a_newcomer_is_handed_many_records_in_few_messages() -> None:
     async with a_world() as world:
         for record in records_of(60).values():

@@ -315,6 +315,7 @@ def test_providers_are_found_renewed_and_expire() -> None:
     assert swarm.ask(reader, find) == ev.Providers(())
 
 
+@pytest.mark.medium
 def test_a_swarm_forms_from_one_bootstrap_peer() -> None:
     """Each peer knows only the first one, and in the end all find each other."""
     swarm = Swarm(24, seed=15, wire=True)
@@ -472,6 +473,7 @@ def test_wrong_addresses_from_one_peer_do_not_hide_another() -> None:
     assert again[0].peer.addrs[0] == addrs_of(target)[0]
 
 
+@pytest.mark.medium
 def test_excess_operations_are_queued() -> None:
     swarm = swarm_of(10, seed=17)
     asker = swarm.ids[0]
@@ -485,6 +487,7 @@ def test_excess_operations_are_queued() -> None:
     assert all(isinstance(swarm.results[op_id], ev.Records) for op_id in op_ids)
 
 
+@pytest.mark.medium
 def test_a_read_does_not_wait_behind_writes() -> None:
     swarm = swarm_of(10, seed=17)
     asker = swarm.ids[0]

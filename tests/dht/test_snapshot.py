@@ -207,6 +207,7 @@ def test_damaged_or_foreign_file_is_reported(damage: Callable[[bytes], bytes], w
 @seed(7)
 @examples(75, as_written=300)
 @given(st.binary(max_size=300))
+@pytest.mark.medium
 def test_any_body_is_refused_or_read(body: bytes) -> None:
     try:
         parts = read(seal(snapshot.STORE_FILE.kind, 1, body))

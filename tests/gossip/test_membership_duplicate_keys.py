@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from gossip_world import keypair
 
 from p2pnet.gossip.gossip_events import Description, DuplicateIdentity, Effect, Request
@@ -34,6 +35,7 @@ def receive(node: Membership, record: MemberRecord, now: float) -> list[Effect]:
     return list(node.handle(Request(keypair(2).peer_id, message), now))
 
 
+@pytest.mark.medium
 def test_both_detect_the_duplicate_and_back_off() -> None:
     one, other = node(1), node(2)
     reported: dict[str, int] = {}

@@ -364,6 +364,7 @@ async def test_shutdown_cancels_pending_hops() -> None:
             await hops.hop(contact, train(), b"x", timeout_s=20)
 
 
+@pytest.mark.medium
 async def test_payload_over_the_global_limit_is_not_sent() -> None:
     async with a_host(serving().method) as (host, hops, contact, _):
         with pytest.raises(ResourceError, match=str(PAYLOAD_BYTES_MAX)):

@@ -385,6 +385,7 @@ def test_quota_runs_out_while_a_payload_arrives() -> None:
     assert (room.exchanges, room.held_bytes) == (0, 0)
 
 
+@pytest.mark.medium
 def test_unknown_network_gets_a_small_quota() -> None:
     room = a_room()
     strange = Quota(EXCHANGES_MAX, 5 * CHUNK, room)

@@ -111,6 +111,7 @@ def state_of(history: History) -> Sequence[object]:
 
 @pytest.mark.parametrize("keep", GRAPHS)
 @pytest.mark.parametrize("seed", range(14))
+@pytest.mark.medium
 def test_reader_that_starts_from_a_checkpoint_reaches_the_same_state(seed: int, keep: int) -> None:
     life = RandomLog(seed, keep)
     whole = History(life.history.network_id)

@@ -40,6 +40,7 @@ MEMORY_LIMIT_BYTES = host_bytes(GRAPH) * 2 // 5
 
 
 @pytest.mark.parametrize("nodes", ["abc", "abcd", "abcde"])
+@pytest.mark.medium
 async def test_training_matches_a_single_torch_process(tmp_path: Path, nodes: str) -> None:
     async with MemorySwarm(tmp_path, nodes) as swarm:
         session = MemorySession(swarm)
@@ -199,6 +200,7 @@ async def test_duplicated_and_delayed_messages_are_harmless(tmp_path: Path, seed
 
 
 @pytest.mark.parametrize("seed", first(range(4)))
+@pytest.mark.medium
 async def test_lost_messages_do_not_change_the_result(tmp_path: Path, seed: int) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         rng = random.Random(seed)
@@ -265,6 +267,7 @@ def fed(step: int) -> tuple[dict[str, Any], Any]:
 
 
 @pytest.mark.parametrize("direction", ["FORWARD", "BACKWARD"])
+@pytest.mark.medium
 async def test_partial_step_of_a_vanished_feeder_has_no_effect(
     tmp_path: Path, direction: str
 ) -> None:
@@ -360,6 +363,7 @@ async def status_showing(
 
 
 @pytest.mark.parametrize("lost", ["requests", "answers"])
+@pytest.mark.medium
 async def test_without_a_quorum_steps_continue_and_are_committed_later(
     tmp_path: Path, lost: str
 ) -> None:
@@ -394,6 +398,7 @@ def decided_by(swarm: MemorySwarm) -> int:
     return max((fields["step"] for fields in swarm.emitted("decided")), default=0)
 
 
+@pytest.mark.medium
 async def test_host_failure_rolls_back_uncommitted_steps(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session = MemorySession(swarm)
@@ -455,6 +460,7 @@ async def test_host_that_refuses_for_lack_of_memory_is_replaced(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("feeding", [True, False])
+@pytest.mark.medium
 async def test_leaving_host_hands_over_its_vnodes(tmp_path: Path, feeding: bool) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)

@@ -32,6 +32,7 @@ def fed_again(swarm: MemorySwarm) -> list[int]:
 
 
 @pytest.mark.parametrize(("death", "when"), cases(DEATHS, ["after", "before"]))
+@pytest.mark.medium
 async def test_failover_does_not_change_the_result(tmp_path: Path, death: str, when: str) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         killed = kill_once(swarm, getattr(swarm, when), *DEATHS[death])

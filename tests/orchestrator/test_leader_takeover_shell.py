@@ -129,6 +129,7 @@ async def test_successor_that_dies_during_takeover_is_replaced(tmp_path: Path, p
         assert last.digest == plain(STEPS + 1)[0]
 
 
+@pytest.mark.medium
 async def test_frozen_orchestrator_steps_down_when_it_wakes(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         session = MemorySession(swarm)
@@ -166,6 +167,7 @@ async def test_unresponsive_orchestrator_is_replaced_although_its_node_lives(
         assert (await session.find(network.network_id)).orchestrator != a
 
 
+@pytest.mark.medium
 async def test_network_survives_losing_all_but_one_of_its_peers(tmp_path: Path) -> None:
     """No claim is possible without a quorum; training resumes when one is back."""
 
@@ -195,6 +197,7 @@ async def test_network_survives_losing_all_but_one_of_its_peers(tmp_path: Path) 
         assert last.digest == plain(STEPS + 1)[0]
 
 
+@pytest.mark.medium
 async def test_leaving_orchestrator_hands_over_its_networks(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
@@ -216,6 +219,7 @@ async def test_leaving_orchestrator_hands_over_its_networks(tmp_path: Path) -> N
         assert last.digest == plain(STEPS + 1)[0]
 
 
+@pytest.mark.medium
 async def test_only_a_granted_peer_takes_over(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefghij") as swarm:
         session = MemorySession(swarm)
@@ -255,6 +259,7 @@ async def test_idle_network_replaces_lost_log_replicas(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("feeding", [True, False])
+@pytest.mark.medium
 async def test_leaving_log_replica_is_replaced_first(tmp_path: Path, feeding: bool) -> None:
     async with MemorySwarm(tmp_path, "abcdefghij") as swarm:
         session = MemorySession(swarm)
@@ -296,6 +301,7 @@ async def test_concurrent_duplicate_submissions_create_one_network(tmp_path: Pat
 
 
 @pytest.mark.parametrize("by", ["owner", "stranger"])
+@pytest.mark.medium
 async def test_only_the_owner_can_close_a_network(tmp_path: Path, by: str) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)

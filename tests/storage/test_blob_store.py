@@ -61,6 +61,7 @@ def test_quota_is_enforced(store: BlobStore) -> None:
     store.put(b"b" * 401)
 
 
+@pytest.mark.medium
 def test_large_directory_is_not_recounted_for_each_put(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

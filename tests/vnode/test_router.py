@@ -168,6 +168,7 @@ async def test_busy_vnode_is_retried(tmp_path: Path) -> None:
             await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
 
 
+@pytest.mark.medium
 async def test_limit_for_a_busy_host_doubles_once_it_is_exceeded(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         busy_s = 1.5 * UNDER_WAY_MAX * BUSY_LIMIT_S

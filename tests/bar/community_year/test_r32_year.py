@@ -43,8 +43,6 @@ SHORT = Calendar(
     volunteers=9, days=6, week=1, steps=120, long_job=(2, 4.5), upgrades=(1, 3), faulty=(2.2, 2.7)
 )
 
-pytestmark = pytest.mark.usefixtures("rare_collections")
-
 
 def short_year(monkeypatch: pytest.MonkeyPatch, check: str = ALL) -> Report:
     """Its log reaches its limits within days."""
@@ -94,6 +92,7 @@ def test_r32_joining(others: int, figure: Figure) -> None:
 
 @pytest.mark.more
 @pytest.mark.parametrize("seed", [2, 3])
+@pytest.mark.ci_cases("3")
 def test_a_slow_newcomer_that_is_first_drawn_as_a_verifier(seed: int) -> None:
     before_s = job_seconds([10.0] * 4, 1000, seed, last_pauses=False)
     assert job_seconds([*[10.0] * 4, 1], 1000, seed, last_pauses=True) <= SLOWER_MAX * before_s

@@ -159,6 +159,7 @@ def digest_of(model: nn.Module) -> str:
 
 
 @pytest.mark.parametrize("kill", [False, True])
+@pytest.mark.medium
 async def test_submitted_model_continues_from_its_own_weights(tmp_path: Path, kill: bool) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await submitted(swarm, mlp())

@@ -95,6 +95,7 @@ async def test_concurrent_clients_are_batched_together(
         assert len(sizes) <= 3, "16 requests in a few runs"
 
 
+@pytest.mark.medium
 async def test_one_bad_sample_costs_one_row(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)

@@ -68,6 +68,7 @@ async def test_each_commit_is_loaded_and_requests_are_spread(tmp_path: Path) -> 
         )
 
 
+@pytest.mark.medium
 async def test_new_commit_is_loaded_while_requests_are_answered(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefgh") as swarm:
         session = MemorySession(swarm)

@@ -31,6 +31,7 @@ async def steps(session: Any, network: Any) -> list[int]:
     return [row["step"] for row in await commits.kept(session, network)]
 
 
+@pytest.mark.medium
 async def test_owner_reverts_to_an_earlier_commit(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")
@@ -56,6 +57,7 @@ async def test_owner_reverts_to_an_earlier_commit(tmp_path: Path) -> None:
         ).digest == plain(snapshot_step(2))[0]
 
 
+@pytest.mark.medium
 async def test_revert_to_a_missing_commit_names_the_nearest_ones(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner = MemorySession(swarm, "owner")
@@ -76,6 +78,7 @@ async def test_revert_to_a_missing_commit_names_the_nearest_ones(tmp_path: Path)
             await commits.revert(owner, network, OWNER)
 
 
+@pytest.mark.medium
 async def test_earlier_commits_are_evicted_from_full_disks(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         owner = MemorySession(swarm, "owner")

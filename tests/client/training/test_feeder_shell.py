@@ -219,6 +219,7 @@ async def test_stall_is_reported_to_the_orchestrator(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["dead", "silent"])
+@pytest.mark.medium
 async def test_unreachable_host_is_reported_to_the_orchestrator(tmp_path: Path, how: str) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)

@@ -36,6 +36,7 @@ async def trained(
         return await digest_of_run(session, network, run), [result.loss for result in results]
 
 
+@pytest.mark.medium
 async def test_replica_count_does_not_change_results(tmp_path: Path) -> None:
     alone = await trained(tmp_path / "1", "a")
     for copies in (2, 3):
@@ -47,6 +48,15 @@ async def test_replica_count_does_not_change_results(tmp_path: Path) -> None:
     ("replicas", "how"), first([(2, "kill"), (3, "freeze"), (2, "freeze"), (3, "kill")], 2)
 )
 @pytest.mark.parametrize("method", ["VNode/Train", "VNode/Follow", "Orchestrator/Report"])
+@pytest.mark.ci_cases(
+    "VNode/Train-2-freeze",
+    "VNode/Train-3-kill",
+    "VNode/Follow-2-kill",
+    "VNode/Follow-3-freeze",
+    "Orchestrator/Report-2-kill",
+    "Orchestrator/Report-3-freeze",
+)
+@pytest.mark.medium
 async def test_replica_failure_within_a_step_needs_no_rollback(
     tmp_path: Path, method: str, replicas: int, how: str, scale: Scale
 ) -> None:
@@ -76,6 +86,7 @@ async def test_replica_failure_within_a_step_needs_no_rollback(
             assert await digest_of_run(session, network, run) == fault_free[0]
 
 
+@pytest.mark.medium
 async def test_stale_weights_do_not_depend_on_the_replica_count(
     tmp_path: Path,
 ) -> None:

@@ -55,6 +55,7 @@ async def trained(swarm: MemorySwarm, learning: str) -> TrainingRun:
 @pytest.mark.parametrize("hosts", ["a", "abc"])
 @pytest.mark.parametrize("learning", ["chain", "local"])
 @pytest.mark.more
+@pytest.mark.ci_cases("chain-abc", "local-a")
 async def test_slow_steps_are_committed_without_restarts(
     tmp_path: Path, slow: None, learning: str, hosts: str
 ) -> None:
@@ -62,6 +63,7 @@ async def test_slow_steps_are_committed_without_restarts(
         assert not (await trained(swarm, learning)).recoveries
 
 
+@pytest.mark.medium
 async def test_steps_slower_than_estimated_do_not_restart(
     tmp_path: Path, slow: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +72,7 @@ async def test_steps_slower_than_estimated_do_not_restart(
         assert not (await trained(swarm, "local")).recoveries
 
 
+@pytest.mark.medium
 async def test_timeouts_adapt_to_older_hosts_that_report_no_work(
     tmp_path: Path, slow: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

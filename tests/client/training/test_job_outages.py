@@ -31,6 +31,7 @@ MODES = [{}, pytest.param(ROUNDS, marks=needs("diloco"))]
         [MemoryError(), OSError(errno.ENOSPC, "No space"), MemoryError(), LocalNodeError("busy")],
     ],
 )
+@pytest.mark.medium
 async def test_a_failed_validation_is_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: dict[str, Any], errors: list[Exception]
 ) -> None:
@@ -89,6 +90,7 @@ async def test_a_takeover_during_a_validation_loses_neither_scores_nor_the_curve
 
 @needs("diloco")
 @pytest.mark.parametrize("error", [LocalNodeError("ping timeout"), UnreachableError("no answer")])
+@pytest.mark.medium
 async def test_train_waits_through_a_long_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:

@@ -69,6 +69,7 @@ async def test_long_steps_are_committed_by_age_without_restarts(
         assert trained.digest == reference_digest(4, lanes=settings.get("lanes", 1))
 
 
+@pytest.mark.medium
 async def test_small_network_on_very_slow_hosts_is_not_restarted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,6 +29,7 @@ virtual = pytest.mark.runs_on("virtual asyncio")
 @pytest.mark.parametrize(
     ("hosts", "lanes", "replicas"), [(1, 1, 1), (3, 1, 1), (1, 2, 1), (2, 2, 2), (4, 3, 2)]
 )
+@pytest.mark.medium
 async def test_digest_does_not_depend_on_hosts(
     tmp_path: Path, hosts: int, lanes: int, replicas: int
 ) -> None:

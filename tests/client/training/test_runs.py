@@ -132,6 +132,7 @@ async def test_run_is_validated_and_keeps_its_best_state(tmp_path: Path) -> None
         assert [row["epoch"] for row in rows if row["epoch"]] == list("123456")
 
 
+@pytest.mark.medium
 async def test_a_run_ends_early(tmp_path: Path) -> None:
     """When `on_epoch` returns False, and when the validation loss stops improving."""
     x, y = data()
@@ -203,6 +204,7 @@ def cross_entropy(output: Any, y: Any) -> float:
     return float(torch.nn.functional.cross_entropy(torch.from_numpy(output), torch.from_numpy(y)))
 
 
+@pytest.mark.medium
 async def test_job_after_a_revert_uses_the_restored_learning_rate(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         net = await submitted(swarm, keep=16)
@@ -214,6 +216,7 @@ async def test_job_after_a_revert_uses_the_restored_learning_rate(tmp_path: Path
         assert job["model_digest"] == trained_by_torch(fed()[:IN_EPOCH] * 2, [1.0] * STEPS)
 
 
+@pytest.mark.medium
 async def test_revert_restores_the_learning_rate(tmp_path: Path) -> None:
     x, y = data()
     options: dict[str, Any] = {"batch_size": BATCH, "seed": SEED}

@@ -39,6 +39,7 @@ async def attached_digest(tmp_path: Path) -> str:
         return await network.digest()
 
 
+@pytest.mark.medium
 async def test_job_equals_attached_training(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm)
@@ -173,6 +174,7 @@ async def test_job_ends_when_stopped_or_when_its_data_does_not_fit(tmp_path: Pat
         assert "x" in job["detail"]
 
 
+@pytest.mark.medium
 async def test_a_job_waits_for_its_data(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The dataset's holders may be offline, or start later than the feeder."""
     async with FedSwarm(tmp_path) as swarm:

@@ -39,9 +39,9 @@ def swarm(
         yield swarm
 
 
-def in_swarm(case: tuple[str, ...], marks: Any = ()) -> Any:
+def in_swarm(case: tuple[str, ...]) -> Any:
     """A test's parameters: that of `swarm`, and then a case that begins with its mode."""
-    return pytest.param(case[0] == COMMUNITY, *case, id="-".join(case), marks=marks)
+    return pytest.param(case[0] == COMMUNITY, *case, id="-".join(case))
 
 
 @dataclass(frozen=True)

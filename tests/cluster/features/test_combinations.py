@@ -51,7 +51,6 @@ CASES = [
     for row, mode in enumerate(MODES)
     for column, kind in enumerate(KINDS)
 ]
-QUICK = [("rounds", "text", "validate")]
 REFUSED = {
     ("local", "check"): "check needs learning: chain",
     ("local", "adapter"): "needs learning: chain",
@@ -62,7 +61,6 @@ LENGTH = 8
 
 def test_cases_cover_every_pair() -> None:
     assert_every_pair(CASES, tuple(MODES), KINDS, OPTIONS)
-    assert set(QUICK) <= set(CASES)
 
 
 def linear(name: str, inputs: int, outputs: int) -> dict[str, Any]:
@@ -148,9 +146,10 @@ def submit(case: Case, option: str) -> Result:
     return case.cli("submit", str(path))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("swarm", "mode", "kind", "option"),
-    [in_swarm(case, () if case in QUICK else pytest.mark.more) for case in CASES],
+    [in_swarm(case) for case in CASES],
     indirect=["swarm"],
     scope="module",
 )

@@ -23,7 +23,7 @@ def chaos_run(
         yield run_chaos(swarm, request.param, for_s=FOR_S)
 
 
-@pytest.mark.more
+@pytest.mark.release  # CI has a kill of each role in test_training_with_kills
 def test_chaos_run_matches_undisturbed_run(chaos_run: ChaosRun, figure: Figure) -> None:
     for line in chaos_run.figures():
         figure(line)

@@ -141,6 +141,7 @@ def _decided(events: Events) -> list[int]:
 
 
 @pytest.mark.parametrize("model", MODELS)
+@pytest.mark.ci_cases("transformer")
 def test_result_equals_torch_despite_a_kill(
     swarm: Swarm, tmp_path: Path, model: str, figure: Figure
 ) -> None:
@@ -166,6 +167,7 @@ def test_result_equals_torch_despite_a_kill(
         ("mlp", MICRO_BATCHES, signal.SIGSTOP),
     ],
 )
+@pytest.mark.ci_cases("resnet-2-9", "mlp-2-19")
 def test_with_replicas_a_kill_repeats_no_step(
     swarm: Swarm, tmp_path: Path, model: str, shards: int, number: signal.Signals
 ) -> None:

@@ -45,6 +45,7 @@ def test_namespaces_end_with_their_process() -> None:
     assert not made & spaces()
 
 
+@pytest.mark.medium
 def test_demo_reports_missing_tools(tmp_path: Path) -> None:
     env = environment(tmp_path, PATH=os.devnull)
     output = run([*COMMAND, "demo", "--internet"], env).sentence()

@@ -142,6 +142,7 @@ def notice_of(node: Node) -> tuple[str, str, str]:
 @virtual
 @pytest.mark.more
 @pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.ci_cases("2")
 async def test_a_faulty_trusted_node_is_left_out_until_it_computes_correctly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:
@@ -337,6 +338,7 @@ async def job_on(
 @virtual
 @pytest.mark.more
 @pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.ci_cases("2")
 async def test_a_slow_volunteer_is_not_suspended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
 ) -> None:

@@ -36,6 +36,7 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
+@pytest.mark.medium
 async def test_all_peers_contribute_pseudo_gradients_to_each_commit(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await start_job(swarm)
@@ -57,6 +58,7 @@ async def test_all_peers_contribute_pseudo_gradients_to_each_commit(tmp_path: Pa
         assert rows[-1]["loss"] < rows[0]["loss"]
 
 
+@pytest.mark.medium
 async def test_rounds_are_reproducible_bit_for_bit(tmp_path: Path) -> None:
     digests = []
     for name in ("one", "two"):
@@ -65,6 +67,7 @@ async def test_rounds_are_reproducible_bit_for_bit(tmp_path: Path) -> None:
     assert digests[0] == digests[1]
 
 
+@pytest.mark.medium
 async def test_next_round_starts_before_the_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +86,7 @@ async def test_next_round_starts_before_the_commit(
 
 @pytest.mark.parametrize("event", ["round_begun", "round_over", "committed"])
 @pytest.mark.parametrize("who", ["orchestrator", "trainer"])
+@pytest.mark.medium
 async def test_peer_failure_loses_only_its_own_contribution(
     tmp_path: Path, event: str, who: str
 ) -> None:
@@ -93,6 +97,7 @@ async def test_peer_failure_loses_only_its_own_contribution(
         await assert_job_succeeds(swarm, network)
 
 
+@pytest.mark.medium
 async def test_non_orchestrator_cannot_cancel_a_round(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await start_job(swarm)
@@ -109,6 +114,7 @@ async def test_non_orchestrator_cannot_cancel_a_round(tmp_path: Path) -> None:
         assert not swarm.emitted("left_out")
 
 
+@pytest.mark.medium
 async def test_partitioned_peer_rejoins(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await start_job(swarm)
@@ -134,6 +140,7 @@ async def test_a_newcomer_takes_part_from_the_next_round_on(tmp_path: Path) -> N
         assert took_part[-1] is True
 
 
+@pytest.mark.medium
 async def test_validation_runs_between_rounds(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await start_job(swarm, validate=data(), validate_every=10)
@@ -261,6 +268,7 @@ async def test_frozen_weights_stay_and_are_not_sent(tmp_path: Path) -> None:
         assert loaded.count("fc2") > loaded.count("fc1") == 1
 
 
+@pytest.mark.medium
 async def test_adapters_learn_in_rounds(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await submitted(swarm)

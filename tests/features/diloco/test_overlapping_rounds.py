@@ -147,6 +147,7 @@ async def test_half_train_while_the_others_verify(
         assert (await network.audit(tokens(), epochs=EPOCHS, batch_size=BATCH)).is_clear
 
 
+@pytest.mark.medium
 async def test_a_network_without_a_max_length_trains(tmp_path: Path) -> None:
     async with community(tmp_path, "ab", "xy") as swarm:
         network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=2)

@@ -164,6 +164,7 @@ async def test_failure_loses_no_other_peers_work(
         assert swarm["b"].host.compute.steps == sum(own)
 
 
+@pytest.mark.medium
 async def test_rounds_are_verified_and_audited(tmp_path: Path, committed: Rounds) -> None:
     async with FedSwarm(tmp_path, "abc") as swarm:
         await emulate_rounding(swarm)
@@ -249,6 +250,7 @@ async def test_commit_of_many_states_names_fewer_holders(
 
 
 @pytest.mark.parametrize("batch_size", [BATCH, 100 * SAMPLES])
+@pytest.mark.medium
 async def test_job_stops_early_and_keeps_its_best_commit(tmp_path: Path, batch_size: int) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await packed(swarm)
@@ -258,6 +260,7 @@ async def test_job_stops_early_and_keeps_its_best_commit(tmp_path: Path, batch_s
         assert (job["state"], job["step"], job["kept"]) == (STOPPED, 2 * ROUND, [ROUND])
 
 
+@pytest.mark.medium
 async def test_schedule_follows_the_batches_of_all_peers(
     tmp_path: Path, committed: Rounds, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -379,6 +382,7 @@ async def test_network_that_fits_no_machine_is_refused(tmp_path: Path) -> None:
             await packed(swarm, nodes=SPEC["nodes"])
 
 
+@pytest.mark.medium
 async def test_interrupted_run_resumes_after_its_last_round(
     tmp_path: Path, committed: Rounds, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ async def holders_after_a_job(swarm: FedSwarm, network: AsyncNetwork) -> str:
 
 
 @pytest.mark.parametrize(("version", "receivers"), [(2, 2), (3, 0)])
+@pytest.mark.medium
 async def test_states_are_uploaded_only_before_version_3(
     tmp_path: Path, uploads: Counter[str], version: int, receivers: int
 ) -> None:

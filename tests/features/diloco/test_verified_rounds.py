@@ -115,6 +115,7 @@ async def test_audit_names_the_first_wrong_update(
 
 @pytest.mark.parametrize("check", ["off", "all"])
 @pytest.mark.parametrize("slow_at", ["_begin", "_train_own", "_outer_step"])
+@pytest.mark.medium
 async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: str, slow_at: str
 ) -> None:
@@ -144,6 +145,7 @@ async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
         assert await network.digest() != before
 
 
+@pytest.mark.medium
 async def test_first_two_ready_peers_do_not_only_verify_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -115,6 +115,7 @@ async def founded(
 # Releases
 
 
+@pytest.mark.medium
 async def test_a_release_is_signed_exported_and_verified(tmp_path: Path) -> None:
     """Its BatchNorm has running statistics but no parameters; only governors may export."""
     norm = {"id": "fc1.norm", "type": "BatchNorm1d", "config": {"num_features": 8, "affine": False}}
@@ -198,6 +199,7 @@ async def test_governor_does_not_sign_a_misdescribed_release(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("version", ["this", "earlier"])
+@pytest.mark.medium
 async def test_release_with_unsigned_weights_cannot_be_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str
 ) -> None:
@@ -284,6 +286,7 @@ async def test_only_listed_data_trains_a_model(tmp_path: Path, mode: dict[str, A
 
 
 @pytest.mark.parametrize("mode", ["step by step", "job", "rounds"])
+@pytest.mark.medium
 async def test_training_on_other_data_ends_with_the_decision(tmp_path: Path, mode: str) -> None:
     rounds = {"rounds": {"steps": STEP}, "cut_every": STEP} if mode == "rounds" else {}
     async with founded(tmp_path, SMALL | rounds) as club:

@@ -193,6 +193,7 @@ def test_only_a_services_newest_list_counts() -> None:
     assert [known.networks for known in only] == [("a" * 32,)]
 
 
+@pytest.mark.medium
 def test_unsolicited_lists_evict_only_other_unsolicited_lists() -> None:
     lists = ListStore()
     lists.add(revocation(1, A), "elsewhere")

@@ -47,6 +47,7 @@ def base_of(adapter: Path) -> Any:
     return json.loads((adapter / "adapter_config.json").read_text())["base_model_name_or_path"]
 
 
+@pytest.mark.medium
 async def test_an_adapter_is_released_merged(model: Path, tmp_path: Path) -> None:
     async with founded(tmp_path) as club:
         adapter = await trained(club, model)
@@ -107,6 +108,7 @@ async def test_governors_notice_another_adapter(model: Path, tmp_path: Path) -> 
             await (await club.bob.network(f"lm-adapter-{STEP}")).export(tmp_path / "adapter")
 
 
+@pytest.mark.medium
 async def test_governors_notice_a_release_without_the_update(model: Path, tmp_path: Path) -> None:
     async with founded(tmp_path) as club:
         adapter = await trained(club, model)
@@ -140,6 +142,7 @@ async def test_what_earlier_versions_made_still_works(model: Path, tmp_path: Pat
         np.testing.assert_allclose(await merged(X), await adapter(X), atol=1e-4)
 
 
+@pytest.mark.medium
 async def test_a_second_generation_trains_on_the_first(model: Path, tmp_path: Path) -> None:
     async with founded(tmp_path) as club:
         adapter = await trained(club, model, weights="int4", access={"export": "owner"})

@@ -239,6 +239,7 @@ async def test_another_governor_stops_a_job_and_releases_an_earlier_commit(tmp_p
         assert (row["stage"], row["changes"]["release"]["would_be"]["step"]) == ("decided", step)
 
 
+@pytest.mark.medium
 async def test_a_lift_survives_the_replacement_of_all_trusted_nodes(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "axyz") as swarm:
         club = Club(swarm, "a")
@@ -273,6 +274,7 @@ async def test_removing_a_governor_names_the_hosts_whose_revocation_lapses(
         assert f"another governor's credential: {swarm['x'].peer_id}. To" in caplog.text
 
 
+@pytest.mark.medium
 async def test_release_with_a_false_score_or_without_content_is_not_signed(tmp_path: Path) -> None:
     bob = keypair_of("user of z").peer_id
     async with founded(tmp_path, "a") as club:

@@ -107,6 +107,7 @@ def test_a_signature_lists_what_was_exported(tmp_path: Path, is_directory: bool)
 
 @pytest.mark.skipif(shutil.which("model_signing") is None, reason="needs OpenSSF's model-signing")
 @pytest.mark.parametrize("is_directory", [False, True], ids=["file", "directory"])
+@pytest.mark.medium
 def test_model_signing_verifies_it(tmp_path: Path, ann: Person, is_directory: bool) -> None:
     model = tmp_path / "model"
     if is_directory:

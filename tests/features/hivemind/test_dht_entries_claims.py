@@ -149,6 +149,7 @@ def test_a_claim_is_kept_when_another_network_comes() -> None:
     assert claims.due(101) == ["x.0"]
 
 
+@pytest.mark.medium
 def test_lookups_are_rate_limited() -> None:
     claims = offering(*(f"x.{number}" for number in range(UIDS_MAX + 1)))
     asked: list[str] = []

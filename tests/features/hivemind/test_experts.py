@@ -49,6 +49,7 @@ def test_a_duplicate_uid_gets_another_zero() -> None:
 
 
 @given(network=NAMES, parts=st.lists(NAMES, unique=True, max_size=8), others=st.lists(NAMES))
+@pytest.mark.medium
 def test_every_part_has_a_uid_of_its_own(network: str, parts: list[str], others: list[str]) -> None:
     taken = [uid_of(name) for name in others]
     uids = uids_of(network, parts, taken)

@@ -118,6 +118,7 @@ def test_adapters_train_as_in_peft(tmp_path: Path) -> None:
         ("gpt2", {"c_attn": 2}),
     ],
 )
+@pytest.mark.medium
 def test_imported_adapter_matches_peft(name: str, ranks: dict[str, int], tmp_path: Path) -> None:
     """Also after exporting and importing it again."""
     import peft

@@ -28,6 +28,7 @@ def governor(swarm: MemorySwarm) -> InMemory:
     return client
 
 
+@pytest.mark.medium
 async def test_adapter_trains_in_rounds_unless_told_otherwise(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -195,6 +195,7 @@ def test_an_update_below_the_format_s_step_survives(kind: str, size: float) -> N
     assert kept(weight.stored_as(kind)) == pytest.approx(1, abs=0.05)
 
 
+@pytest.mark.medium
 def test_merged_bits_never_change() -> None:
     """Governors verify releases with other CPUs and versions."""
     digest = hashlib.sha256()

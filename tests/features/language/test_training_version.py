@@ -69,6 +69,7 @@ def test_a_later_version_asks_for_an_update() -> None:
         from_json(graph.to_json().replace(b'"training_version":3', b'"training_version":99'))
 
 
+@pytest.mark.medium
 async def test_open_swarm_upgrades_only_packed_networks(model: Path, tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm, InMemory(swarm, tmp_path) as client:
         assert await rules(await client.submit(IN_ROUNDS)) == (1, 5)

@@ -90,6 +90,7 @@ def test_a_converged_swarm_has_full_routing_tables() -> None:
         peer.dht.core.check()
 
 
+@pytest.mark.medium
 def test_a_converged_swarm_agrees_on_members_and_matches_brute_force() -> None:
     world = World(7)
     peers = converged_swarm(world, 60)

@@ -186,6 +186,7 @@ async def test_the_first_wrong_commit_is_found_long_after(
     ),
     ids=str,
 )
+@pytest.mark.medium
 async def test_faulty_host_is_identified_by_its_signatures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, corruption: str, changes: dict[str, Any]
 ) -> None:
@@ -220,6 +221,7 @@ async def test_other_batches_are_not_blamed_on_a_host(tmp_path: Path) -> None:
         assert found.why == "it was trained on other batches than these"
 
 
+@pytest.mark.medium
 async def test_audit_must_start_at_a_commit_whose_states_exist(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
@@ -270,6 +272,7 @@ async def test_rounding_differences_are_not_blamed_on_hosts(
         assert early.verdict == "unclear"
 
 
+@pytest.mark.medium
 async def test_compacted_log_can_be_audited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

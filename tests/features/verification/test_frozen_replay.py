@@ -103,5 +103,6 @@ def test_quantized_frozen_layer_trains_like_its_dequantized_form() -> None:
 
 
 @pytest.mark.runs_on("virtual asyncio")
+@pytest.mark.medium
 async def test_verified_training_with_frozen_layers_matches_torch(tmp_path: Path) -> None:
     await check_training(tmp_path, (0, 4), {"replicas": 2, "check": "all"})

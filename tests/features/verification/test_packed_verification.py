@@ -44,6 +44,7 @@ def quarantined(swarm: MemorySwarm) -> list[str]:
     "settings", first([{"lanes": 2, "clip_norm": 0.1}, {}, {"lanes": 3}], 1), ids=str
 )
 @pytest.mark.parametrize("rounds_alike", [True, False])
+@pytest.mark.medium
 async def test_correct_hosts_agree(
     tmp_path: Path, settings: dict[str, Any], rounds_alike: bool
 ) -> None:
@@ -62,6 +63,15 @@ async def test_correct_hosts_agree(
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
 @pytest.mark.parametrize("rounds_alike", [True, False])
 @pytest.mark.more
+@pytest.mark.ci_cases(
+    "True-larger",
+    "False-held",
+    "True-one-off",
+    "False-gradients",
+    "True-random",
+    "False-zeros",
+    "True-stale",
+)
 async def test_faulty_host_is_quarantined(
     tmp_path: Path, corruption: str, rounds_alike: bool
 ) -> None:
@@ -87,6 +97,7 @@ async def audited(session: Any, network: Any, steps: list[int], **settings: Any)
 
 @virtual
 @pytest.mark.parametrize("corruption", ["", *CORRUPTIONS])
+@pytest.mark.medium
 async def test_audit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, corruption: str) -> None:
     monkeypatch.setattr(audit, "ComputePool", InlineCompute)
     monkeypatch.setattr(InlineCompute, "fingerprint_of", lambda self, device: "alike")

@@ -28,6 +28,7 @@ def quarantined(swarm: MemorySwarm) -> list[str]:
 
 
 @pytest.mark.parametrize(("corruption", "check"), first(cases(CORRUPTIONS, ["auto", "all"]), 4))
+@pytest.mark.medium
 async def test_faulty_host_is_found_before_its_results_are_committed(
     tmp_path: Path, corruption: str, check: str
 ) -> None:
@@ -41,6 +42,7 @@ async def test_faulty_host_is_found_before_its_results_are_committed(
 
 
 @pytest.mark.parametrize(("corruption", "since"), first(cases(reversed(CORRUPTIONS), [5, 6]), 5))
+@pytest.mark.medium
 async def test_commit_with_wrong_results_is_rolled_back(
     tmp_path: Path, corruption: str, since: int
 ) -> None:
@@ -64,6 +66,7 @@ async def test_commit_with_wrong_results_is_rolled_back(
     ],
     ids=lambda settings: " ".join(f"{key}: {value}" for key, value in settings.items()),
 )
+@pytest.mark.medium
 async def test_verification_does_not_change_the_result(
     tmp_path: Path, settings: dict[str, Any]
 ) -> None:

@@ -25,6 +25,7 @@ STEPS = 3
     "settings", [{}, {"lanes": 2, "replicas": 2}], ids=["pipeline", "replicas"]
 )
 @pytest.mark.more
+@pytest.mark.ci_cases("pipeline-packs", "replicas-micro-batches")
 async def test_no_step_is_disputed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, packed: bool, settings: dict[str, Any]
 ) -> None:

@@ -13,6 +13,7 @@ from small_network import submit, train
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
+@pytest.mark.medium
 async def test_any_majority_of_the_machines_is_enough(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefg") as swarm:
         session = MemorySession(swarm)

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 FORKING = """
 import asyncio, multiprocessing, sys, threading
 from pathlib import Path
@@ -44,6 +46,7 @@ thread.join()
 """
 
 
+@pytest.mark.medium
 def test_workers_are_forked_during_calls(tmp_path: Path) -> None:
     env = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
     command = [sys.executable, "-c", FORKING, str(tmp_path / "s")]

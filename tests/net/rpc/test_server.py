@@ -287,6 +287,7 @@ async def test_tensor_round_trip(size_bytes: int) -> None:
         assert reply == tensor
 
 
+@pytest.mark.medium
 async def test_thousand_concurrent_calls() -> None:
     async with a_bench() as bench:
         replies = await asyncio.gather(*(bench.whoami(str(i)) for i in range(1000)))

@@ -291,6 +291,7 @@ def test_memory_limits_hold_and_host_order_does_not_matter(
     assert all(taken[peer] <= free[peer] + held[peer] for peer in taken)
 
 
+@pytest.mark.medium
 def test_large_network_on_large_swarm_is_placed_quickly() -> None:
     """Only checks that the time is not the product of both sizes; `make bench` measures it."""
     rng = random.Random(1)
@@ -614,6 +615,7 @@ def small_case(seed: int, tight: bool) -> tuple[CompiledGraph, list[HostView]]:
 
 
 @pytest.mark.parametrize("tight", [False, True], ids=["ample", "tight"])
+@pytest.mark.medium
 def test_placement_is_close_to_optimal(tight: bool) -> None:
     ratios = []
     for seed in range(60):

@@ -97,6 +97,7 @@ async def test_snapshot_is_stored_on_several_healthy_peers(tmp_path: Path) -> No
                 assert swarm.nodes[holder].store.has(state.digest.hex())
 
 
+@pytest.mark.medium
 async def test_failed_host_gets_no_copies(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         session = MemorySession(swarm)
@@ -187,6 +188,7 @@ async def test_lost_retain_request_is_harmless(tmp_path: Path) -> None:
         assert commits_of(await swarm.log_of(network.network_id)) == [3, 6]
 
 
+@pytest.mark.medium
 async def test_holders_of_an_idle_network_are_told_to_retain_its_states(
     tmp_path: Path,
 ) -> None:
@@ -218,6 +220,7 @@ async def test_holders_of_an_idle_network_are_told_to_retain_its_states(
         await swarm.until(lambda: back in to_notify)
 
 
+@pytest.mark.medium
 async def test_snapshot_survives_on_a_single_copy(
     tmp_path: Path,
 ) -> None:

@@ -122,6 +122,7 @@ async def test_host_is_busy_during_a_long_read_and_reads_each_entry_once(
         assert sum(parts.sizes) == ENTRIES
 
 
+@pytest.mark.medium
 async def test_ready_request_reads_the_log_before_the_claim_arrives(
     tmp_path: Path, long_log: tuple[Log, list[log_pb2.Proof]]
 ) -> None:

@@ -239,6 +239,7 @@ async def test_forwarded_failure_message_is_clipped(tmp_path: Path) -> None:
         assert len(reply.refusal.detail) == REASON_CHARS_MAX
 
 
+@pytest.mark.medium
 async def test_a_client_gives_up_on_a_network_that_always_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -153,6 +153,7 @@ async def test_hosts_reach_the_same_digest_whichever_pass_ends_first(
 @pytest.mark.runs_on("virtual asyncio")
 @pytest.mark.usefixtures("tiny_layers_pay")
 @pytest.mark.parametrize(("hosts", "workers"), [("a", 8), ("ab", 3)])
+@pytest.mark.medium
 async def test_packs_may_end_in_any_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hosts: str, workers: int
 ) -> None:

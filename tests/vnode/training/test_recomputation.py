@@ -54,6 +54,7 @@ def trained(spare_bytes: int, in_flight: int) -> tuple[dict[str, bytes], int]:
 
 
 @pytest.mark.parametrize("in_flight", [1, 4])
+@pytest.mark.medium
 def test_more_memory_recomputes_less_with_the_same_bits(in_flight: int) -> None:
     results = [trained(int(ONE_PACK * share), in_flight) for share in (0, 0.5, 4)]
     assert [states for states, _ in results] == [trained(4 * ONE_PACK, 1)[0]] * 3

@@ -166,6 +166,7 @@ def trained(
 
 @examples(40, as_written=120)
 @given(st.sampled_from(sorted(NETWORKS)), st.integers(0, 2**32), st.integers(1, 10))
+@pytest.mark.medium
 def test_result_depends_on_neither_message_order_nor_placement(
     network: str, seed: int, micro_batches: int
 ) -> None:

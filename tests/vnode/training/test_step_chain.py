@@ -242,6 +242,7 @@ def torch_reference(network: Network) -> tuple[dict[str, Array], list[float]]:
 
 
 @pytest.mark.parametrize("name", NETWORKS)
+@pytest.mark.medium
 def test_chain_equals_backpropagation(name: str) -> None:
     network = NETWORKS[name]
     hosts = hosts_of(network)
@@ -259,6 +260,7 @@ def test_chain_equals_backpropagation(name: str) -> None:
         assert net.metrics[45].samples == 1437 % 32
 
 
+@pytest.mark.medium
 def test_saved_state_resumes_bit_for_bit() -> None:
     network = NETWORKS["digits, Adam"]
     whole = hosts_of(network)

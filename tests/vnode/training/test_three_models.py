@@ -140,6 +140,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("name", "optimizer", "micro_batches", "clip_norm"), CASES)
+@pytest.mark.medium
 def test_chain_equals_torch(
     name: str, optimizer: str, micro_batches: int, clip_norm: float, scale: Scale
 ) -> None:

@@ -13,6 +13,7 @@ TOOL: Any = {
 }  # fmt: skip
 
 
+@pytest.mark.medium
 def test_streamed_reply_matches_complete_reply() -> None:
     async def ask() -> None:
         async with talking() as (client, _):

@@ -51,6 +51,7 @@ def test_headers_and_keep_alives_come_before_the_first_token(
     run(work())
 
 
+@pytest.mark.medium
 def test_clients_ignore_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sse, "KEEP_ALIVE_S", 0.001)
 

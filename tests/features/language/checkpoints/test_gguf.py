@@ -144,6 +144,7 @@ def computed(model: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", first(FAMILIES))
+@pytest.mark.medium
 def test_each_family_is_read_and_exported(name: str, tmp_path: Path) -> None:
     from transformers import AutoModel
 

@@ -270,6 +270,16 @@ def test_llama_cpp_tokenizes_like_the_original(name: str, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     "name", first(["qwen3.5", "llama", "phi3", "gemma4 E2B", "gpt-oss", "gpt2"])
 )
+@pytest.mark.ci_cases(
+    "qwen3.5-bfloat16-BF16",
+    "llama-int4-Q4_1",
+    "phi3-int8-Q8_0",
+    "gemma4 E2B-int4-Q4_1",
+    "gpt-oss-int8-Q8_0",
+    "gpt2-int4-Q4_1",
+    "qwen3.5-int8-Q8_0",
+)
+@pytest.mark.medium
 def test_quantized_weights_keep_their_values(
     name: str, weights: str, type: str, tmp_path: Path
 ) -> None:

@@ -57,6 +57,7 @@ def answering(model: Model) -> DraftModel:
     return DraftModel("small", load)
 
 
+@pytest.mark.medium
 async def test_draft_model_saves_round_trips_without_changing_the_text() -> None:
     for how in ({}, {"temperature": 1.0, "seed": 3}, {"temperature": 1.5, "top_k": 3, "seed": 4}):
         large, small = Model(PROMPT_TEXT, 0.2), Model(PROMPT_TEXT[:60] + "?", 0.01)

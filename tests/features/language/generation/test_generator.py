@@ -103,6 +103,7 @@ async def test_tokens_match_torch_without_a_kv_cache(
 
 
 @pytest.mark.parametrize("together", [False, True])
+@pytest.mark.medium
 async def test_host_samples_the_same_tokens_as_the_client(tmp_path: Path, together: bool) -> None:
     """Clients still sample with older hosts. Covers a full context and a lost session too."""
     sampling = Sampling(tokens=3 * CONTEXT, top_p=0.9, repetition=1.2, frequency=0.3, seed=5)
@@ -168,6 +169,7 @@ async def test_host_refuses_an_invalid_generation_request(tmp_path: Path) -> Non
             )
 
 
+@pytest.mark.medium
 async def test_full_context_continues_with_its_last_half(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)

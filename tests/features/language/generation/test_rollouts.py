@@ -141,6 +141,7 @@ def test_equal_tokens_are_computed_once(lm: StageRunner, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("room_bytes", [40_000, 100_000])
+@pytest.mark.medium
 def test_memory_limits_the_batch_but_changes_no_reply(
     room_bytes: int, lm: StageRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,6 +97,7 @@ def test_host_generates_until_a_sequence_ends_or_time_is_up() -> None:
 
 
 @pytest.mark.parametrize("room", [64, 4])
+@pytest.mark.medium
 def test_sequences_join_and_leave_a_batch(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each gets the same logits as alone, and none keeps the memory of finished ones alive."""
     monkeypatch.setattr("p2pnet.features.language.layers.kv_cache.BLOCK", room)

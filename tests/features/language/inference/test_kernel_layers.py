@@ -52,6 +52,18 @@ def test_logits_with_bfloat16_are_near_those_of_transformers(name: str, tmp_path
 @pytest.mark.parametrize("weights", ["float32", "bfloat16", "int8", "int4"])
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.more
+@pytest.mark.ci_cases(
+    "llama-float32",
+    "llama, untied, with biases-int4",
+    "qwen3.5, a mixture-int8",
+    "gpt-oss-bfloat16",
+    "gemma4 E2B-int4",
+    "gemma4 26B-int8",
+    "granite 4-bfloat16",
+    "lfm2-int8",
+    "gpt2-float32",
+    "mistral-int4",
+)
 def test_logits_are_batch_invariant(name: str, weights: str, tmp_path: Path) -> None:
     """A text in one prefill, in chunks as for drafts, and batched with another text."""
     saved(tmp_path, *MODELS[name])

@@ -170,6 +170,7 @@ def test_norms_and_activations_match_numpy(columns: int) -> None:
 
 
 @pytest.mark.parametrize("heads", FORMS, ids=str)
+@pytest.mark.medium
 def test_attention_matches_numpy_in_any_chunking(heads: Heads) -> None:
     x, half = numbers(150, heads.inputs), heads.turned // 2
     each = x.astype(float).reshape(150, -1, heads.size).swapaxes(0, 1)
@@ -231,6 +232,7 @@ DIGEST = "bca1a55be268d4ef"
 
 
 @pytest.mark.parametrize("name", CPUS)
+@pytest.mark.medium
 def test_every_cpu_gives_the_same_bits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if name != "this" and not {*CPUS[name].features} <= {*CPUS["this"].features}:
         pytest.skip("this CPU cannot stand for that one")
@@ -251,6 +253,7 @@ def test_cpu_without_fma_gives_close_results(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("name", ["this", "AVX2"])
+@pytest.mark.medium
 def test_bfloat16_kept_for_training_gives_the_same_bits(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,7 @@ def packs(graph: CompiledGraph, tokens: int) -> Any:
         pytest.param(3, "", "gpt2", marks=pytest.mark.more),
     ],
 )
+@pytest.mark.medium
 def test_an_inner_step_takes_three_copies_per_pack_and_one_more(
     layers: int, weights: str, family: str
 ) -> None:
@@ -108,6 +109,7 @@ def test_a_middle_stage_takes_four_copies_per_pack(layers: int) -> None:
     np.testing.assert_allclose(found, train("cpu"), atol=1e-4)
 
 
+@pytest.mark.medium
 def test_a_gpu_does_not_use_the_small_blocks_of_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     base, states = model(1, "int4")
     graph = with_adapters(base, Adaptation(4))

@@ -61,6 +61,7 @@ def check(found: Difference) -> None:
 
 
 @pytest.mark.parametrize("name", first(NAMES, 3))
+@pytest.mark.medium
 def test_adapter_gradients_of_long_and_short_samples(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +84,7 @@ def test_adapter_gradients_of_long_and_short_samples(
 
 
 @pytest.mark.parametrize("name", first(ONE_PER_TYPE, 0))
+@pytest.mark.ci_cases("llama", "qwen3.5, a mixture")
 def test_adapter_training_ends_at_the_same_loss(name: str, tmp_path: Path) -> None:
     pair = AdapterPair(model(tmp_path, name), tmp_path, context=CONTEXT)
     batch = batch_of(TOKENS, LONG if SCALE.as_written else (30, 40))
@@ -95,6 +97,15 @@ def test_adapter_training_ends_at_the_same_loss(name: str, tmp_path: Path) -> No
     ("name", "weights"),
     first([(name, weights) for weights in ("int8", "int4", "bfloat16") for name in MIXERS], 2),
 )
+@pytest.mark.ci_cases(
+    "qwen3.5, a mixture-int8",
+    "gpt2-int8",
+    "gemma4 E2B-int4",
+    "gpt-oss-bfloat16",
+    "llama-int4",
+    "lfm2-bfloat16",
+)
+@pytest.mark.medium
 def test_quantized_base_is_like_its_dequantized_weights(
     name: str, weights: str, tmp_path: Path
 ) -> None:

@@ -123,6 +123,7 @@ TOOLS = [
     ],
     ids=["tags", "Mistral", "Llama"],
 )
+@pytest.mark.medium
 def test_grammar_constrains_tool_calls(written: CallFormat, template: str) -> None:
     assert format_of(template) is written
     tokenizer = PretrainedTokenizer(tokenizer_files())

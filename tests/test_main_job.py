@@ -33,7 +33,7 @@ def test_a_community_trains_releases_and_answers(tmp_path: Path) -> None:
         run(founder, "import", str(tmp_path / "model"), "--name", "base")
         assert ask(founder, "base") != ANSWER
 
-        # The job runs until it is stopped, so it does not matter when the volunteer gets ready.
+        # The job is far longer than needed, so it does not matter when the volunteer gets ready.
         events = founder.events()
         sizes = "--batch-size", "2", "--epochs", "100", "--schedule", "constant"
         adapter = "--adapter", "r=8,lr=0.01,rounds=10"
