@@ -8,8 +8,8 @@ from pathlib import Path
 from scripted_model import published
 from swarm import CLI_S, Node, Result, Swarm, until
 
-QUESTION, ANSWER = "Are you there?", "Yes"
-LEARNED_AFTER = 60  # steps
+QUESTION, ANSWER = "2 + 2?", "4"
+LEARNED_AFTER = 10  # steps; the loss is then about 0.03
 
 
 def test_a_community_trains_releases_and_answers(tmp_path: Path) -> None:
@@ -35,8 +35,9 @@ def test_a_community_trains_releases_and_answers(tmp_path: Path) -> None:
 
         # The job is far longer than needed, so it does not matter when the volunteer gets ready.
         events = founder.events()
-        sizes = "--batch-size", "2", "--epochs", "100", "--schedule", "constant"
-        adapter = "--adapter", "r=8,lr=0.01,rounds=10"
+        sizes = "--batch-size", "4", "--epochs", "200", "--schedule", "constant"
+        # Rounds of one step learn the same, however the machines share them.
+        adapter = "--adapter", "r=8,lr=0.01,rounds=1"
         run(founder, "train", "base", *adapter, "--data", str(data), *sizes, "--detach")
         while volunteer.peer_id not in events.next("round_over")[1]["counted"]:
             pass
