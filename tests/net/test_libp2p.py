@@ -344,6 +344,7 @@ async def test_streams_beyond_the_limit_are_reset() -> None:
             await stream.write(HELLO)
             assert await stream.read() == HELLO
         excess = await connection.muxed.open_stream()
+        await excess.write(HELLO)  # only now does the peer hear of it
         with pytest.raises(UnreachableError, match="reset"):
             await excess.read()
         for stream in streams:
