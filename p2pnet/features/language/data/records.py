@@ -43,6 +43,7 @@ from p2pnet.features.language.data.report import SKIPPED, Remark
 
 TEXT, COMPLETION = ("text",), ("prompt", "completion")
 NEEDED_KEYS = "messages, prompt and completion, instruction and output, or text"
+OTHER_KEYS = "other keys"  # a label of `fields_of`
 ANSWER_KEYS = (
     "answer", "answerkey", "ground_truth", "ground truth", "reward_model", "solution", "completion",
     "response", "output",
@@ -223,21 +224,30 @@ def _hide_from_windows(form: tuple[str, ...], row: dict[str, Any]) -> dict[str, 
     """Removes and returns what windows leave out. Of a question's details they have `input`."""
     values = [messages_in(key, row[key], is_reply=key != form[0]) for key in form if len(form) > 1]
     is_instruction = bool(values) and all(isinstance(value, str) for value in values)
-    if is_instruction and (detail := take_text(row, "input")):
+    if is_instruction and "input" not in form and (detail := take_text(row, "input")):
         row[form[0]] += "\n\n" + detail
     return {key: row.pop(key) for key in list(row) if key not in (*form, *_WINDOW_KEYS)}
 
 
 def fields_of(text: str) -> list[tuple[str, str]]:
-    """Everything in a row that a model would read, as pairs of a label and a text."""
+    """Everything in a row that some job could train on, as pairs of a label and a text."""
     try:
-        record, _ = parse_record(text)
+        record, unused = parse_record(text)
     except (UsageError, SkippedError) as error:
         return [("invalid" if isinstance(error, UsageError) else "skipped", text)]
     if isinstance(record, Preference):
         sides = zip(_PREFERENCE, map(record_fields, record), strict=True)
-        return [(f"{side} {label}", value) for side, fields in sides for label, value in fields]
-    return record_fields(record)
+        read = [(f"{side} {label}", value) for side, fields in sides for label, value in fields]
+    else:
+        read = record_fields(record)
+    return read + other_fields(text, unused)
+
+
+def other_fields(text: str, unused: Collection[str]) -> list[tuple[str, str]]:
+    """A row's keys that `parse_record` has not used. DPO or a reward may still read them."""
+    row = json.loads(text)
+    others = {key: value for key, value in row.items() if key.strip().lower() in unused}
+    return [(OTHER_KEYS, json.dumps(others, ensure_ascii=False))] if others else []
 
 
 def record_fields(record: Conversation | Pair | str) -> list[tuple[str, str]]:

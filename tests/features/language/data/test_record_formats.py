@@ -6,6 +6,7 @@ import gzip
 import json
 import os
 import time
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from p2pnet.data import record_files
 from p2pnet.data.references import Reference
 from p2pnet.errors import UsageError
 from p2pnet.features.language.data.messages import SkippedError
-from p2pnet.features.language.data.records import Conversation, Pair, parse_record
+from p2pnet.features.language.data.records import Conversation, Pair, fields_of, parse_record
 from p2pnet.features.language.data.sources import open_records
 
 
@@ -63,6 +64,30 @@ SHARED = [shared("human", "Q"), shared("gpt", "A"), shared("human", "R\n\nI"), s
 def test_formats_give_the_same_conversation(row: object) -> None:
     found = parsed(row)
     assert (found.messages, found.trained) == (PLAIN, [2, 4])
+
+
+@pytest.mark.parametrize("for_windows", [False, True])
+@pytest.mark.parametrize(
+    ("question", "answer"),
+    [
+        *product(["instruction"], ["output", "response"]),
+        *product(["question", "problem"], ["answer", "solution"]),
+        *product(["prompt", "question", "query"], ["response"]),
+        ("input", "output"),
+    ],
+)
+def test_every_documented_pair_of_keys_is_read(
+    question: str, answer: str, for_windows: bool
+) -> None:
+    row = {"instruction": None, question: "Q", answer: "A"}
+    found, unused = parse_record(json.dumps(row), for_windows=for_windows)
+    assert (found.messages, unused) == ([user("Q"), assistant("A")], [])
+
+
+@pytest.mark.parametrize("more", [{"Answer": "4"}, {"chosen": "B", "rejected": "C"}])
+def test_a_reader_sees_the_keys_of_other_objectives(more: dict[str, str]) -> None:
+    row = json.dumps({"messages": [user("Q"), assistant("A")], **more})
+    assert fields_of(row) == [("user", "Q"), ("assistant", "A"), ("other keys", json.dumps(more))]
 
 
 def test_only_a_completion_is_trained() -> None:
