@@ -1,14 +1,15 @@
 """Presents a contributed record to a governor, and finds it in other data. Sans-I/O.
 
-Texts are compared without regard to case and spacing. Validation data is usually stored as tokens,
-inside a chat template. So overlap is a search for a record's question in the decoded samples.
+Texts are compared without regard to case, spacing and Unicode normalization. Validation data is
+usually stored as tokens, inside a chat template. So overlap is a search for a record's question in
+the decoded samples.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import re
+import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import takewhile
@@ -16,12 +17,18 @@ from itertools import takewhile
 from p2pnet.client.training.language_data import Fields
 from p2pnet.errors import UsageError
 from p2pnet.features.language.data.messages import SkippedError
-from p2pnet.features.language.data.records import Preference, parse_record, record_fields
+from p2pnet.features.language.data.records import (
+    OTHER_KEYS,
+    Preference,
+    other_fields,
+    parse_record,
+    record_fields,
+)
 
 # A shorter question, such as "Why?", may occur anywhere, so its answer must match too.
 DISTINCTIVE_QUESTION_CHARS = 16
 INDEXED_VALIDATION_CHARS_MAX = 8 << 20
-_WORD = re.compile(r"\w+|[-+*/=]")
+_OPERATORS = "-+*/="
 
 
 def turns_of(text: str) -> Fields:
@@ -41,15 +48,12 @@ def turns_of(text: str) -> Fields:
                 turns.append((side if is_reply else f"{side} {label}", value))
     else:
         turns = record_fields(record)
-    others = {key: it for key, it in json.loads(text).items() if key.strip().lower() in unused}
-    if others:
-        turns.append(("other keys", json.dumps(others, ensure_ascii=False)))
-    return turns
+    return turns + other_fields(text, unused)
 
 
 def duplicate_key(turns: Fields) -> bytes:
     """Is equal for records with the same texts, whatever their format, case and spacing."""
-    texts = [" ".join(text.casefold().split()) for label, text in turns if label != "other keys"]
+    texts = [" ".join(_folded(text).split()) for label, text in turns if label != OTHER_KEYS]
     return hashlib.blake2b(json.dumps(texts).encode(), digest_size=16).digest()
 
 
@@ -90,4 +94,19 @@ class ValidationIndex:
 
 def _words(text: str) -> str:
     """A text without punctuation, and with a space around each word, so only whole ones match."""
-    return f" {' '.join(_WORD.findall(text.casefold()))} "
+    folded = _folded(text)
+    spaced = folded.translate({ord(char): _spaced(char) for char in set(folded)})
+    return f" {' '.join(spaced.split())} "
+
+
+def _spaced(char: str) -> str:
+    """A character as a part of a word, as a word of its own, or as a space."""
+    # Chinese and Japanese have no spaces between words.
+    if char in _OPERATORS or (char.isalnum() and unicodedata.east_asian_width(char) == "W"):
+        return f" {char} "
+    is_mark = unicodedata.category(char).startswith("M")  # such as the vowel signs of Hindi
+    return char if char.isalnum() or is_mark or char == "_" else " "
+
+
+def _folded(text: str) -> str:
+    return unicodedata.normalize("NFC", text.casefold())
