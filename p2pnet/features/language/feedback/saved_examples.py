@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,7 @@ SAVED_EXAMPLES_MAX = 10_000
 SAVED_EXAMPLES_BYTES_MAX = 32 << 20  # two versions fit a community's default limit for a member
 SAVED_EXAMPLE_BYTES_MAX = 1 << 20
 _HALF_ID = 16
+_KINDS = ("prompt", "completion"), ("prompt", "chosen", "rejected")  # by their keys
 _ID = re.compile(r"[0-9a-f]{32}")
 
 Example = dict[str, Any]
@@ -51,7 +52,17 @@ def new_example(
 
 def example_id(example: Example) -> str:
     """Identifies an example by its content. The first half depends only on its kind and prompt."""
-    return _half_id([sorted(example), example["prompt"]]) + _half_id(example)
+    return _id_prefix(example, example["prompt"]) + _half_id(example)
+
+
+def _id_prefix(keys: Iterable[str], prompt: object) -> str:
+    return _half_id([sorted(keys), prompt])
+
+
+def _contradict(one: Example, other: Example) -> bool:
+    """Whether, of a conversation and a pair for one prompt, the pair rejects the kept reply."""
+    both = one | other
+    return "rejected" in both and both["rejected"] == both.get("completion")
 
 
 def _half_id(value: object) -> str:
@@ -67,6 +78,8 @@ class SavedExamples:
     def save(self, example: Example) -> str:
         """Saves an example in place of any of its kind for the same prompt. Returns its id.
 
+        It also replaces one of the other kind that judges the same reply the opposite way.
+
         Raises:
             UsageError: it is too long, or too many are saved.
         """
@@ -75,8 +88,8 @@ class SavedExamples:
         if len(line) > SAVED_EXAMPLE_BYTES_MAX:
             limit = format_size(SAVED_EXAMPLE_BYTES_MAX)
             raise UsageError(f"an example has up to {limit}: ask again in a new chat")
-        name, sizes = example_id(json.loads(line)), self._sizes()
-        replaced = {path for path in sizes if path.name.startswith(name[:_HALF_ID])}
+        example, sizes = json.loads(line), self._sizes()
+        name, replaced = example_id(example), set(_replaced_by(example, sizes))
         others = [size for path, size in sizes.items() if path not in replaced]
         if len(others) >= SAVED_EXAMPLES_MAX or sum(others) + len(line) > SAVED_EXAMPLES_BYTES_MAX:
             raise UsageError(
@@ -118,6 +131,18 @@ class SavedExamples:
                         status = path.stat()
                         found.append((status.st_mtime_ns, path, status.st_size))
         return {path: size for _, path, size in sorted(found)}
+
+
+def _replaced_by(example: Example, files: Iterable[Path]) -> Iterator[Path]:
+    same_kind = _id_prefix(example, example["prompt"])
+    same_prompt = tuple(_id_prefix(keys, example["prompt"]) for keys in _KINDS)
+    for path in files:
+        if path.name.startswith(same_kind):
+            yield path
+        elif path.name.startswith(same_prompt):
+            data = read_whole(path, SAVED_EXAMPLE_BYTES_MAX)
+            if data is not None and _contradict(example, _parse(path, data)):
+                yield path
 
 
 def _parse(path: Path, data: bytes) -> Example:

@@ -81,7 +81,24 @@ def test_a_full_folder_takes_only_replacements(
     saved.save(new_example(HI, "one"))
     saved.save(new_example(HI, "two"))
     with pytest.raises(UsageError, match="delete some"):
-        saved.save(new_example(HI, "one", "two"))
+        saved.save(new_example(HI, "two", "one"))
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "count"),
+    [
+        (["one"], ["two", "one"], 1),
+        (["two", "one"], ["one"], 1),
+        (["two"], ["two", "one"], 2),
+        (["two", "one"], ["three"], 2),
+    ],
+)
+def test_a_reply_is_never_both_kept_and_rejected(
+    tmp_path: Path, earlier: list[str], later: list[str], count: int
+) -> None:
+    saved = SavedExamples(tmp_path)
+    names = [saved.save(new_example(HI, *replies)) for replies in (earlier, later)]
+    assert set(saved.read()) == set(names[-count:])
 
 
 def test_the_api_key_and_an_allowed_origin_are_not_enough(
@@ -162,12 +179,14 @@ def test_the_page_contributes_only_what_it_has_shown(tmp_path: Path, uploaded: l
             await press("Save", "Not saved: the reply is empty")
             await page.get_by_label("The right reply").fill(MARKUP)
             await press("Save", "Saved on your machine")
+            assert list(saved.read().values()) == [new_example(HI, MARKUP)]
+            saved.save(other := new_example([{"role": "user", "content": "Bye"}], MARKUP))
             await page.reload()
             assert "owner" not in page.url
             await press("Compare", ANSWERS["Hi"])
             await page.screenshot(path=tmp_path / "compare.png")
             await press("This is better", "Saved on your machine")
-            assert list(saved.read().values()) == [new_example(HI, MARKUP), pair]
+            assert list(saved.read().values()) == [other, pair]  # which rejects the edited reply
 
             await press("Examples", "Anyone who can reach this swarm")
             await api.expect(page.locator("#examples")).to_contain_text(MARKUP)
