@@ -46,10 +46,8 @@ def test_r25_soak(tmp_path: Path, scale: Any, figure: Callable[[str], None]) -> 
     assert process.returncode == 0, said
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_r25_soak_starts_its_load_and_leaves_no_process_if_interrupted(tmp_path: Path) -> None:
-    """CI's sample of the soak. A run of a minute is too short to tell a leak from a warm-up."""
-
     def is_working() -> bool:
         text = "".join(file.read_text() for file in tmp_path.glob("*/recording.jsonl"))
         return '"name": "chat"' in text and '"kind": "commit"' in text

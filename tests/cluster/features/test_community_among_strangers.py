@@ -37,6 +37,7 @@ def wait_for_rounds(node: Node) -> int:
     return wanted
 
 
+@pytest.mark.release  # in CI, R30 is simulated, and the demo has a cheater on real processes
 def test_r30_on_processes(tmp_path: Path) -> None:
     spec = tmp_path / "digits.json"
     plain = {key: value for key, value in DIGITS.items() if key != "cut_every"}

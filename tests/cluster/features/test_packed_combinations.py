@@ -117,6 +117,17 @@ def survives_a_kill(case: Case) -> None:
     indirect=["swarm"],
     scope="module",
 )
+@pytest.mark.ci_cases(
+    "attached-check-quantized-corpus",
+    "attached-kill-adapter-long",
+    "detached-validate-quantized-mixed",
+    "detached-resume-adapter-corpus",
+    "rounds-check-adapter-mixed",
+    "rounds-kill-from-scratch-corpus",
+    "community-validate-adapter-long",
+    "community-resume-from-scratch-mixed",
+    "community-kill-adapter-long",
+)
 def test_packed_combination(
     swarm: Swarm, language: Path, mode: str, option: str, model: str, text: str
 ) -> None:

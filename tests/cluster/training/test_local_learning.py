@@ -64,7 +64,7 @@ def chain(swarm: Swarm, scale: Scale) -> Trained:
     return learn(swarm, scale, learning="chain")
 
 
-@pytest.mark.more
+@pytest.mark.release  # test_training_with_kills compares a chain with torch too
 def test_a_chain_over_five_processes_equals_torch(chain: Trained, figure: Figure) -> None:
     assert chain.hosts >= 3
     plain = torch_reference(chain.steps, BATCH, LR)

@@ -141,7 +141,7 @@ def _decided(events: Events) -> list[int]:
 
 
 @pytest.mark.parametrize("model", MODELS)
-@pytest.mark.ci_cases("transformer")
+@pytest.mark.release  # CI has this kill in test_training_with_kills, and these models in-process
 def test_result_equals_torch_despite_a_kill(
     swarm: Swarm, tmp_path: Path, model: str, figure: Figure
 ) -> None:

@@ -241,7 +241,7 @@ async def test_software_that_is_declared_after_the_assignment_never_counts(
 
 @virtual
 @pytest.mark.more
-async def test_a_verifier_that_has_other_rounding_once_keeps_its_standing(
+async def test_a_verifier_that_rounds_differently_once_keeps_its_standing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with community(tmp_path, "a", "xy") as swarm:

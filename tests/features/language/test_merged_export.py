@@ -66,6 +66,9 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> Tuned:
 
 
 @pytest.mark.parametrize("name", first(MODELS))
+@pytest.mark.ci_cases(
+    "llama", "qwen3.5, a mixture", "gpt-oss", "gemma4 E2B", "gpt2", "lfm2", "phi3"
+)
 def test_merged_checkpoint_matches_peft(name: str, tmp_path: Path) -> None:
     import peft
 

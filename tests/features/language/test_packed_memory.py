@@ -117,7 +117,7 @@ def measure(folder: Path, config: dict[str, Any], weights: str, tokens: int) -> 
     ("weights", "tokens"),
     [
         ("int4", 2048),
-        ("all", 512),
+        pytest.param("all", 512, marks=pytest.mark.release),
         *(
             pytest.param(kind, 1024, marks=pytest.mark.release)
             for kind in ("float32", "bfloat16", "int8")

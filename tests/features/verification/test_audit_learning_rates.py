@@ -21,6 +21,7 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 @pytest.mark.parametrize("changes", [{}, {"replicas": 2}, {"check": "auto"}], ids=str)
 @pytest.mark.more
+@pytest.mark.ci_cases("{}", "{'check': 'auto'}")
 async def test_learning_rate_applies_from_its_run_on(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:

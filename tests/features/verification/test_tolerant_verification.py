@@ -61,7 +61,7 @@ async def test_machines_that_round_differently_verify_each_other(
 
 
 @pytest.mark.parametrize("corruption", first(CORRUPTIONS, 3))
-async def test_faulty_host_is_found_by_a_machine_that_has_other_rounding(
+async def test_faulty_host_is_found_by_a_machine_that_rounds_differently(
     tmp_path: Path, corruption: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ad") as swarm:

@@ -43,6 +43,7 @@ async def test_faulty_host_is_found_before_its_results_are_committed(
 
 @pytest.mark.parametrize(("corruption", "since"), first(cases(reversed(CORRUPTIONS), [5, 6]), 5))
 @pytest.mark.medium
+@pytest.mark.ci_cases("accuser-5", "state-6", "one-sample-5", "held-6", "gradients-5")
 async def test_commit_with_wrong_results_is_rolled_back(
     tmp_path: Path, corruption: str, since: int
 ) -> None:

@@ -110,6 +110,7 @@ def test_data_preview_shows_the_same_for_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", first(FAMILIES))
+@pytest.mark.ci_cases("llama", "qwen3.5, a mixture", "gpt-oss", "gemma4 E2B", "longrope", "yarn")
 def test_importing_the_file_gives_the_same_model(name: str, tmp_path: Path) -> None:
     model = checkpoint(tmp_path / "model", *FAMILIES[name])
     path = as_gguf(model)

@@ -133,6 +133,9 @@ def test_a_session_of_several_samples_gives_each_its_own(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.more
+@pytest.mark.ci_cases(
+    "llama", "qwen3.5, a mixture", "gpt-oss", "gemma4 E2B", "gpt2", "lfm2", "phi3"
+)
 def test_captured_graph_replays_bit_identically(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

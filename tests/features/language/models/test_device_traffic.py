@@ -62,6 +62,7 @@ def packs(graph: CompiledGraph, tokens: int) -> Any:
     ],
 )
 @pytest.mark.medium
+@pytest.mark.ci_cases("2-int4-llama", "3--gpt2")
 def test_an_inner_step_takes_three_copies_per_pack_and_one_more(
     layers: int, weights: str, family: str
 ) -> None:
