@@ -5,6 +5,9 @@ entry). An object store fails in every possible way, for a while or for a whole 
 final weights equal those of plain torch. Full disks are covered in
 `tests/cluster/training/test_storage_faults.py`.
 
+A request without an answer ends with a closed connection here. A timeout raises the same error
+(`tests/net/test_object_store.py`), but on a busy machine a short one also fails healthy requests.
+
 Full form: every write, and 40 fault sequences. Short form: every 53rd write, and 2.
 """
 
@@ -144,8 +147,6 @@ async def trained(
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
     monkeypatch.setattr(object_store, "RETRIES_MAX", 0)
-    for name in ("S3_TIMEOUT_S", "PART_TIMEOUT_S"):
-        monkeypatch.setattr(object_store, name, 0.3)
     with serving(monkeypatch, "states") as server:
         yield server
 
@@ -158,7 +159,7 @@ async def test_r24_object_store_with_all_kinds_of_faults(
 
     def fault(method: str, key: str) -> str:
         nonlocal failed
-        kind = rng.choice(("503", "short", "lost", "hang", "late", "", "", ""))
+        kind = rng.choice(("503", "short", "lost", "drop", "late", "", "", ""))
         failed += bool(kind)
         return kind
 

@@ -33,8 +33,8 @@ from p2pnet.net.object_store import open_bucket
 KEY, REGION = "testtest", "us-east-1"
 PAGE = 100  # keys per page of a listing
 
-# (method, key) -> "" or a fault: "503", "403", "short", "lost", "hang", or "late" (a listing that
-# lacks the newest object)
+# (method, key) -> "" or a fault: "503", "403", "short", "lost", "hang", "drop" (the connection
+# closes before the request is served), or "late" (a listing that lacks the newest object)
 Fault = Callable[[str, str], str]
 
 
@@ -246,8 +246,9 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             self._fault = self.s3.fault(self.command, key)
             if self._fault == "hang":
-                self.close_connection = True
                 self.rfile.read(1)  # until the client gives up
+            if self._fault in ("hang", "drop"):
+                self.close_connection = True
                 return None
             if not self._fault.isdigit():
                 return key
