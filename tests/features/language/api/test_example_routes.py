@@ -200,3 +200,44 @@ def test_the_page_contributes_only_what_it_has_shown(tmp_path: Path, uploaded: l
 
     asyncio.run(use())  # each of the browser's steps has its own deadline
     assert uploaded == [pair, late]
+
+
+@pytest.mark.more
+def test_conversation_and_system_prompt_survive_a_reload_and_are_saved(tmp_path: Path) -> None:
+    prompt = [{"role": "system", "content": MARKUP}, *HI]
+
+    async def use() -> None:
+        async with opened() as (page, _), served(tmp_path, Access()) as url:
+
+            async def messages_sent() -> Any:
+                async with page.expect_request("**/chat/completions") as request:
+                    await send_message(page, "Hi")
+                await page.get_by_role("button", name="Send").wait_for()
+                return (await request.value).post_data_json["messages"]
+
+            await page.set_viewport_size({"width": 320, "height": 640})
+            await page.goto(owner_url(url, tmp_path))
+            summary, editor = page.locator("summary"), page.get_by_label("System prompt")
+            await summary.click()
+            await editor.fill(MARKUP)
+            await page.get_by_role("button", name="New chat").click()
+            assert await messages_sent() == prompt
+
+            await page.reload()
+            await api.expect(page.locator("#talk p")).to_have_text(["Hi", ANSWERS["Hi"]])
+            await api.expect(editor).to_have_value(MARKUP)
+            await api.expect(summary).to_contain_text(MARKUP)
+            assert await page.evaluate("document.documentElement.scrollWidth") == 320
+            await summary.click()
+            await editor.fill(" ")
+            reply = {"role": "assistant", "content": ANSWERS["Hi"]}
+            assert await messages_sent() == [*HI, reply, *HI]
+            await page.get_by_role("button", name="Keep").first.click()
+            await page.get_by_text("Saved on your machine").wait_for()
+            await page.get_by_role("button", name="New chat").click()
+            await page.reload()
+            await api.expect(page.locator("#talk p")).to_have_count(0)
+
+    asyncio.run(use())
+    # The example has the system prompt of its reply, although that was cleared since.
+    assert list(SavedExamples(tmp_path).read().values()) == [new_example(prompt, ANSWERS["Hi"])]

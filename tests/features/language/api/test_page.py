@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 from lazy_imports import lazy_import
@@ -61,23 +62,6 @@ def test_new_chat_starts_without_history() -> None:
 
 
 @pytest.mark.more
-def test_conversation_survives_a_reload() -> None:
-    async def use() -> None:
-        async with opened() as (page, _):
-            await send_message(page, "Hi")
-            lines = page.locator("#talk p")
-            await api.expect(lines.nth(1)).to_have_text(ANSWERS["Hi"])
-            await api.expect(page.get_by_role("button", name="Send")).to_be_visible()
-            await page.reload()
-            await api.expect(lines).to_have_text(["Hi", ANSWERS["Hi"]])
-            await page.get_by_role("button", name="New chat").click()
-            await page.reload()
-            await api.expect(lines).to_have_count(0)
-
-    run(use())
-
-
-@pytest.mark.more
 def test_reasoning_code_and_bold_text_are_formatted() -> None:
     text = "<think>\nHm.\n</think>\n\nUse **two** `x`:\n```python\nx = 2 * '<b>'\n```\nIt is 2 ** 3"
 
@@ -110,14 +94,20 @@ def test_unanswered_message_can_be_resent() -> None:
 
 
 @pytest.mark.more
-def test_long_conversation_is_truncated_with_a_note() -> None:
+def test_long_conversation_is_truncated_with_a_note_and_keeps_its_system_prompt() -> None:
     async def use() -> None:
         async with opened() as (page, _):
+            await page.get_by_text("System prompt").click()
+            await page.get_by_label("System prompt").fill("Greet.")
+            sent: list[Any] = []
+            page.on("request", lambda request: sent.append(request.post_data_json))
             for number in range(12):
                 await send_message(page, "Hi")
                 await api.expect(page.locator(".assistant").nth(number)).to_have_text(ANSWERS["Hi"])
             await api.expect(page.locator(".note").first).to_contain_text("are no longer sent")
             await api.expect(page.locator(".error")).to_have_count(0)
+            assert len(sent[-1]["messages"]) < 24
+            assert [turn["content"] for turn in sent[-1]["messages"][:2]] == ["Greet.", "Hi"]
 
     run(use())
 
