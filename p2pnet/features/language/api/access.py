@@ -10,6 +10,7 @@ from aiohttp import web
 
 from p2pnet.client.http_server import rejection_reason
 from p2pnet.errors import UsageError
+from p2pnet.net.multiaddr import is_loopback
 
 ANY_ORIGIN = "*"
 PREFLIGHT_S = 600  # how long a browser may cache a preflight response
@@ -42,6 +43,8 @@ class Access:
             return 403, f"pages of {origin} cannot use this server: start it with --allow-origin"
         if not self._token:
             reason = rejection_reason(request, allowed_origin=allowed)
+            if not is_loopback(request.url.host or ""):  # as from a container
+                reason += ", or start it with an API key (--token or P2PNET_API_TOKEN)"
             return (403, reason) if reason else None
         if request.path in _PUBLIC_PATHS or is_preflight(request):  # preflights never carry a key
             return None

@@ -60,6 +60,7 @@ def test_an_allowed_origin_needs_the_key_or_this_machines_address() -> None:
                 headers = {"Origin": APP, "Host": "other.example"}
                 async with browser.get(f"{url}/v1/models", headers=headers) as response:
                     assert (response.status, response.headers[ALLOWED]) == (status, APP)
+                    assert ("--token" in await response.text()) == (not token)
 
     run(ask())
 
