@@ -63,7 +63,8 @@ def measure_grpo(directory: Path, run: Run) -> Results:
         "num_generations": _GROUP,
         "max_completion_length": length,
     }
-    jobs = [(*flags, "--reward", reward) for reward in (f"pattern:{_COIN}", "number")]
+    same = "--reward", "version:2"  # which scores cut-off replies, as the reward for TRL does
+    jobs = [(*flags, *same, "--reward", reward) for reward in (f"pattern:{_COIN}", "number")]
     rival = {"kind": "GRPO", "settings": settings, "pattern": _COIN}
     (coin, number), theirs, remark = _measure(directory, run, rows, jobs, rival)
     lines = [

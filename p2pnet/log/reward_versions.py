@@ -11,7 +11,8 @@ import re
 
 from p2pnet.base.versions import REWARD_VERSION
 
-FIRST_RELEASES = {1: "0.3.0", 2: "0.4.0"}  # of p2pnet, for each version
+FIRST_RELEASES = {1: "0.3.0", 2: "0.4.0", 3: "0.5.0"}  # of p2pnet, for each version
+PREFIX_TOKENS_MAX = 8  # a reply length with no room for a sentence asks how replies begin
 _VERSION_LINE = re.compile(r"version:([0-9]{1,6})(?: \(.*\))?")
 
 
@@ -33,6 +34,15 @@ def with_version(version: int, terms: str) -> str:
     if version == 1:
         return terms
     return f"version:{version} (needs p2pnet {FIRST_RELEASES[version]})\n{terms}"
+
+
+def requires_end(version: int, reply_tokens: int) -> bool:
+    """Whether a reply scores 0 if it is cut off, at a reply length of `reply_tokens`.
+
+    Its text may stop at the right number by chance. If that is likelier than a right conclusion,
+    rewarding it teaches a model never to finish.
+    """
+    return version >= 3 and reply_tokens > PREFIX_TOKENS_MAX
 
 
 def reward_options(reward: str) -> list[str]:

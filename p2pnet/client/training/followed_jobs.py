@@ -125,7 +125,7 @@ async def follow(
                 if row["step"] > reported_round:
                     reported_round = row["step"]
                     await run_callbacks(callback.on_rollouts(row) for callback in callbacks)
-            for advice in advice_on(reply.job.rollouts, begin.objective.reply_tokens):
+            for advice in advice_on(reply.job.rollouts, begin.objective):
                 if advice not in advised:
                     advised.add(advice)
                     on_notice(advice)

@@ -4,6 +4,7 @@ import pytest
 
 from p2pnet.client.callbacks import rollouts_line
 from p2pnet.client.training.rollout_figures import advice_on, rollouts_json
+from p2pnet.v1.log_pb2 import Objective
 from p2pnet.v1.pnode_pb2 import RolloutTotals
 
 
@@ -30,5 +31,20 @@ def test_line_has_means_and_shares():
     ],
 )
 def test_advice_follows_the_latest_rounds(rounds, expected):
-    for advice, words in zip(advice_on(rounds, 9), expected, strict=True):
+    for advice, words in zip(advice_on(rounds, Objective(reply_tokens=9)), expected, strict=True):
         assert words in advice
+
+
+@pytest.mark.parametrize(
+    ("version", "length", "last", "words"),
+    [
+        (3, 9, totals(cut_off=32), "add --reward version:2"),
+        (3, 9, totals(7, 1, 17), "cut off and score 0: raise"),
+        (3, 8, totals(7, 1, 32), "cut off: raise"),
+        (2, 9, totals(7, 1, 32), "cut off: raise"),
+    ],
+)
+def test_advice_says_whether_cut_off_replies_score(version, length, last, words):
+    terms = Objective(reward=f"version:{version}\nnumber", reply_tokens=length)
+    (advice,) = advice_on([last] * 2, terms)
+    assert words in advice

@@ -34,7 +34,7 @@ def test_old_nodes_sit_a_job_out_without_blame(tmp_path: Path) -> None:
         flags = grpo_flags(tmp_path)
         done = ann.attempt("train", write_model(tmp_path / "model"), *ADAPTER, *flags)
         assert done.rc == 0, done
-        assert "2 of 3 machines sit this job out until they run p2pnet 0.4.0" in done.err
+        assert "2 of 3 machines sit this job out until they run p2pnet 0.5.0" in done.err
         credited = json.dumps(ann.ask("credits", "tuned"))
         assert [each.node.peer_id in credited for each in (ann, *old)] == [True, False, False]
         assert volunteer.ask("status", "tuned")["committed_step"] == 16

@@ -54,7 +54,7 @@ async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("changes", "version"),
-    [({}, 1), ({"seed": 1}, 2), ({"reward": [GRPO["reward"], "version:2"]}, 2)],
+    [({}, 1), ({"seed": 1}, 3), ({"reward": [GRPO["reward"], "version:2"]}, 2)],
 )
 async def test_only_a_resumed_job_keeps_the_version_of_its_reward(
     tmp_path: Path, changes: dict[str, Any], version: int
@@ -157,11 +157,11 @@ async def test_the_user_hears_of_nodes_without_the_latest_rewards(
         with pytest.raises(UsageError, match="or add --reward version:1"):
             await adapter.begin_job(data, **GRPO)
         orchestrator = (await adapter.status()).orchestrator
-        swarm["b" if swarm["a"].peer_id == orchestrator else "a"].reward_version = 2
+        swarm["b" if swarm["a"].peer_id == orchestrator else "a"].reward_version = 3
         with pytest.raises(UsageError, match="or add --reward version:1"):
             await adapter.begin_job(data, **GRPO, validation=prompts(range(4, 6)))
         await adapter.train(data, **GRPO)
-        assert "1 of 3 machines sit this job out until they run p2pnet 0.4.0" in caplog.text
+        assert "1 of 3 machines sit this job out until they run p2pnet 0.5.0" in caplog.text
 
 
 async def test_invalid_settings_are_refused(tmp_path: Path) -> None:

@@ -35,6 +35,11 @@ async def test_reward_is_the_share_of_right_greedy_replies_on_any_cpu(tmp_path, 
         found = await model.evaluate(rows, reward=["exact", "json"], reply_length=6)
         assert (found["reward"], found["accuracy"]) == (0.375, 0)
         assert found["terms"] == {"exact": 0.75, "json": 0}
+        for version, score in ((2, 1), (3, 0)):
+            reward = ["pattern:.", f"version:{version}"]
+            found = await model.evaluate(rows[:1], reward=reward, reply_length=9)
+            assert found["cut_off"] == 1
+            assert found["reward"] == found["terms"]["pattern:."] == score
         with pytest.raises(UsageError, match="--reply-length needs --reward"):
             await model.evaluate(rows, reply_length=6)
 

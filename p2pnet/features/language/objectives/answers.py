@@ -1,4 +1,4 @@
-"""Finds the final answer in a reply or a worked solution, for version 2 of the rewards. Sans-I/O.
+"""Finds the final answer in a reply or a worked solution, from version 2 of the rewards. Sans-I/O.
 
 A text has at most one answer, so listing several gains nothing. Every expression takes linear time,
 and avoids what differs between versions of Python: Unicode tables, and possessive quantifiers on

@@ -69,6 +69,7 @@ class Grpo(Objective):
         self, fixed: LocalTrainer, data: tuple[Array, Array], rows: Array, seed: str
     ) -> Generator[float, None, WeightedBatch]:
         terms, graph = self._terms, fixed.runner.graph
+        reward, tokenizer = self._reward, self._tokenizer
         prompts, answers = zip(*prompts_of(data[0][rows], data[1][rows]), strict=True)
         size, longest = terms.group_size, min(graph.max_length + 1, graph.context_tokens)
         sampled = yield from sample_groups(
@@ -77,15 +78,17 @@ class Grpo(Objective):
             [[_seed(f"{seed} {row} {at}") for at in range(size)] for row in range(len(rows))],
             temperature=terms.temperature,
             max_tokens=[max(1, min(terms.reply_tokens, longest - len(each))) for each in prompts],
-            ends=self._tokenizer.ends,
+            ends=tokenizer.ends,
         )
         groups = []
         for prompt, answer, replies in zip(prompts, answers, sampled, strict=True):
-            texts = [
-                self._reward.reply_text(self._tokenizer, prompt, each.tokens) for each in replies
+            texts = [reward.reply_text(tokenizer, prompt, each.tokens) for each in replies]
+            scores = {text: reward(text, answer) for text in set(texts)}
+            rewards = [
+                scores[text] if reward.is_scored(tokenizer, tokens, terms.reply_tokens) else 0.0
+                for text, (tokens, _) in zip(texts, replies, strict=True)
             ]
-            rewards = {text: self._reward(text, answer) for text in set(texts)}
-            groups.append(Group(prompt, replies, [rewards[text] for text in texts]))
+            groups.append(Group(prompt, replies, rewards))
             yield 1.0
         return self.weighted(graph, groups)
 

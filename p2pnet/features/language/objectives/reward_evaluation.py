@@ -58,6 +58,8 @@ async def score_replies(
         reply = [token async for token, _ in generator.sample(prompt, sampling)]
         text = reward.reply_text(tokenizer, prompt, reply)
         verdicts = await asyncio.to_thread(reward.verdicts, text, answer)
+        if not reward.is_scored(tokenizer, reply, terms.reply_tokens):
+            verdicts = [False] * len(verdicts)
         all_verdicts.append(verdicts)
         results.append((reward.score(verdicts), len(reply), reply[-1] not in tokenizer.ends))
         progress(len(results), count)

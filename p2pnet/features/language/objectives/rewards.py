@@ -24,7 +24,7 @@ from p2pnet.features.language.objectives.answers import SPACE, collapsed
 from p2pnet.features.language.objectives.patterns import Check, PatternCompiler, parse_json
 from p2pnet.features.language.text.reasoning import THINK, THINK_END
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
-from p2pnet.log.reward_versions import split_version, version_in, with_version
+from p2pnet.log.reward_versions import requires_end, split_version, version_in, with_version
 
 REWARD_CHARS_MAX, TERMS_MAX, LABELS_MAX = 4096, 8, 100
 REPLY_CHARS_MAX = 1 << 16  # a longer reply scores 0
@@ -47,7 +47,7 @@ class _Reader(Protocol):
     def is_exactly(self, reply: str, answer: str) -> bool: ...
 
 
-_READERS: dict[int, _Reader] = {1: answers_v1, 2: answers}
+_READERS: dict[int, _Reader] = {1: answers_v1, 2: answers, 3: answers}
 
 
 class _Term(NamedTuple):
@@ -82,6 +82,12 @@ class Reward:
         """The weighted mean of the terms' verdicts."""
         weights = [weight for weight, _ in self._terms]
         return float(sum(compress(weights, verdicts)) / sum(weights))
+
+    def is_scored(self, tokenizer: Tokenizer, reply: Sequence[int], reply_tokens: int) -> bool:
+        """Whether a reply's text counts. If not, it was cut off, and fails every term."""
+        if not tokenizer.ends or reply[-1] in tokenizer.ends:
+            return True
+        return not requires_end(self.version, reply_tokens)
 
     def reply_text(self, tokenizer: Tokenizer, prompt: Sequence[int], reply: Sequence[int]) -> str:
         """The text that is scored. Since version 2 its reasoning is in tags, as `chat` shows it."""

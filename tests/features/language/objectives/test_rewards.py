@@ -100,7 +100,8 @@ VERSION_2 = [
     ("exact", r"\left( 3, \frac{\pi}{2} \right)", [r"\boxed{(3,\dfrac{\pi}{2})}"], [r"\boxed{3}"]),
     (r"pattern:^<a>\n.*\n</a>\n$", "", ["<a>\n1\n</a>\n"], ["<a>\n1\n</a>"]),
 ]  # fmt: skip
-VERSIONED = [(1, *case) for case in CASES + VERSION_1] + [(2, *case) for case in CASES + VERSION_2]
+VERSIONED = [(1, *case) for case in CASES + VERSION_1]
+VERSIONED += [(version, *case) for version in (2, 3) for case in CASES + VERSION_2]
 
 
 @pytest.mark.parametrize(
@@ -124,12 +125,13 @@ def test_only_a_plain_number_is_a_target():
 
 
 def test_a_reward_records_its_version():
-    assert reward_text("number") == "version:2 (needs p2pnet 0.4.0)\nnumber"
+    assert reward_text("number") == "version:3 (needs p2pnet 0.5.0)\nnumber"
+    assert reward_text(["number", "version:2"]) == "version:2 (needs p2pnet 0.4.0)\nnumber"
     assert reward_text(["number", "version:1"]) == "number"
     assert parse_reward("number").version == 1
     for read in (parse_reward, reward_text):
-        with pytest.raises(UsageError, match="version 1 to 2, not 3"):
-            read("version:3\nnumber")
+        with pytest.raises(UsageError, match="version 1 to 3, not 4"):
+            read("version:4\nnumber")
 
 
 def test_sum_is_normalized_and_has_its_schema_inlined(tmp_path):
