@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pnet.base.keys import short
-from p2pnet.base.versions import TRAINING_VERSION
+from p2pnet.base.versions import REWARD_VERSION, TRAINING_VERSION
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.training_rules import RULES
-from p2pnet.log.reward_versions import FIRST_RELEASES, split_version
+from p2pnet.log.reward_versions import FIRST_RELEASES, split_version, with_version
 from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
@@ -92,35 +93,71 @@ async def warn_of_outdated_trainers(session: Session, graph: CompiledGraph) -> N
         )  # fmt: skip
 
 
+async def lower_reward_version(session: Session, job: log_pb2.JobBegin, orchestrator: str) -> bool:
+    """Gives a new job version 2 of the rewards if it cannot run with 3. Returns whether it did.
+
+    Both make the same samples of a dataset, so the job's stored data stays valid.
+    """
+    version, terms = split_version(job.objective.reward)
+    if version != 3 or job.done:
+        return False
+    known = await _reward_versions(session)
+    needed = await _needed_scorers(session, job, orchestrator, known)
+    if not needed or max(known[peer] for peer in needed) != 2:
+        return False
+    job.objective.reward = with_version(2, terms)
+    logger.warning(
+        "this job gets version 2 of the rewards, which also rewards replies that are cut off: for "
+        "version 3, update p2pnet on %s to %s", named_peers(needed), FIRST_RELEASES[version],
+    )  # fmt: skip
+    return True
+
+
 async def check_reward_version(session: Session, job: log_pb2.JobBegin, orchestrator: str) -> None:
-    """Says how many members cannot score a job's replies.
+    """Applies `lower_reward_version`, and says how many members cannot score a job's replies.
 
     Raises:
         UsageError: the job cannot do without them.
     """
+    await lower_reward_version(session, job, orchestrator)
     version, _ = split_version(job.objective.reward)
     if version == 1:
         return
-    live = await session.live_member_records()
-    outdated = {each.peer_id for each in live if each.capabilities.reward_version < version}
-    hosts = [each.peer_id for each in await session.hosting_member_records()]
-    # In a community a trusted node must train; in an open swarm, any host.
-    trusted = (await session.policy()).trusted
-    needed = [peer for peer in hosts if peer in trusted] if trusted else hosts
-    blocking = needed if outdated.issuperset(needed) else []
-    if job.validation and orchestrator in outdated:  # it scores the validation data
-        blocking = [orchestrator]
+    known = await _reward_versions(session)
+    needed = await _needed_scorers(session, job, orchestrator, known)
     release = f"p2pnet {FIRST_RELEASES[version]}"
-    if blocking:
+    if (usable := max((known[peer] for peer in needed), default=version)) < version:
         raise UsageError(
             f"the rewards of version {version} need {release}: update it on "
-            f"{named_peers(blocking)}, or add --reward version:1"
+            f"{named_peers(needed)}, or add --reward version:{usable}"
         )
-    if sitting_out := outdated.intersection(hosts):
+    hosts = [known.get(each.peer_id, version) for each in await session.hosting_member_records()]
+    if outdated := [each for each in hosts if each < version]:
         logger.warning(
-            "%d of %d machines sit this job out until they run %s, which has its rewards",
-            len(sitting_out), len(hosts), release,
+            "%d of %d machines sit this job out until they run %s, which has its rewards; "
+            "--reward version:%d would include them",
+            len(outdated), len(hosts), release, min(outdated),
         )  # fmt: skip
+
+
+async def _reward_versions(session: Session) -> dict[str, int]:
+    """The latest version of the rewards that each live member has."""
+    live = await session.live_member_records()
+    return {each.peer_id: max(1, each.capabilities.reward_version) for each in live}
+
+
+async def _needed_scorers(
+    session: Session, job: log_pb2.JobBegin, orchestrator: str, known: Mapping[str, int]
+) -> list[str]:
+    """The peers that limit the version of a job's reward: one of them must have it."""
+    hosts = [m.peer_id for m in await session.hosting_member_records() if m.peer_id in known]
+    # In a community a trusted node must train; in an open swarm, any host.
+    trusted = (await session.policy()).trusted
+    trainers = [peer for peer in hosts if peer in trusted] if trusted else hosts
+    latest = max((known[peer] for peer in trainers), default=REWARD_VERSION)
+    if job.validation and orchestrator in known and known[orchestrator] <= latest:
+        return [orchestrator]  # it scores the validation data
+    return trainers
 
 
 def named_peers(peers: list[str]) -> str:
