@@ -1,28 +1,55 @@
-"""Writes questions about colors, to show that GRPO teaches a model to answer them briefly.
+"""Writes simple questions, to show that GRPO teaches a model to answer them.
 
-    python examples/reward_task.py [SEED]
+    python examples/reward_task.py [SEED] [--task colors|boxes|owners|reasons]
 
 problems.jsonl is for training. held_out.jsonl has other problems, for validation.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import random
-import sys
-from itertools import product
+from collections.abc import Iterator
+from itertools import permutations, product
 from pathlib import Path
 
 SIZES = {"problems.jsonl": 128, "held_out.jsonl": 100}
 NAMES = ("Anna", "Ben", "Clara", "David", "Emma", "Felix", "Greta", "Hugo")
 COLORS = ("red", "blue", "green", "yellow", "black", "white")
 THINGS = ("car", "hat", "door", "bag", "cup", "shirt", "bike", "boat")
-QUESTION = "{} has a {} {}. What color is it? Answer with one word."
 
 
-def main(seed: int = 0) -> None:
-    facts = product(NAMES, COLORS, THINGS)
-    rows = [{"prompt": QUESTION.format(*fact), "answer": fact[1]} for fact in facts]
+def colors() -> Iterator[tuple[str, str]]:
+    for name, color, thing in product(NAMES, COLORS, THINGS):
+        yield f"{name} has a {color} {thing}. What color is it? Answer with one word.", color
+
+
+def boxes() -> Iterator[tuple[str, str]]:
+    for red, blue in permutations(range(10, 100), 2):
+        facts = f"The red box holds {red} nails and the blue box {blue}."
+        for color, nails in (("red", red), ("blue", blue)):
+            yield f"{facts} How many are in the {color} box?", str(nails)
+
+
+def owners() -> Iterator[tuple[str, str]]:
+    for names, things in product(permutations(NAMES, 2), permutations(THINGS, 2)):
+        facts = f"{names[0]} has a {things[0]} and {names[1]} has a {things[1]}."
+        for name, thing in zip(names, things, strict=True):
+            yield f"{facts} Who has the {thing}?", name
+
+
+def reasons() -> Iterator[tuple[str, str]]:
+    """Open questions, for a reward that reads no answer."""
+    for name, color, thing in product(NAMES, COLORS, THINGS):
+        yield f"Why might {name} want a {color} {thing}? Answer briefly.", ""
+
+
+TASKS = {"colors": colors, "boxes": boxes, "owners": owners, "reasons": reasons}
+
+
+def main(seed: int = 0, task: str = "colors") -> None:
+    rows = [{"prompt": prompt, "answer": answer} for prompt, answer in TASKS[task]()]
     random.Random(seed).shuffle(rows)
     for name, size in SIZES.items():
         Path(name).write_text("".join(json.dumps(rows.pop()) + "\n" for _ in range(size)))
@@ -30,4 +57,7 @@ def main(seed: int = 0) -> None:
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:2]))
+    parser = argparse.ArgumentParser(description="Writes questions and answers for GRPO.")
+    parser.add_argument("seed", nargs="?", type=int, default=0)
+    parser.add_argument("--task", choices=TASKS, default="colors")
+    main(**vars(parser.parse_args()))
