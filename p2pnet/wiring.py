@@ -49,6 +49,8 @@ HOOKS: Mapping[str, str] = {
     "objective reference": "p2pnet.features.language.objectives.validation:score_reference",
     "objective validation": "p2pnet.features.language.objectives.validation:validate",
     "reward evaluation": "p2pnet.features.language.objectives.reward_evaluation:score_replies",
+    "rehearsal data": "p2pnet.features.language.quality.rehearsal_data:rehearsal_dataset",
+    "comparison text": "p2pnet.features.language.quality.comparison_text:comparison_lines",
     "data preview": "p2pnet.features.language.data.preview:preview",
     "releases trained on": "p2pnet.features.governance.release_list:trained_on",
     "training summary": "p2pnet.features.governance.training_summary:summarize",

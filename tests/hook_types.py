@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from p2pnet.api.async_network import RELEASE_SIGNER
 from p2pnet.bootstrap.sources import BOOTSTRAP_LOOKUP
+from p2pnet.cli.evaluate import COMPARISON_TEXT
 from p2pnet.cli.node.doctor import MACHINE_BENCHMARK
 from p2pnet.cli.node.join_output import COMMUNITY_INTRODUCTION, COMMUNITY_REPORT, LIVE_VIEW
 from p2pnet.cli.node.purge import GATEWAY_CHECK
@@ -26,6 +27,7 @@ from p2pnet.client.objective_hooks import (
 )
 from p2pnet.client.training.jobs import TRAINER_SLOTS
 from p2pnet.client.training.language_data import DATA_PREVIEW, LANGUAGE_DATA
+from p2pnet.client.training.small_jobs import REHEARSAL_DATA
 from p2pnet.client.training.strategy import ROUNDS
 from p2pnet.client.training.trainer import AUDIT
 from p2pnet.features.benchmark.machine_benchmark import benchmark
@@ -59,6 +61,8 @@ from p2pnet.features.language.objectives.terms import (
     preset_objective,
 )
 from p2pnet.features.language.objectives.validation import score_reference, validate
+from p2pnet.features.language.quality.comparison_text import comparison_lines
+from p2pnet.features.language.quality.rehearsal_data import rehearsal_dataset
 from p2pnet.features.verification.audit import audit
 from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.features.verification.verifier_shell import NodeVerifier
@@ -111,6 +115,8 @@ IMPLEMENTATIONS = [
     _implements(OBJECTIVE_REFERENCE)(score_reference),
     _implements(OBJECTIVE_VALIDATION)(validate),
     _implements(REWARD_EVALUATION)(score_replies),
+    _implements(REHEARSAL_DATA)(rehearsal_dataset),
+    _implements(COMPARISON_TEXT)(comparison_lines),
     _implements(DATA_PREVIEW)(preview),
     _implements(RELEASES_TRAINED_ON)(trained_on),
     _implements(TRAINING_SUMMARY)(summarize),

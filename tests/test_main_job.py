@@ -35,7 +35,7 @@ def test_a_community_trains_releases_and_answers(tmp_path: Path) -> None:
 
         # The job is far longer than needed, so it does not matter when the volunteer gets ready.
         events = founder.events()
-        sizes = "--batch-size", "4", "--epochs", "200", "--schedule", "constant"
+        sizes = "--batch-size", "4", "--epochs", "200", "--schedule", "constant", "--rehearsal", "0"
         # Rounds of one step learn the same, however the machines share them.
         adapter = "--adapter", "r=8,lr=0.01,rounds=1"
         run(founder, "train", "base", *adapter, "--data", str(data), *sizes, "--detach")

@@ -86,7 +86,7 @@ class Trainers(OneCpu):
             node.resident_bytes()  # resets its peak
         client = self.p2pnet(
             "train", "model", "--data", data.path, "--batch-size", data.batch_size,
-            "--epochs", 1 + epochs, *options,
+            "--epochs", 1 + epochs, "--rehearsal", 0, *options,
         )  # fmt: skip
         used_s, client_bytes = [], 0
         while (row := json.loads(client.line(WAIT_S))).get("event") != "done":

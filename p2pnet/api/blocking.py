@@ -31,6 +31,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
+    Literal,
     ParamSpec,
     Protocol,
     Self,
@@ -394,18 +395,20 @@ class Network:
         portal: Portal,
         batches: Any,
         *,
-        epochs: int = 1,
+        epochs: int | Literal["auto"] = 1,
         batch_size: int | None = None,
         seed: int | None = None,
         **others: object,
     ) -> EpochBatches:
         """Returns each epoch's batches, arranged so that the program's thread creates them."""
-        fed = self._wait(epochs_of(self._twin._data, batches, epochs, batch_size, seed))
+        count = 1 if epochs == "auto" else epochs
+        fed = self._wait(epochs_of(self._twin._data, batches, count, batch_size, seed))
         batches_of: Any = fed.of
         return replace(fed, of=lambda epoch: portal.iterate(lambda: batches_of(epoch)))
 
     who_answers = blocking(AsyncNetwork.who_answers)
     evaluate = blocking(AsyncNetwork.evaluate)
+    compare = blocking(AsyncNetwork.compare)
     begin_job = blocking(AsyncNetwork.begin_job)
     job = blocking(AsyncNetwork.job)
     stop_job = blocking(AsyncNetwork.stop_job)

@@ -51,6 +51,21 @@ def report(what: str, why: str, since: float) -> None:
         _LOGGED.report(f"waiting for {what}: {why}")
 
 
+class WorkCount:
+    """Reports now and then how many parts of some long work are done."""
+
+    def __init__(self, what: str, total: int) -> None:
+        self._what, self._total, self._done = what, total, 0
+        self._reported_at = clock.now()
+
+    def advance(self) -> None:
+        """Counts a part as done."""
+        self._done += 1
+        if clock.now() >= self._reported_at + REPORT_AFTER_S:
+            self._reported_at = clock.now()
+            logger.info("%s: %d of %d", self._what, self._done, self._total)
+
+
 class Wait:
     """A wait that is reported while it makes no progress. Use it on one event loop or thread.
 

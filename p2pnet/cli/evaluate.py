@@ -1,11 +1,13 @@
-"""`p2pnet evaluate`: a network's metrics on held-out data."""
+"""`p2pnet evaluate`: a network's metrics on held-out data, or its replies beside another's."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 import click
 
+from p2pnet import wiring
 from p2pnet.cli.options import (
     CommonOptions,
     Integer,
@@ -21,13 +23,22 @@ from p2pnet.errors import UsageError
 WIDE = 12  # the most classes whose confusion matrix fits a terminal
 PAIRS_SHOWN = 20
 
+COMPARISON_TEXT: wiring.Hook[Callable[[Mapping[str, Any]], Iterator[str]]] = wiring.Hook(
+    "comparison text"
+)
+
 
 @click.command()
 @click.argument("name")
 @click.option(
-    "--data", "refs", required=True, multiple=True, metavar="REF", callback=apply_table_options,
+    "--data", "refs", multiple=True, metavar="REF", callback=apply_table_options,
     help="The held-out data: a file, a URL, OWNER/NAME on the Hugging Face hub, or a registered "
     "dataset. If it has splits, the default is validation or test.",
+)  # fmt: skip
+@click.option(
+    "--against", default="", metavar="MODEL",
+    help="Instead of --data: compare a chat model's replies with those of MODEL, on what both were "
+    "taught and on ordinary questions.",
 )  # fmt: skip
 @max_length_option
 @table_options
@@ -46,13 +57,14 @@ PAIRS_SHOWN = 20
 def evaluate(
     name: str,
     refs: tuple[str, ...],
+    against: str,
     max_length: int | None,
     confusion: bool,
     reward: tuple[str, ...],
     reply_length: int | None,
     common: CommonOptions,
 ) -> None:
-    """Evaluate a network's last commit on held-out data.
+    """Evaluate a network's last commit on held-out data, or against another model.
 
     The network's hosts compute the outputs; for a language model also the loss of each token.
 
@@ -66,9 +78,28 @@ def evaluate(
     With --reward also "reward" and "reply_length", both means, and "cut_off", a share;
         accuracy is the share of replies with reward 1, and loss is 1 - reward
     terms: with --reward, for each of them the share of replies that it accepts
+
+    \b
+    JSON with --against: {"model", "against", "new", "earlier", "ordinary", "drift",
+        "shortened", "worse", "changes"}
+    new, earlier, ordinary: right replies to NAME's new examples, to MODEL's, and to ordinary
+        questions: {"total", "asked", "before", "after", "gained", "lost", "p_value"}
+    drift: the KL divergence per token; null for different vocabularies
+    shortened: whether it got fewer questions for its size
+    worse: the reasons for a warning, of "ordinary", "earlier" and "drift"
+    changes: some replies, each {"kind", "question", "before", "after"}
     """
     from p2pnet.client.training.data_sources import TrainingData
 
+    if against:
+        if refs or max_length or confusion or reward or reply_length:
+            raise UsageError("--against brings its own questions: leave out --data and its options")
+        with common.connect() as client:
+            compared = client.network(name).compare(against)
+        common.print(compared, COMPARISON_TEXT.load()(compared))
+        return
+    if not refs:
+        raise click.UsageError("Missing option '--data', or '--against' to compare two models.")
     if reward and confusion:
         raise UsageError("--reward scores texts, which have no classes: leave out --confusion")
     data = TrainingData(refs, max_length=max_length, held_out=True)

@@ -104,6 +104,7 @@ def plan(
         it has already; recomputed: the share of its layers that it computes twice
     imported: with --adapter: false if the plan includes importing the model
     epoch: with --adapter and --data: {"samples", "tokens", "trained_tokens", "seconds"}
+    small_job: for a few conversations, the defaults of `train`: {"epochs", "rehearsal", "seconds"}
 
     If the swarm is too small, the exit code is 1, and the JSON is {"name", "error",
     "memory_missing_bytes", "peers_missing", "peer_bytes", "rejected", ...}: it would take
@@ -180,6 +181,12 @@ def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
         yield (
             f"An epoch of {counted(epoch['samples'], 'sample')} ({epoch['tokens']:,} tokens) takes "
             f"about {format_duration(epoch['seconds'])}."
+        )
+    if job := found.get("small_job"):
+        yield (
+            f"So few conversations get {counted(job['epochs'], 'epoch')}, and each step rehearses "
+            f"{job['rehearsal']} of the model's own: about {format_duration(job['seconds'])} in "
+            "all, once it has written those."
         )
 
 

@@ -10,9 +10,10 @@ from contextlib import ExitStack
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 import click
+from click.core import ParameterSource
 
 from p2pnet.base.redaction import public_name
 from p2pnet.base.text import printable
@@ -75,7 +76,8 @@ def training_options(
             help="Samples per step. A last batch with fewer than `micro_batches` is dropped.",
         ),
         click.option(
-            "--epochs", type=Integer(1), default=1, show_default=True,
+            "--epochs", type=Integer(1), default=1,
+            show_default="1; for an adapter's small job on conversations, enough to learn them",
             help="The number of passes over the data.",
         ),
         click.option(
@@ -93,7 +95,7 @@ def training_options(
 _SECTIONS = {
     "Data": "--data --max-length --columns --label --seed",
     "Optimization": "--epochs --batch-size --lr --schedule --warmup",
-    "LoRA adapters": "--adapter --name",
+    "LoRA adapters": "--adapter --name --rehearsal",
     "Preferences and rewards": (
         "--objective --beta --reward --group-size --temperature --reply-length"
     ),
@@ -114,6 +116,12 @@ _SECTIONS = {
 @click.option(
     "--name", "adapter_name", default="", metavar="NEW",
     help="With --adapter: the name of the new adapter. Default: NAME-adapter.",
+)  # fmt: skip
+@click.option(
+    "--rehearsal", type=Integer(0), metavar="N",
+    show_default="4 or half a batch, for an adapter's small job on conversations; otherwise 0",
+    help="How many of the model's own conversations each step rehearses, so that it keeps what it "
+    "knew. Give 0 to change its style or language.",
 )  # fmt: skip
 @click.option(
     "--objective", type=click.Choice(["dpo", "grpo"]),
@@ -194,7 +202,7 @@ def train(
     name: str,
     refs: tuple[str, ...],
     max_length: int | None,
-    epochs: int,
+    epochs: int | Literal["auto"],
     adapter: str,
     adapter_name: str,
     detach: bool,
@@ -224,11 +232,17 @@ def train(
         the weights; with --adapter also "network", the adapter's name
     {"network", "steps"}: all that --detach prints, with "seconds_left" if it has an estimate
     """
+    from p2pnet.client.inspection.adapter_plan import for_small_job
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.client.training.jobs import terms_of
+    from p2pnet.client.training.small_jobs import AUTOMATIC
     from p2pnet.graph.adapters import parse_adaptation
     from p2pnet.graph.draft import PLANNED
 
+    if click.get_current_context().get_parameter_source("epochs") is ParameterSource.DEFAULT:
+        epochs = AUTOMATIC
+    if options.get("rehearsal") is None:
+        options["rehearsal"] = AUTOMATIC
     if validation_refs:
         options["validation"] = TrainingData(validation_refs, max_length=max_length, held_out=True)
     terms_of(epochs=epochs, lr=lr, **options)  # reports invalid ones before connecting
@@ -262,12 +276,17 @@ def train(
         else:
             network = client.network(name)
         if adaptation is not None:
-            needs_rounds = options.get("objective") and adaptation.rounds is None
+            has_own_loss = options.get("objective") or options["rehearsal"] not in (0, AUTOMATIC)
+            needs_rounds = has_own_loss and adaptation.rounds is None
             if needs_rounds and not client.run(client.session.policy()).community_id:
                 adaptation = replace(adaptation, rounds=PLANNED)  # which a community presets
             if options.get("objective") == "dpo" and adaptation.max_length is None:
                 sources = refs or client.training_mix()
                 adaptation = _with_room_for_pairs(client, network, adaptation, sources)
+            if not has_own_loss and AUTOMATIC in (epochs, options["rehearsal"]):
+                adaptation = client.run(
+                    for_small_job(client.session, network.info, adaptation, data)
+                )
             network = network.adapter(**asdict(adaptation))
             name = network.name
         if detach:

@@ -20,7 +20,7 @@ from p2pnet.data.labels import Names, numbering
 from p2pnet.errors import P2PNetError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.access import TRAIN, Access
-from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.datasets import COMPARISON_PREFIX, OpenDataset
 
 VERSIONS_MAX = 16  # the most versions that `forget` deletes
 _PREFIX = "names-of-"
@@ -143,8 +143,8 @@ async def forget(session: Session, network_id: str, key: KeyPair) -> None:
 
 
 def is_of_network(dataset: OpenDataset) -> bool:
-    """Whether a dataset holds a network's names, and not training data."""
-    return bool(dataset.about.name.startswith(_PREFIX))
+    """Whether a dataset holds a network's names or comparison, and not training data."""
+    return bool(dataset.about.name.startswith((_PREFIX, COMPARISON_PREFIX)))
 
 
 def _name(network_id: str) -> str:

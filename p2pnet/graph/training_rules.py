@@ -26,6 +26,8 @@ class TrainingRules:
         fuses_products: in rounds, a short pack is multiplied by quantized weights in a CPU kernel
             that also dequantizes them. Its last bits differ from those of torch.
         has_objectives: a job may train by DPO or GRPO.
+        has_rehearsal: a job may rehearse. A small job on conversations does so by default, gets
+            enough epochs to learn them, and learns only the newest reply to a question.
         has_small_rollouts: GRPO's defaults sample fewer and shorter replies, which suits CPUs.
         has_tiles: a packed network computes in the tiles of `p2pnet.graph.tiles`.
         records_untrained: a commit lists the samples that are left, so that a new orchestrator
@@ -53,6 +55,7 @@ class TrainingRules:
     shares_prefixes: bool
     fuses_products: bool
     has_objectives: bool
+    has_rehearsal: bool
     has_small_rollouts: bool
     has_tiles: bool
     records_untrained: bool
@@ -76,6 +79,7 @@ RULES = {
         shares_prefixes=False,
         fuses_products=False,
         has_objectives=False,
+        has_rehearsal=False,
         has_small_rollouts=False,
         has_tiles=False,
         records_untrained=False,
@@ -96,6 +100,7 @@ RULES = {
         shares_prefixes=False,
         fuses_products=False,
         has_objectives=True,
+        has_rehearsal=False,
         has_small_rollouts=False,
         has_tiles=True,
         records_untrained=True,
@@ -119,3 +124,4 @@ RULES[3] = replace(
     quantizes_mean=True,
     resets_momentum=True,
 )
+RULES[4] = replace(RULES[3], first_release="0.5.0", has_rehearsal=True)

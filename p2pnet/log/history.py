@@ -64,10 +64,10 @@ from p2pnet.log.frozen import States, frozen_states, matches_pin, with_frozen
 from p2pnet.log.governed import why_not_closed, why_void
 from p2pnet.log.jobs import (
     BY_PROGRAM,
-    DPO,
     NO_TERMS,
     NOTHING_INHERITED,
     Job,
+    needs_reference,
     open_job,
     resumes,
     void_job,
@@ -312,7 +312,7 @@ class History:
 
     def _begin(self, job: Job) -> None:
         """Replaces the last job with a new one, which may resume it."""
-        if job.begin.objective.kind == DPO:
+        if needs_reference(job.begin):
             job = replace(job, reference=self.restorable.get(job.begin.after_step))
         if self.job is not None and resumes(job.begin, self.job.begin):
             job = job.resuming(self.job, self.restorable)

@@ -28,7 +28,8 @@ DPO, GRPO = OBJECTIVES = ("dpo", "grpo")  # the kinds of `Objective`
 STEPS_MAX = 2**53
 RETAINED_MAX = 16  # commits that a job may retain
 SCORES_KEPT = 1000
-_JOB_BYTES_MAX = 32 << 10  # with the descriptors of two datasets
+REHEARSED_PER_STEP_MAX = 1024
+_JOB_BYTES_MAX = 32 << 10  # with the descriptors of three datasets
 _FIRST_FIELDS = {"JobTerms": 5, "JobBegin": 11}  # highest field numbers in the first release
 
 
@@ -63,7 +64,7 @@ class Job:
         end: None while nodes are running it.
         scores: the most recent validation scores.
         best, last: the retained commits: the one with the best score, and the latest ones.
-        reference: the commit at its start, which DPO retains.
+        reference: the commit at its start, if it `needs_reference`.
         inherited: the results of the jobs that it resumes, until its own replace them.
         curve: its training loss, and that of those jobs, as far as this reader has seen it.
     """
@@ -109,7 +110,7 @@ class Job:
 
     def committed(self, commit: log_pb2.Commit) -> Job:
         """A copy with a new commit."""
-        if self.begin.objective.kind == DPO and commit.step == self.begin.after_step:
+        if needs_reference(self.begin) and commit.step == self.begin.after_step:
             return replace(self, reference=commit)  # a network's first job may precede its commit
         if commit.step > self.last_step:
             return self
@@ -183,6 +184,21 @@ def best_of(scores: Iterable[log_pb2.JobScore]) -> log_pb2.JobScore | None:
     """The first score with the lowest loss; None if no loss is a number."""
     comparable = (score for score in scores if not math.isnan(score.loss))
     return min(comparable, key=lambda score: score.loss, default=None)
+
+
+def datasets_of(begin: log_pb2.JobBegin) -> list[str]:
+    """The ids of the datasets that a job reads."""
+    return list(filter(None, (begin.dataset, begin.validation, begin.rehearsal.dataset)))
+
+
+def has_own_loss(begin: log_pb2.JobBegin) -> bool:
+    """Whether a job trains by another loss than its network's, so that hosts load an objective."""
+    return begin.HasField("objective") or begin.HasField("rehearsal")
+
+
+def needs_reference(begin: log_pb2.JobBegin) -> bool:
+    """Whether a job's loss compares the model with its weights at the job's start."""
+    return begin.objective.kind == DPO or begin.HasField("rehearsal")
 
 
 def resumes(later: log_pb2.JobBegin, earlier: log_pb2.JobBegin) -> bool:
@@ -342,13 +358,12 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
         return
     if is_run == bool(begin.dataset) or (is_run and begin.validation):
         raise MalformedError("a job must name its data, and a run must not")
-    for dataset in filter(None, (begin.dataset, begin.validation)):
+    for dataset in datasets_of(begin):
         check_network_id(dataset)
     if begin.HasField("after"):
         check_network_id(begin.after.network_id)
-    if len(begin.descriptors) > 2 or any(
-        open_dataset(signed).dataset_id not in (begin.dataset, begin.validation)
-        for signed in begin.descriptors
+    if len(begin.descriptors) > 2 + begin.HasField("rehearsal") or any(
+        open_dataset(signed).dataset_id not in datasets_of(begin) for signed in begin.descriptors
     ):
         raise MalformedError("a job has the descriptor of a dataset that it does not use")
     with reraised(SpecError, as_=MalformedError):
@@ -360,6 +375,11 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
         raise MalformedError("a job has invalid validation settings, or retains too many commits")
     if begin.HasField("objective") and begin.objective.kind not in OBJECTIVES:
         raise NewerError("a job's objective")
+    if begin.HasField("rehearsal"):
+        check_network_id(begin.rehearsal.dataset)
+        is_sized = 0 < begin.rehearsal.per_step <= REHEARSED_PER_STEP_MAX
+        if is_run or begin.HasField("objective") or not is_sized:
+            raise MalformedError("a job has invalid settings for rehearsal")
 
 
 def sign_job(

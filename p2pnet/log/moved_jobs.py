@@ -13,7 +13,6 @@ from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.log.frozen import States
 from p2pnet.log.jobs import (
     DONE,
-    DPO,
     INTERRUPTED,
     RETAINED_MAX,
     SCORES_KEPT,
@@ -21,6 +20,7 @@ from p2pnet.log.jobs import (
     Job,
     begun,
     best_of,
+    needs_reference,
     open_job,
 )
 from p2pnet.log.loss_curve import LossCurve
@@ -110,6 +110,6 @@ def job_of(genesis: log_pb2.Genesis) -> Job | None:
         scores=tuple(moved.scores),
         best=(best.loss, commits[best.step]) if best and begin.keep_best else None,
         last=tuple(commits.values())[-begin.keep_last :] if begin.keep_last else (),
-        reference=commits.get(begin.after_step) if begin.objective.kind == DPO else None,
+        reference=commits.get(begin.after_step) if needs_reference(begin) else None,
         curve=LossCurve().extended(moved.losses, min(genesis.step, begin.after_step + begin.steps)),
     )

@@ -72,5 +72,7 @@ def why_data_denied(access: Access, name: str, job: log_pb2.JobBegin | None) -> 
         return access.why_dataset_denied(name)
     owners = {dataset_id_of(signed): peer_id_of(signed.public_key) for signed in job.descriptors}
     used = [job.dataset, *([job.validation] if job.validation and access.in_community else [])]
+    if job.HasField("rehearsal"):
+        used.append(job.rehearsal.dataset)
     reasons = (access.why_dataset_denied(name, each, owners.get(each, "")) for each in used)
     return next(filter(None, reasons), "")

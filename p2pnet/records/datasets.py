@@ -20,6 +20,7 @@ PARTS_MAX = 256  # their digests take 8 KiB of a record's 16
 PART_BYTES_MAX = 64 << 20
 DESCRIPTOR_BYTES_MAX = 14 << 10
 SOURCE_CHARS_MAX = 512
+COMPARISON_PREFIX = "comparison-of-"  # of the name of a dataset that records a release's comparison
 DIMS_MAX = 8
 SAMPLES_MAX = 2**48
 DTYPES = ("float32", "int64", "uint8")

@@ -12,6 +12,7 @@ from p2pnet.errors import RemoteError
 from p2pnet.hops.peers import Peers
 from p2pnet.log.entries import peek
 from p2pnet.log.history import History
+from p2pnet.log.jobs import datasets_of
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.storage.garbage_collector import Listings, all_logs
 from p2pnet.storage.referenced_states import stored_logs
@@ -93,5 +94,5 @@ def _uses_in(history: History) -> Iterator[Use]:
     if tokenizer := peek(genesis.graph, "tokenizer"):
         yield Use(str(tokenizer), manifest.name, peer_id_of(manifest.owner), is_job=False)
     if job is not None and job.end is None:
-        for dataset_id in filter(None, (job.begin.dataset, job.begin.validation)):
+        for dataset_id in datasets_of(job.begin):
             yield Use(dataset_id, manifest.name, job.signer, is_job=True)

@@ -18,9 +18,12 @@ class TokenWeights(ABC):
 
     Attributes:
         temperature: divides the logits.
+        baseline: `GradientRecorder.gradient` of a reference model with the same head, which is
+            subtracted. The targets cancel, and the gradient of KL(reference || model) remains.
     """
 
     temperature = 1.0
+    baseline: Array | None = None
 
     @abstractmethod
     def of(self, logprobs: Array) -> Array:
@@ -35,3 +38,9 @@ class LogprobRecorder(TokenWeights):
     def of(self, logprobs: Array) -> Array:
         self.logprobs = logprobs
         return np.zeros_like(logprobs)
+
+
+class GradientRecorder(LogprobRecorder):
+    """Also keeps the gradient of each target's cross-entropy with respect to the head's input."""
+
+    gradient: Array

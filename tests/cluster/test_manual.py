@@ -190,7 +190,7 @@ def validation_losses(done: list[tuple[Command, Result]]) -> list[float]:
 def test_the_fine_tuning_guide(reader: Reader) -> None:
     reader.names |= {"layers.29": "layers.2", "1024": str(CONTEXT)}
     done = list(reader.read("fine_tuning.md"))
-    assert len(done) == 10
+    assert len(done) == 11
     first, *_, last = validation_losses(done)
     assert last < first
     assert (reader.folder / "facts.gguf").exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -12,15 +13,18 @@ import numpy as np
 
 from p2pnet import wiring
 from p2pnet.base.tasks import cancellable
-from p2pnet.client import auto_settings
+from p2pnet.base.versions import TRAINING_VERSION
+from p2pnet.client import auto_settings, datasets
 from p2pnet.client.inspection.explain import history_of
-from p2pnet.client.session import Session
+from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import TrainingData
-from p2pnet.client.training_version import with_usual_version
+from p2pnet.client.training.small_jobs import Recipe, can_rehearse, recipe_for, rehearsal_slowdown
+from p2pnet.client.training_version import outdated_peers, with_usual_version
 from p2pnet.data.packing import sample_lengths, trained_tokens
 from p2pnet.data.token_samples import samples_of
+from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.graph.adapters import Adaptation, with_adapters
+from p2pnet.graph.adapters import Adaptation, adapter_name, with_adapters
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed, from_json
@@ -28,6 +32,8 @@ from p2pnet.graph.draft import PLANNED, WEIGHTS, Settings
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.frozen import frozen_states
 from p2pnet.platforms.paths import has_separator
+
+logger = logging.getLogger(__name__)
 
 _SHORTEST = 128  # tokens; no shorter max_length is suggested
 _SHORT_CONTEXT = 4096
@@ -77,6 +83,8 @@ async def plan_adapter(
     """
     original = await _find(session, name, context)
     model = original.imported_with(weights, context)
+    if data is not None:
+        adaptation = await _with_rounds_to_rehearse(session, model, adaptation, data)
     given = adaptation
     adaptation = preset_adaptation(await session.policy(), model.graph, given)
     graph = with_adapters(model.graph, adaptation)
@@ -114,7 +122,81 @@ async def plan_adapter(
         else:
             seconds = epoch["samples"] / found["predicted"]["samples_per_s"]
         found["epoch"] = epoch | {"seconds": round(seconds, 1)}
+        if (
+            data
+            and can_rehearse(graph)
+            and (recipe := await _recipe(session, graph, data, batch_size))
+        ):
+            step_tokens = epoch["tokens"] * min(1, batch_size / epoch["samples"])
+            seconds *= recipe.epochs * rehearsal_slowdown(recipe.rehearsal, step_tokens)
+            found["small_job"] = recipe._asdict() | {"seconds": round(seconds, 1)}
     return found
+
+
+async def for_small_job(
+    session: Session, base: NetworkInfo, adaptation: Adaptation, data: TrainingData
+) -> Adaptation:
+    """The settings of an adapter whose job has the default epochs or rehearsal."""
+    model = await _imported(session, base)
+    if await session.look_up(adapter_name(model.graph, adaptation)):
+        return adaptation
+    return await _with_rounds_to_rehearse(session, model, adaptation, data)
+
+
+async def _with_rounds_to_rehearse(
+    session: Session, model: _Model, given: Adaptation, data: TrainingData
+) -> Adaptation:
+    """Has a new adapter for a few conversations train in rounds, or warns that it cannot."""
+    graph = with_adapters(
+        model.graph, preset_adaptation(await session.policy(), model.graph, given)
+    )
+    is_outdated = bool(await outdated_peers(session, TRAINING_VERSION))
+    if not (graph.is_packed and graph.tokenizer) or (graph.rounds and not is_outdated):
+        return given
+    batch_size = mode_of(graph).default_batch_size
+    if await _recipe(session, graph, data, batch_size) is None:
+        return given
+    if is_outdated:
+        why = "some hosts run an earlier p2pnet"
+    elif given.rounds is not None or given.check or given.replicas or given.training_version:
+        why = "its settings make it train as a pipeline"
+    else:
+        in_rounds = replace(given, rounds=PLANNED, training_version=TRAINING_VERSION)
+        planned = await auto_settings.plan(
+            session,
+            with_adapters(model.graph, in_rounds),
+            batch_size,
+            states=model.states,
+            base=None if model.is_imported else model.graph,
+        )
+        if "error" not in planned:
+            return in_rounds
+        why = "no machine has room to train it in rounds"
+    logger.warning(
+        "%s cannot rehearse, since %s. Many epochs on so few conversations make a model forget: "
+        "check the result with `p2pnet evaluate %s --against %s`",
+        graph.name, why, graph.name, model.graph.name,
+    )  # fmt: skip
+    return given
+
+
+async def _recipe(
+    session: Session, graph: CompiledGraph, data: TrainingData, batch_size: int
+) -> Recipe | None:
+    await data.locate(session)
+    if data.stored_name and not data.is_loaded:  # a large corpus is not downloaded for this
+        dataset, _ = await datasets.existing(session, data.stored_name)
+        if holds_tokens(dataset.about) and len(dataset.about.parts) > 1:
+            return None
+    samples = samples_of(*await data.samples(session, graph))
+    return await recipe_for(session, graph, samples, batch_size)
+
+
+async def _imported(session: Session, network: NetworkInfo) -> _Model:
+    graph = from_json((await session.status(network)).graph)
+    # A commit would make its hosts load the model.
+    states = frozen_states((await history_of(session, network)).genesis)
+    return _Model(graph, True, {vnode: ref.digest for vnode, ref in states.items()})
 
 
 async def _find(session: Session, name: str, context: int) -> _Model:
@@ -123,10 +205,7 @@ async def _find(session: Session, name: str, context: int) -> _Model:
     )
     network = None if has_separator(name) else await session.look_up(name)
     if network is not None:
-        graph = from_json((await session.status(network)).graph)
-        # A commit would make its hosts load the model.
-        states = frozen_states((await history_of(session, network)).genesis)
-        return _Model(graph, True, {vnode: ref.digest for vnode, ref in states.items()})
+        return await _imported(session, network)
     if not is_path:
         raise NotFoundError(
             f"there is no network or file {name!r}: give a network of `p2pnet networks`, a "

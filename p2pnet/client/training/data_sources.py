@@ -16,7 +16,8 @@ from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.client.training.batches import as_array, table_of
-from p2pnet.client.training.language_data import LANGUAGE_DATA, Records, records_in
+from p2pnet.client.training.language_data import LANGUAGE_DATA, MixedPart, Records, records_in
+from p2pnet.client.training.small_jobs import can_rehearse, is_small
 from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
@@ -532,10 +533,27 @@ class _Mixture:
             raise unfit[0]
         for why in unfit:
             log.warning("left out of the mixture: %s", why)
-        pair, shares = mix([(part._title, w, samples) for part, w, samples in loaded])
+        newest = await _with_newest_replies(session, graph, {part: xy for part, _, xy in loaded})
+        pair, shares = mix([(part._title, weight, newest[part]) for part, weight, _ in loaded])
         for share in shares:
             log.warning("%s", share)
         return Samples(*pair)
+
+
+async def _with_newest_replies(
+    session: Session, graph: CompiledGraph, loaded: dict[TrainingData, tuple[Array, Array]]
+) -> dict[TrainingData, tuple[Array, Array]]:
+    """Where a mixture's small datasets answer the same question, all get the newest reply."""
+    small = {}
+    for part, pair in loaded.items():
+        if part._held_out or part.objective.kind or not isinstance(part._raw, Records):
+            continue
+        if (samples := samples_of(*pair)) and is_small(len(samples), samples.totals.tokens):
+            small[part] = MixedPart(part._title, part._raw, samples)
+    if len(small) < 2 or not can_rehearse(graph):
+        return loaded
+    newest = await LANGUAGE_DATA.load().with_newest_replies(session, graph, list(small.values()))
+    return loaded | {part: (each.x, each.y) for part, each in zip(small, newest, strict=True)}
 
 
 Data = str | TrainingData | tuple[Any, Any] | list[Any]

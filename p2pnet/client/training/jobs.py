@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 from p2pnet import wiring
 from p2pnet.base.clock import wall_ms
@@ -25,7 +25,7 @@ from p2pnet.client.training.data_sources import Data
 from p2pnet.client.training.evaluation import accuracy_of, score_json
 from p2pnet.client.training.job_queue import earlier_failure
 from p2pnet.client.training.rollout_figures import rollouts_json
-from p2pnet.client.training.small_jobs import warn_if_small
+from p2pnet.client.training.small_jobs import AUTOMATIC, REHEARSAL_DATA, warn_if_small
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.client.training_version import check_reward_version, warn_of_outdated_trainers
 from p2pnet.client.trusted_needs import check_trusted_can_train, why_disk_is_short
@@ -44,11 +44,14 @@ from p2pnet.log.jobs import (
     DPO,
     GRPO,
     INTERRUPTED,
+    REHEARSED_PER_STEP_MAX,
     RETAINED_MAX,
     STEPS_MAX,
     STOPPED,
     begun,
     best_of,
+    datasets_of,
+    needs_reference,
     sign_end,
     sign_job,
 )
@@ -105,12 +108,13 @@ class TrainingOptions(ObjectiveOptions, total=False):
     validate_every: int | None
     keep: str
     stop_after: int | None
+    rehearsal: int | Literal["auto"]
 
 
 class JobOptions(TrainingOptions, total=False):
     """The keyword arguments of `AsyncNetwork.begin_job`; `validate` is the same as `validation`."""
 
-    epochs: int
+    epochs: int | Literal["auto"]
     lr: float | None
     validate: Data | None
 
@@ -125,9 +129,10 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
     rates = parse_schedule(CONSTANT if schedule is None else schedule, options.get("warmup") or 0)
     has_validation = options.get("validation") is not None or options.get("validate") is not None
     batch_size, lr, keep = options.get("batch_size"), options.get("lr"), options.get("keep", "")
+    epochs, rehearsal = options.get("epochs", 1), options.get("rehearsal", 0)
     try:
         terms = log_pb2.JobBegin(
-            epochs=options.get("epochs", 1),
+            epochs=1 if epochs == AUTOMATIC else epochs,
             batch_size=USUAL_BATCH if batch_size is None else batch_size,
             seed=options.get("seed"),
             validate_every=options.get("validate_every"),
@@ -158,6 +163,15 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
     given = {name: options.get(name) for name in ObjectiveOptions.__annotations__}
     if given := {name: value for name, value in given.items() if value not in (None, ())}:
         terms.objective.CopyFrom(OBJECTIVE_TERMS.load()(given))
+    if rehearsal not in (0, AUTOMATIC):
+        if type(rehearsal) is not int or not 0 < rehearsal <= REHEARSED_PER_STEP_MAX:
+            raise UsageError(
+                f"rehearsal is `auto`, or 0 to {REHEARSED_PER_STEP_MAX} conversations a step, not "
+                f"{rehearsal!r}"
+            )
+        if given:
+            raise UsageError("--rehearsal is for conversations: leave out it or --objective")
+        terms.rehearsal.per_step = rehearsal
     return terms
 
 
@@ -190,8 +204,9 @@ def reward_terms(reward: str | Sequence[str] | None, length: int | None) -> log_
 
 
 def begin_timeout_s(terms: log_pb2.JobBegin) -> float:
-    """How long `begin` may take. Scoring a reference has a deadline for each sample."""
-    return math.inf if terms.objective.kind == DPO and terms.validation else CALL_TIMEOUT_S
+    """How long `begin` may take. Asking the starting model has a deadline for each sample."""
+    is_scored = terms.objective.kind == DPO and terms.validation
+    return math.inf if is_scored or terms.HasField("rehearsal") else CALL_TIMEOUT_S
 
 
 async def begin(
@@ -206,12 +221,7 @@ async def begin(
     status = await session.status(network)
     graph = from_json(status.graph)
     access = access_of(status, graph)
-    if access.in_community:
-        used = dict.fromkeys(filter(None, (terms.dataset, terms.validation)))
-        unlisted = [await datasets.existing(session, n) for n in used if n not in access.datasets]
-        del terms.descriptors[:]
-        terms.descriptors.extend(dataset.signed for dataset, _ in unlisted)
-    else:
+    if not access.in_community:
         terms.dataset = await _as_listed(session, terms.dataset, access.datasets)
     in_epoch = steps_in_epoch(graph, samples, terms.batch_size)
     terms.after_step, terms.steps = status.committed_step - terms.done, in_epoch * terms.epochs
@@ -223,8 +233,21 @@ async def begin(
     if access.in_community and graph.rounds:
         await _check_community(session, graph, terms)
     await check_reward_version(session, terms, status.orchestrator)
+    if terms.done and needs_reference(terms) and terms.after_step not in status.job.kept:
+        raise UsageError(
+            f"{network.name} no longer has the weights from the start of the interrupted run, "
+            f"which {terms.objective.kind or 'rehearsal'} compares with: start a new run from the "
+            "current weights with --again"
+        )
     if terms.objective.kind == DPO:
         await OBJECTIVE_REFERENCE.load()(session, network, status, terms)
+    if terms.HasField("rehearsal"):
+        terms.rehearsal.dataset = await REHEARSAL_DATA.load()(session, network, key, terms)
+    if access.in_community:
+        used = dict.fromkeys(datasets_of(terms))
+        unlisted = [await datasets.existing(session, n) for n in used if n not in access.datasets]
+        del terms.descriptors[:]
+        terms.descriptors.extend(dataset.signed for dataset, _ in unlisted)
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
     await warn_of_outdated_trainers(session, graph)
     if access.in_community and not terms.HasField("objective"):
@@ -238,7 +261,7 @@ async def _check_community(session: Session, graph: CompiledGraph, terms: log_pb
     # About half of the machines train, while the others verify.
     trainers = len(await session.hosting_member_records()) // 2 + 1
     trainers = min(trainers, TRAINER_SLOTS.load()(graph, terms))
-    kept = terms.keep_best + max(0, terms.keep_last - graph.keep) + (terms.objective.kind == DPO)
+    kept = terms.keep_best + max(0, terms.keep_last - graph.keep) + needs_reference(terms)
     if why := await why_disk_is_short(session, graph, trainers, kept):
         raise UsageError(why)
     for warning in (await participation(session, host_bytes(graph)))["warnings"]:
@@ -365,6 +388,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         "best": None if best is None else with_reward(score_json(best, graph), begin),
         "kept": list(map(int, job.kept)),
         **({"after": begin.after.network_id} if begin.HasField("after") else {}),
+        **({"rehearsal": begin.rehearsal.per_step} if begin.HasField("rehearsal") else {}),
         **(rollouts if begin.objective.kind == GRPO else {}),
     }
 

@@ -6,7 +6,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from p2pnet import wiring
 from p2pnet.client.session import Session
@@ -47,6 +47,14 @@ class Records(ABC):
         """Returns the number of records, and everything that a model would read of some of them."""
 
 
+class MixedPart(NamedTuple):
+    """One dataset of a mixture."""
+
+    name: str
+    records: Records
+    samples: TokenSamples
+
+
 class LanguageData(Protocol):
     """The language feature's module `training_data`, which documents these functions."""
 
@@ -63,6 +71,14 @@ class LanguageData(Protocol):
     async def tokenize_corpus(
         self, session: Session, graph: CompiledGraph, corpus: Corpus, max_length: int
     ) -> TokenSamples: ...
+
+    async def are_conversations(
+        self, session: Session, graph: CompiledGraph, samples: TokenSamples
+    ) -> bool: ...
+
+    async def with_newest_replies(
+        self, session: Session, graph: CompiledGraph, parts: Sequence[MixedPart]
+    ) -> list[TokenSamples]: ...
 
     async def vocabulary_id(self, session: Session, graph: CompiledGraph) -> str: ...
 

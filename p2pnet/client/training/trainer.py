@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, Unpack
+from typing import Any, Literal, TypeVar, Unpack, cast
 
 from p2pnet import wiring
 from p2pnet.base.tasks import cancel_all
@@ -46,6 +46,7 @@ from p2pnet.client.training.runs import (
     is_interrupted_run,
     with_earlier_reward,
 )
+from p2pnet.client.training.small_jobs import check_rehearsal, preset_small_job
 from p2pnet.client.training.step_queue import QueuedBatch
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.client.training_version import check_trusted_nodes
@@ -84,7 +85,7 @@ class NetworkTrainer(NetworkBase):
         self,
         batches: Any = None,
         *,
-        epochs: int = 1,
+        epochs: int | Literal["auto"] = 1,
         lr: float | None = None,
         on_step: Callable[[int, float], object] | None = None,
         on_epoch: Callable[[dict[str, Any]], object] | None = None,
@@ -133,14 +134,16 @@ class NetworkTrainer(NetworkBase):
         callbacks = [FunctionCallback(on_step, on_epoch), *callbacks]
         graph = await self.graph()
         jobs.check_schedule(graph, terms)
+        check_rehearsal(graph, terms)
         if batches is None:
             batches = await mix_references(self._network.session)
         needs_job = strategy_of(graph).hosts_read_data or terms.HasField("objective")
         if needs_job or access_of(await self.status(), graph).restricts_data:
             callbacks = all_callbacks(callbacks, log, progress)
-            return await self._train_by_job(batches, callbacks, terms, options, resume=resume)
+            given = cast("JobOptions", {**options, "epochs": epochs})
+            return await self._train_by_job(batches, callbacks, terms, given, resume=resume)
         size, seed = options.get("batch_size"), options.get("seed")
-        by_epoch = await epochs_of(self._data, batches, epochs, size, seed)
+        by_epoch = await epochs_of(self._data, batches, terms.epochs, size, seed)
         if (validation := options.get("validation")) is not None:
             validation = await all_samples(self._data, validation)
             if by_epoch.samples is not None:
@@ -162,7 +165,7 @@ class NetworkTrainer(NetworkBase):
         batches: Any,
         callbacks: Sequence[Callback],
         terms: log_pb2.JobBegin,
-        options: TrainingOptions,
+        options: JobOptions,
         *,
         resume: bool,
     ) -> list[dict[str, Any]]:
@@ -232,7 +235,7 @@ class NetworkTrainer(NetworkBase):
         notify(f"its job may still be running: `p2pnet stop {self.name}` ends it")
 
     async def _upload_to_resume(
-        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, options: TrainingOptions
+        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, options: JobOptions
     ) -> tuple[log_pb2.JobBegin, int]:
         """Like `_upload`, but also returns the terms: a resumed run keeps its reward's version.
 
@@ -250,7 +253,7 @@ class NetworkTrainer(NetworkBase):
         return terms, await self._upload(terms, data, validation, options)
 
     async def _upload(
-        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, options: TrainingOptions
+        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, options: JobOptions
     ) -> int:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
         await self._steps.finish()
@@ -264,6 +267,7 @@ class NetworkTrainer(NetworkBase):
         data = await self._data.open(data)
         data.read_for(terms.objective)
         terms.dataset, samples = await self._data.upload(data)
+        await preset_small_job(self._network, terms, options)
         jobs.preset_schedule(graph, terms, samples, options)
         if validation is not None:
             validation = await self._data.open(validation, held_out=True)
@@ -291,6 +295,9 @@ class NetworkTrainer(NetworkBase):
             after: another network's name. This job is queued until that one's job has ended.
             epochs, batch_size: by default 1 and 32, or the network's largest batch if smaller.
                 For a language model with a `max_length`, the default batch size is 8; for GRPO 4.
+                With `epochs="auto"`, an adapter's small job gets enough to learn its conversations.
+            rehearsal: how many of the model's own conversations each step rehearses, so that an
+                adapter keeps what it knew; by default 0. With "auto", a small job gets some.
             seed: for shuffling the samples; by default 0.
             schedule: the learning rate schedule: `constant`, `cosine` and `wsd`, which decay to 0,
                 or `step:EVERY:FACTOR`. The default is as for `p2pnet train`.
@@ -313,7 +320,8 @@ class NetworkTrainer(NetworkBase):
                 permission.
         """
         network, terms = self._network, jobs.terms_of(**options)
-        jobs.check_schedule(await self.graph(), terms)
+        jobs.check_schedule(graph := await self.graph(), terms)
+        check_rehearsal(graph, terms)
         if after and (earlier := await with_timeout(job_to_wait_for(network, after))):
             terms.after.CopyFrom(earlier)
         validation = options.get("validation", options.get("validate"))

@@ -14,6 +14,7 @@ from p2pnet.client import datasets
 from p2pnet.client.inspection.explain import entries_of
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import job_data
+from p2pnet.data.arrays import Samples
 from p2pnet.errors import ForgedError, NotFoundError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.algorithm import outer_step
@@ -22,7 +23,7 @@ from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, Progres
 from p2pnet.features.diloco.host.round_samples import SUBSET_BYTES_MAX, round_samples
 from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
-from p2pnet.log.jobs import Job, TrainingTerms
+from p2pnet.log.jobs import Job, TrainingTerms, has_own_loss
 from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2
 from p2pnet.vnode.training.objective import OBJECTIVE, Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -117,13 +118,13 @@ class RoundReplayer(Replayer):
         return Audit(first.step, last.step, {}, is_clear=not peers, why=why)
 
     async def _objective_of(self, job: Job) -> Objective | None:
-        async def tokenizer(bytes_max: int) -> bytes:
-            dataset, holders = await datasets.existing(self.session, self.graph.tokenizer)
+        async def download(dataset_id: str, bytes_max: int) -> Samples:
+            dataset, holders = await datasets.existing(self.session, dataset_id)
             if dataset.about.size_bytes > bytes_max:
-                raise ForgedError(f"the tokenizer of {self.network.name} is too large")
-            return (await datasets.download(self.session, dataset, holders)).x.tobytes()
+                raise ForgedError(f"the dataset {dataset_id} is too large")
+            return await datasets.download(self.session, dataset, holders)
 
-        if not job.begin.HasField("objective"):
+        if not has_own_loss(job.begin):
             return None
         reference = None
         if job.reference is not None:
@@ -131,7 +132,7 @@ class RoundReplayer(Replayer):
                 Commit(job.reference.step, job.reference.states), outer_step.trained(self.graph)
             )
         load = OBJECTIVE.load()
-        objective = await load(self.graph, job.begin.objective, reference, tokenizer)
+        objective = await load(self.graph, job.begin, reference, download)
         await self._inner_loop.check(objective)
         return objective
 

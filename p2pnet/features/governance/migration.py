@@ -31,7 +31,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.entries import access_in
 from p2pnet.log.history import History
-from p2pnet.log.jobs import DPO, sign_job
+from p2pnet.log.jobs import needs_reference, sign_job
 from p2pnet.log.stored_networks import STORED, is_superseded
 from p2pnet.records.community import Community
 from p2pnet.v1 import common_pb2, log_pb2
@@ -173,11 +173,11 @@ class _Migration:
         return "begin" in statement
 
     async def _check_reference(self, network: NetworkInfo, begin: log_pb2.JobBegin) -> None:
-        """Raises UsageError if a DPO job would fail for lack of the weights from its start."""
-        if begin.objective.kind != DPO or not begin.done:
+        """Raises UsageError if a job would fail for lack of the weights from its start."""
+        if not needs_reference(begin) or not begin.done:
             return
         if begin.after_step not in (await self._session.status(network)).job.kept:
-            raise UsageError("the weights that dpo compares with could not be moved")
+            raise UsageError("the weights that its loss compares with could not be moved")
 
     async def _submit(self, ended: History, graph: CompiledGraph) -> tuple[NetworkInfo, int]:
         """Submits a successor from the newest commit whose states are all available."""

@@ -15,7 +15,7 @@ from p2pnet.log.credits import credits
 from p2pnet.log.entries import peek
 from p2pnet.log.frozen import States, is_frozen, pin_of
 from p2pnet.log.history import History
-from p2pnet.log.jobs import DONE, begun
+from p2pnet.log.jobs import DONE, begun, datasets_of
 from p2pnet.log.moved_jobs import inherited_job
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.scores import known_entries, score_of
@@ -23,7 +23,7 @@ from p2pnet.log.stored_networks import is_superseded
 from p2pnet.log.verdicts import unexpired
 from p2pnet.records.charter import is_release
 from p2pnet.records.community import Community
-from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.datasets import COMPARISON_PREFIX, OpenDataset
 from p2pnet.records.manifest import PREDECESSORS_MAX, Terms
 from p2pnet.v1 import log_pb2, records_pb2
 
@@ -107,11 +107,11 @@ def needs_dataset(community: Community, networks: Sequence[History], dataset: Op
     for log in networks:
         used.append(str(peek(log.genesis.graph if log.genesis else b"", "tokenizer")))
         if log.job is not None:
-            used += log.job.begin.dataset, log.job.begin.validation
-    is_adapter = dataset.about.name.startswith("adapter-") and any(  # of a release
+            used += datasets_of(log.job.begin)
+    is_of_release = dataset.about.name.startswith(("adapter-", COMPARISON_PREFIX)) and any(
         manifest_of(log).owner == owner and pin_of(manifest_of(log)) for log in networks
     )
-    return community.accepts(dataset) or dataset.dataset_id in used or is_adapter
+    return community.accepts(dataset) or dataset.dataset_id in used or is_of_release
 
 
 def starting_points(ended: History) -> list[tuple[int, States]]:

@@ -41,7 +41,7 @@ from p2pnet.graph.adapters import Adaptation, adapter_name, adapters_of, usual_l
 from p2pnet.graph.catalogue.shapes import as_int, matrices
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import USUAL_CLIP_NORM
+from p2pnet.graph.draft import PLANNED, USUAL_CLIP_NORM
 from p2pnet.graph.spec import with_access
 from p2pnet.hops.tensors import Array
 from p2pnet.records.access import ANYONE
@@ -85,6 +85,8 @@ async def adapt(
         policy.check_submitter(owner.peer_id)
     elif is_preset:
         adaptation = replace(adaptation, rounds=0 if graph.rounds else theirs.rounds)
+    elif adaptation.rounds is None and theirs.plans_steps:  # as `train` presets for some jobs
+        adaptation = replace(adaptation, rounds=PLANNED)
     if theirs is not None and adapters_of(theirs) and not adaptation.optimizer:
         adaptation = replace(adaptation, optimizer=theirs.optimizer.type)
     adaptation = presets.preset_adaptation(policy, graph, adaptation)

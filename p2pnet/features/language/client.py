@@ -26,6 +26,7 @@ from p2pnet.graph.compiled import CompiledGraph
 if TYPE_CHECKING:
     from p2pnet.features.language.generation.draft_model import DraftModel
     from p2pnet.features.language.generation.generator import TextGenerator
+    from p2pnet.features.language.quality.chat_model import ChatModel
     from p2pnet.features.language.text.tokenizer import Tokenizer
 
 
@@ -115,6 +116,43 @@ class LanguageModel(NetworkInference, NetworkWeights):
         async with aclosing(writer.text(prompt, sampling, begins=True)) as pieces:
             async for piece in pieces:
                 yield piece
+
+    async def compare(self, against: str) -> dict[str, Any]:
+        """Compares this model's replies with another's, as `p2pnet evaluate --against --json`.
+
+        Raises:
+            UsageError: one of them has no chat template.
+            RemoteError: their hosts do not answer.
+        """
+        other = await with_timeout(self._network.session.find(against))
+        return await self._compare(type(self)(self._client, other))
+
+    async def _compare(self, other: LanguageModel, earlier: Sequence[str] = ()) -> dict[str, Any]:
+        """`earlier` has more datasets whose examples `other` was taught, the oldest first."""
+        from p2pnet.features.language.quality.comparison import compare_replies
+        from p2pnet.features.language.quality.job_examples import examples_in
+
+        session = self._network.session
+        (old, before), (new, taught) = await other._chat_model(), await self._chat_model()
+        known = await examples_in(session, new.chat, [*earlier, *before])
+        return await compare_replies(old, new, known, await examples_in(session, new.chat, taught))
+
+    async def _chat_model(self) -> tuple[ChatModel, list[str]]:
+        """Returns the model for a comparison, and the datasets that it was trained on."""
+        from p2pnet.features.language.quality.chat_format import ChatFormat
+        from p2pnet.features.language.quality.chat_model import ChatModel
+        from p2pnet.features.language.quality.job_examples import datasets_taught
+
+        if (chat := ChatFormat.of(await self.tokenizer())) is None:
+            raise UsageError(
+                f"{self.name} has no chat template that marks turns, so its replies cannot be "
+                "compared: evaluate it on held-out data"
+            )
+        step = await self._steps.finish() or int((await self.status()).committed_step)
+        release = self.info.release
+        trained = (self.info.network_id, step) if release is None else (release.of, release.step)
+        taught = await datasets_taught(self._network.session, *trained)
+        return ChatModel(await self._router(), chat, step), taught
 
     async def tokenizer(self) -> Tokenizer:
         """Returns the network's tokenizer; raises NotFoundError if no peer has its files."""

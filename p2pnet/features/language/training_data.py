@@ -6,13 +6,13 @@ import asyncio
 import logging
 import sys
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from p2pnet.base.text import counted
 from p2pnet.client.session import Session
-from p2pnet.client.training.language_data import Fields, Records
+from p2pnet.client.training.language_data import Fields, MixedPart, Records
 from p2pnet.data.arrays import Samples
 from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.fitting import check_tokens, sequence_length
@@ -25,6 +25,8 @@ from p2pnet.features.language.data import samples, sources
 from p2pnet.features.language.data.records import fields_of
 from p2pnet.features.language.data.samples import Rules, check_not_empty, window_arrays
 from p2pnet.features.language.import_export import tokenizer_of
+from p2pnet.features.language.quality import newest_replies
+from p2pnet.features.language.quality.chat_format import ChatFormat
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
@@ -105,6 +107,23 @@ async def tokenize_corpus(
     return await samples.tokenize_corpus(
         corpus, tokenizer, max_length, await samples.cache_for(session, corpus)
     )
+
+
+async def are_conversations(session: Session, graph: CompiledGraph, samples: TokenSamples) -> bool:
+    """Whether most of a few samples are in the model's chat template."""
+    chat = ChatFormat.of(await tokenizer_of(session, graph))
+    examples = await asyncio.to_thread(chat.examples, samples) if chat else ()
+    return 2 * len(examples) > len(samples)
+
+
+async def with_newest_replies(
+    session: Session, graph: CompiledGraph, parts: Sequence[MixedPart]
+) -> list[TokenSamples]:
+    """Replaces the samples of each part whose question another part has answered since."""
+    if (chat := ChatFormat.of(await tokenizer_of(session, graph))) is None:
+        return [part.samples for part in parts]
+    origins = [cast("_Records", part.records).source for part in parts]
+    return await asyncio.to_thread(newest_replies.replace_older, chat, parts, origins)
 
 
 async def vocabulary_id(session: Session, graph: CompiledGraph) -> str:

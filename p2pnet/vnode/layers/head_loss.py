@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.vnode.layers.tiles import in_tiles, product, tiles
-from p2pnet.vnode.token_weights import TokenWeights
+from p2pnet.vnode.token_weights import GradientRecorder, TokenWeights
 
 _SLICE_VALUES = 1 << 20  # of a slice's logits, and of its weights
 _GPU_SLICE_VALUES = 1 << 24  # on a GPU, each slice costs about 25 kernel launches
@@ -101,6 +101,9 @@ def head_loss(
     with torch.no_grad():
         if params and needs_gradients:
             found = _by_tokens(head, x, wanted, cap)
+        elif isinstance(weights, GradientRecorder):
+            found = _by_vocabulary(head, x, wanted, cap, needs_gradient=True)
+            weights.gradient = found.pop().cpu().numpy()
         else:
             found = _by_vocabulary(head, x, wanted, cap, x.requires_grad)
         right, top, best, total, *gradients = found
@@ -110,6 +113,8 @@ def head_loss(
         if weights is not None:
             factors = x.new_tensor(weights.of(-losses[:, 0].cpu().numpy()))
             for gradient in gradients:
+                if weights.baseline is not None:
+                    gradient.sub_(x.new_tensor(weights.baseline))
                 gradient.mul_(factors[:, None])
     if not gradients:
         return sums

@@ -111,11 +111,13 @@ class LocalTrainer:
         token_weights: Sequence[TokenWeights] = (),
         *,
         applies: bool = True,
+        reported: int | None = None,
     ) -> Iterator[int]:
         """Like `step`, but yields how many micro-batches are done, after one for each worker.
 
         Weights change only after the last micro-batch, which yields nothing. Without `applies`
-        they stay, and only `gradients` may follow.
+        they stay, and only `gradients` may follow. With `reported`, `metrics` covers only that many
+        micro-batches.
         """
         runner, number = self.runner, self.runner.step + 1
         runner.terms, runner.token_weights = terms, token_weights
@@ -142,6 +144,8 @@ class LocalTrainer:
             self._all_reduce.applied(number)
         self._record_numbers(number, shards)
         self.metrics = shards[0] if len(shards) == 1 else combined(shards)
+        if reported is not None:
+            self.metrics = combined(found[:reported])
         if applies:
             runner.do_apply(number, self._gradient_norm(number))
 
@@ -158,11 +162,19 @@ class LocalTrainer:
         return math.sqrt(math.fsum(self.runner.do_squared_norms(step)))
 
     def logprobs(self, packs: Sequence[Mapping[str, Array]]) -> Generator[None, None, list[Array]]:
-        """Returns the log probabilities of each pack's targets, and yields after every few packs.
+        """Returns the log probabilities of each pack's targets; see `record`."""
+        recorders = [LogprobRecorder() for _ in packs]
+        yield from self.record(packs, recorders)
+        return [recorder.logprobs for recorder in recorders]
+
+    def record(
+        self, packs: Sequence[Mapping[str, Array]], recorders: Sequence[LogprobRecorder]
+    ) -> Generator[None]:
+        """Runs the forward pass of each pack for its recorder, and yields after every few packs.
 
         A trainer that does this cannot train.
         """
-        runner, recorders = self.runner, [LogprobRecorder() for _ in packs]
+        runner = self.runner
         runner.token_weights, done = recorders, 0
 
         def score(index: int) -> None:
@@ -171,7 +183,6 @@ class LocalTrainer:
         while waiting := range(done, len(packs))[: runner.workers]:
             done += len(in_parallel(score, waiting, len(waiting)))
             yield
-        return [recorder.logprobs for recorder in recorders]
 
     def stop(self) -> None:
         """Makes a step in progress raise CancelledByUs soon. May be called from any thread."""

@@ -22,14 +22,12 @@ if TYPE_CHECKING:
     from p2pnet.vnode.training.local_trainer import LocalTrainer
     from p2pnet.vnode.training.stage_runner import StageRunner
 
+# Returns the `Samples` of a dataset by its id, if it has at most so many bytes.
+Download = Callable[[str, int], Awaitable[tuple[Array, Array, object]]]
+
 OBJECTIVE: wiring.Hook[
     Callable[
-        [
-            CompiledGraph,
-            log_pb2.Objective,
-            Mapping[str, bytes] | None,
-            Callable[[int], Awaitable[bytes]],
-        ],
+        [CompiledGraph, log_pb2.JobBegin, Mapping[str, bytes] | None, Download],
         Awaitable[Objective],
     ]
 ] = wiring.Hook("objective")
@@ -42,12 +40,14 @@ class WeightedBatch:
     Attributes:
         token_weights: by micro-batch. The weighted sum is divided by the number of all targets.
         metrics: returns those of the objective, after the step; None: the network's own.
+        reported: the network's own metrics cover only this many micro-batches; None: all.
     """
 
     micro_batches: Sequence[Mapping[str, Array]]
     token_weights: Sequence[TokenWeights] = ()
     metrics: Callable[[], Metrics] | None = None
     rollouts: RolloutTotals = field(default_factory=RolloutTotals)
+    reported: int | None = None
 
 
 class Objective(ABC):
@@ -61,6 +61,10 @@ class Objective(ABC):
 
     def check_machine(self, frozen: StageRunner) -> None:  # noqa: B027
         """Raises UsageError if this machine's results could not be replayed."""
+
+    def at(self, positions: Sequence[range]) -> Objective:
+        """The objective of an inner loop whose data has these positions in the job."""
+        return self
 
     @abstractmethod
     def batch(

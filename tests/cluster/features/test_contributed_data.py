@@ -50,7 +50,7 @@ def test_contribute_review_and_train(tmp_path: Path) -> None:
         assert "in the mix with weight 2" in swarm.cli("data", "list", node=member).out
         assert "--remove-data" in swarm.cli("data", "drop", "facts", node=member).sentence()
 
-        trained = swarm.cli(*train, "--validate", str(chats), node=founder)
+        trained = swarm.cli(*train, "--epochs", "1", "--validate", str(chats), node=founder)
         assert "training on the mix of club: facts#weight=2" in trained.err
         assert "facts with weight 2: " in trained.err
         assert "(a job's samples)" in swarm.cli("data", "list", node=founder).out
@@ -61,6 +61,6 @@ def test_contribute_review_and_train(tmp_path: Path) -> None:
         founder.client.propose(remove_data="facts")
         until(lambda: not member.client.dataset("facts")["in_mix"], START_S, "the member knows it")
         said = swarm.cli("data", "drop", "facts", node=member).out
-        assert "They also delete 1 dataset that jobs made from it" in said
+        assert "They also delete 2 datasets that jobs made from it" in said  # with the rehearsal
         assert "club@v1 learned from it" in said
         assert not [row for row in member.client.datasets() if facts["dataset_id"] in row["source"]]

@@ -77,7 +77,11 @@ def tell_story(folder: Path, model: Path, context: int, facts: Facts, words: dic
             dashboard.goto(found.json["controls"])
 
         def govern(*line: str) -> None:
-            given = [*(words.get(word, word) for word in line[1:]), "--data-dir", str(ann.data_dir)]
+            given = [
+                *shlex.split(" ".join(words.get(word, shlex.quote(word)) for word in line[1:])),
+                "--data-dir",
+                str(ann.data_dir),
+            ]
             server = preloaded_fork_server()
             done = run([*COMMAND, *given], swarm.env, timeout_s=COMMAND_S, server=server)
             assert done.rc == 0, done
@@ -131,11 +135,11 @@ def tell_story(folder: Path, model: Path, context: int, facts: Facts, words: dic
 
 @pytest.mark.release
 def test_a_tiny_model_learns_a_members_corrections(tmp_path: Path) -> None:
-    """Its weights are random, so it gets shorter facts and a higher learning rate."""
+    """Its weights are random, so it gets shorter facts, more training, and no rehearsal."""
     facts = [
         (letter * 24, f"{n}", f"{n}") for letter, n in zip("abcde", range(10, 99, 22), strict=True)
     ]
-    words = {"r=8": "r=16,lr=0.005", "40": "120"}
+    words = {"r=8": "r=16,lr=0.005 --epochs 120 --rehearsal 0"}
     assert tell_story(tmp_path, write_model(tmp_path / "model"), 128, facts, words) >= 4
 
 

@@ -37,8 +37,9 @@ def test_superseded_releases_share_their_base(tmp_path: Path) -> None:
 
         govern("community", "create", "club")
         govern("import", str(tmp_path / "model"), "--name", "lm")
+        one_step = "--data", str(data), "--epochs", "1", "--rehearsal", "0"
         for base, name in (("lm", "first"), ("club", "second"), ("club", "third")):
-            govern("train", base, "--adapter", "r=2,lr=0.01", "--name", name, "--data", str(data))
+            govern("train", base, "--adapter", "r=2,lr=0.01", "--name", name, *one_step)
             govern("propose", "--release", "latest", "--of", name)
         digests = [row["digest"] for row in govern("releases", "--json").json]
         assert len(set(digests)) == 3

@@ -154,6 +154,7 @@ def tell_story(community: Community, model: Path, folder: Path) -> dict[str, Any
     govern("propose", "--add-data", "sums")
     job = model, "--adapter", "r=8,rounds=1", "--batch-size", BATCH
     needs = govern("plan", *job)["rounds"]["needs"]
+    job += "--epochs", 1, "--rehearsal", 0  # as for a large job
     govern(
         "train", *job, "--name", "tuned", "--validate", held_out, "--validate-every", 10, "--detach"
     )

@@ -191,7 +191,7 @@ def test_outdated_volunteer_is_told_to_update_and_still_uses_releases(
     add_model_and_data(folder, ann, bob)
     trained = ann.attempt("train", folder / "model", "--adapter", "r=4", "--name", "tuned")
     assert trained.rc == 0, trained
-    assert "1 of 2 machines run a version before 0.4.0, and cannot train tuned" in trained.err
+    assert "1 of 2 machines run a version before 0.5.0, and cannot train tuned" in trained.err
     assert "update this one" in bob.attempt("status", "tuned").err
     assert not ann.ask("quarantine", "list", "tuned")
     ann.ask("propose", "--release", "latest", "--of", "tuned")

@@ -50,7 +50,7 @@ class Week:
         """Ann trains a generation."""
         return self.ann.type(
             f"p2pnet train {base} --adapter r=8,lr=0.003,rounds={rounds} --name {name} {flags} "
-            f"--validate {self.folder}/questions.jsonl"
+            f"--rehearsal 0 --validate {self.folder}/questions.jsonl"
         )
 
     def rounds_of(self, person: Person) -> int:

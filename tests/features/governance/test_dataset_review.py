@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +13,14 @@ from objective_jobs import write_model
 from test_data_proposals import community
 
 from p2pnet import AsyncClient
+from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import NotFoundError
 from p2pnet.features.dashboard import dataset_review
 from p2pnet.features.dashboard.community_poller import waiting_datasets
 from p2pnet.features.dashboard.dataset_review import DatasetReviewer
 from p2pnet.features.language.feedback import contributing
 from p2pnet.features.language.feedback.saved_examples import example_id, new_example
+from p2pnet.features.language.quality.chat_format import ChatFormat
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -105,3 +108,30 @@ async def test_each_objective_trains_on_what_fits_it(
         page = await DatasetReviewer(club.ann.session).page(await contribute(club.eve, *asked), 0)
         assert [it["in_validation"] for it in page["shown"]] == ["the validation data of sft", ""]
         assert page["summary"]["gaps"] == []
+
+
+@pytest.mark.more
+async def test_the_newest_correction_wins_even_if_an_older_one_is_contributed_again(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with community(tmp_path / "swarm") as club:
+        base = await club.ann.import_model(write_model(tmp_path / "model"), name="tiny")
+        added = []
+        for member, question, reply, day in (
+            (club.eve, "When is the exam?", "in June", 2),
+            (club.bob, "when is the exam", "in May", 1),
+        ):
+            await asyncio.sleep(1)
+            examples = {"id": example(question, reply)}
+            dates = {"id": datetime(2020, 1, day, tzinfo=UTC)}
+            row = await contributing.contribute(member.session, member.owner(), examples, dates)
+            added.append(row["dataset_id"])
+        await club.propose(add_data=added)
+        adapter = await base.adapter()
+        assert await adapter.begin_job(batch_size=1) == 2
+        chat = ChatFormat.of(await adapter.tokenizer())
+        x, y = await adapter.samples((await adapter.job())["dataset"], lazy=True)
+        assert [chat.text(each.reply) for each in chat.examples(samples_of(x, y))] == [
+            "in June"
+        ] * 2
+        assert "as to 'when is the exam'" in caplog.text

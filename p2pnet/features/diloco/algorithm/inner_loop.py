@@ -187,6 +187,7 @@ class InnerLoop:
             await self._compute.run(trainer.runner.do_load_weights, start.states, start.step)
         fixed = trainer
         if objective is not None:
+            objective = objective.at(assignment.positions)
             states = objective.reference or start.unperturbed or start.states
             fixed = await self._trainer(graph, states, start.step)
             fixed.runner.cores = self._compute.cores
@@ -210,6 +211,7 @@ class InnerLoop:
                     terms,
                     batch.token_weights,
                     applies=not assignment.is_gradient,
+                    reported=batch.reported,
                 )
                 if not await self._step(passes, len(batch.micro_batches), progress):
                     break

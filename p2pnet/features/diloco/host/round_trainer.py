@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import cache, partial
+from functools import cache
 from importlib import metadata
 
 from p2pnet.base import keys, source_code
@@ -22,7 +22,7 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, FAILED, NOT_GRANTED, clip, refused
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.log.history import History
-from p2pnet.log.jobs import GRPO, Job
+from p2pnet.log.jobs import GRPO, Job, has_own_loss
 from p2pnet.log.network_log import Log
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
@@ -153,7 +153,7 @@ class RoundTrainer:
 
     async def _objective_of(self, net: HostedNetwork, job: Job | None) -> Objective | None:
         """Loads a job's objective, once. Raises UsageError if this machine cannot train it."""
-        if job is None or not job.begin.HasField("objective"):
+        if job is None or not has_own_loss(job.begin):
             self._objective = None
             return None
         if self._objective is None or self._objective[0] != job.signed.payload:
@@ -161,12 +161,7 @@ class RoundTrainer:
             reference = None
             if job.reference is not None:
                 reference = await self._fetch_trained(net, job.reference.states)
-            loaded = await OBJECTIVE.load()(
-                net.graph,
-                job.begin.objective,
-                reference,
-                partial(data.content, net.graph.tokenizer),
-            )
+            loaded = await OBJECTIVE.load()(net.graph, job.begin, reference, data.whole)
             await self._inner_loop.check(loaded)
             self._objective = job.signed.payload, loaded
         return self._objective[1]

@@ -7,6 +7,7 @@ from functools import partial
 
 import numpy as np
 
+from p2pnet.data.arrays import Samples
 from p2pnet.data.packing import sample_lengths
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UnreachableError
@@ -66,13 +67,13 @@ class WorkerData:
         _, targets = await self._samples_in(graph, dataset).load(job, "", positions, fetch)
         return [*map(int, sample_lengths(targets[np.arange(len(targets))]))]
 
-    async def content(self, dataset_id: str, bytes_max: int) -> bytes:
-        """Downloads a dataset of bytes, such as a tokenizer. Raises P2PNetError."""
+    async def whole(self, dataset_id: str, bytes_max: int) -> Samples:
+        """Downloads all of a small dataset, such as a tokenizer. Raises P2PNetError."""
         dataset = await self._open(dataset_id)
         if dataset.about.size_bytes > bytes_max:
             raise ForgedError(f"the dataset {dataset_id} is too large")
         parts, fetch = range(len(dataset.about.parts)), partial(self._fetch, dataset)
-        return (await assemble(dataset.about, parts, fetch)).x.tobytes()
+        return await assemble(dataset.about, parts, fetch)
 
     def _samples_in(self, graph: CompiledGraph, dataset: OpenDataset) -> RoundSamples:
         self._samples = self._samples or round_samples(graph, dataset, self._swarm.keypair.peer_id)

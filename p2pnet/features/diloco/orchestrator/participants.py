@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from p2pnet.base.core import keep_latest
 from p2pnet.features.diloco.timings import BUSY_POLL_S, POLL_TIMEOUT_S
 from p2pnet.hops.refusals import BAD_REQUEST, DRAINING, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
+from p2pnet.log.jobs import has_own_loss
 from p2pnet.orchestrator.controller_events import CallHost
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
@@ -87,7 +88,7 @@ class Participants:
         self._failures.forget()
         job = self._network.job
         for worker in self.by_peer.values():
-            if job is not None and job.begin.HasField("objective"):  # which it may have to refuse
+            if job is not None and has_own_loss(job.begin):  # which it may have to refuse
                 worker.ready = False
             worker.at = worker.heard_at = self._network.now
             worker.why, worker.code, worker.has_failed = "", 0, False

@@ -131,8 +131,8 @@ class RoundLedger(ABC):
     def micro_batches_max(self, assigned: Assignment) -> int:
         """The most progress that a peer can report, so that none can pretend for ever."""
         samples, objective = assigned.samples_in(assigned.steps), self._job.begin.objective
-        if not objective.kind:
-            return samples
+        if not objective.kind:  # a rehearsed conversation has a pass of the reference, too
+            return samples * (1 + 2 * -(-self._job.begin.rehearsal.per_step // self._batch_size))
         # Each reply is also scored or prefilled, and GRPO has a pass for each of its tokens.
         replies = objective.group_size if objective.kind == GRPO else 2
         return samples * replies * (objective.reply_tokens + 2)

@@ -95,8 +95,8 @@ class ExampleRoutes:
                 raise UsageError("the saved examples have changed: review them again")
             if not examples:
                 raise UsageError("there are no saved examples: keep or edit a reply first")
-            client = self._client
-            row = await contributing.contribute(client.session, client.owner(), examples)
+            client, dates = self._client, await asyncio.to_thread(self._saved.dates)
+            row = await contributing.contribute(client.session, client.owner(), examples, dates)
         return web.json_response(row)
 
     def _check_owner(self, request: web.Request) -> None:

@@ -35,6 +35,7 @@ class TrainingSummary:
         is_data_complete: False if a job had more sources than the log names.
         scores: on the validation data, by metric.
         verification: in full sentences.
+        comparison: of a release's replies with its predecessor's; may be empty.
     """
 
     step: int
@@ -45,6 +46,7 @@ class TrainingSummary:
     scores: Mapping[str, float]
     contributors: Sequence[Row]
     verification: str
+    comparison: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +154,11 @@ def _training_sections(training: TrainingSummary) -> Iterator[str]:
     yield "## Scores"
     scores = (f"- Validation {name}: {value:.4f}" for name, value in training.scores.items())
     yield "\n".join(scores) or "These weights were not validated."
+    if training.comparison:
+        yield (
+            "Before the release, a governor compared its replies on training examples and on "
+            f"model-labelled ordinary questions: {_code(training.comparison)}"
+        )
 
     yield "## Contributors"
     listed = training.contributors[:CARD_CONTRIBUTORS_MAX]

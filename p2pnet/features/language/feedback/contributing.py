@@ -10,7 +10,7 @@ import asyncio
 import json
 import logging
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -23,15 +23,37 @@ from p2pnet.client.inspection.dataset_contents import row_of
 from p2pnet.client.session import Session
 from p2pnet.data.stored_records import CHAT_EXAMPLES_ORIGIN, holds_chat_examples
 from p2pnet.errors import P2PNetError
+from p2pnet.features.language.data.report import Place
+from p2pnet.features.language.data.rows import Row
 from p2pnet.features.language.data.sources import ProgramRecords, fetch_records
 from p2pnet.features.language.feedback.saved_examples import Example, example_id
 from p2pnet.records.datasets import OpenDataset
 
 logger = logging.getLogger(__name__)
 
+_SAVED_FORMAT = "saved %Y-%m-%dT%H%M%S%z"
+
 
 class _ChatRecords(ProgramRecords):
+    """In place of a file's name, each record has the time when it was saved."""
+
     name = CHAT_EXAMPLES_ORIGIN
+
+    def __init__(self, examples: Mapping[str, Example], dates: Mapping[str, datetime]) -> None:
+        super().__init__(list(examples.values()))
+        self._dates = [dates.get(name) for name in examples]
+
+    def _all_rows(self) -> Iterator[Row]:
+        for (place, text), date in zip(super()._all_rows(), self._dates, strict=True):
+            yield Row(place._replace(file=date.strftime(_SAVED_FORMAT)) if date else place, text)
+
+
+def saved_at(place: Place) -> datetime | None:
+    """When a contributed example was saved; None for any other record."""
+    try:
+        return datetime.strptime(place.file, _SAVED_FORMAT)
+    except ValueError:
+        return None
 
 
 async def who_reads(session: Session) -> str:
@@ -44,8 +66,8 @@ async def who_reads(session: Session) -> str:
     else:
         readers = f"Anyone who has the link of {community.name}, or reaches one of its members,"
     return (
-        f"{readers} will be able to read and copy these examples, and see that they are yours. A "
-        "model that is trained on them may repeat them."
+        f"{readers} will be able to read and copy these examples, and see that they are yours and "
+        "when you saved them. A model that is trained on them may repeat them."
     )
 
 
@@ -63,11 +85,18 @@ async def last_contribution(session: Session, owner: KeyPair) -> dict[str, Any] 
 
 
 async def contribute(
-    session: Session, owner: KeyPair, examples: Mapping[str, Example]
+    session: Session,
+    owner: KeyPair,
+    examples: Mapping[str, Example],
+    dates: Mapping[str, datetime] = {},
 ) -> dict[str, Any]:
-    """Registers examples. Returns as `last_contribution`, and raises as `datasets.register`."""
+    """Registers examples. Returns as `last_contribution`, and raises as `datasets.register`.
+
+    Args:
+        dates: when they were saved, so that the newest of several members' corrections can win.
+    """
     held, statuses = await with_timeout(stored_datasets(session))
-    (x, y, _), source = await asyncio.to_thread(_ChatRecords(list(examples.values())).stored)
+    (x, y, _), source = await asyncio.to_thread(_ChatRecords(examples, dates).stored)
     name = f"chat-{datetime.fromtimestamp(wall_ms() / 1000, UTC):%Y-%m-%d}-{secrets.token_hex(3)}"
     dataset = await datasets.register(session, owner, name, x, y, source)
     for earlier in _contributions(held, owner):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import takewhile
@@ -24,11 +23,11 @@ from p2pnet.features.language.data.records import (
     parse_record,
     record_fields,
 )
+from p2pnet.features.language.text.words import folded, spaced_words
 
 # A shorter question, such as "Why?", may occur anywhere, so its answer must match too.
 DISTINCTIVE_QUESTION_CHARS = 16
 INDEXED_VALIDATION_CHARS_MAX = 8 << 20
-_OPERATORS = "-+*/="
 
 
 def turns_of(text: str) -> Fields:
@@ -53,7 +52,7 @@ def turns_of(text: str) -> Fields:
 
 def duplicate_key(turns: Fields) -> bytes:
     """Is equal for records with the same texts, whatever their format, case and spacing."""
-    texts = [" ".join(_folded(text).split()) for label, text in turns if label != OTHER_KEYS]
+    texts = [" ".join(folded(text).split()) for label, text in turns if label != OTHER_KEYS]
     return hashlib.blake2b(json.dumps(texts).encode(), digest_size=16).digest()
 
 
@@ -73,7 +72,7 @@ class ValidationIndex:
             if chars > INDEXED_VALIDATION_CHARS_MAX:
                 self.is_complete = False
                 break
-            words = _words(sample)
+            words = spaced_words(sample)
             for word in dict.fromkeys(words.split()):
                 self._by_word[word].append(words)
 
@@ -82,31 +81,11 @@ class ValidationIndex:
         for at, (label, text) in enumerate(turns):
             if label not in ("user", "prompt", "text"):
                 continue
-            wanted = [_words(text)]
+            wanted = [spaced_words(text)]
             if len(wanted[0].strip()) < DISTINCTIVE_QUESTION_CHARS:
-                wanted += [_words(answer) for _, answer in turns[at + 1 : at + 2]]
+                wanted += [spaced_words(answer) for _, answer in turns[at + 1 : at + 2]]
             postings = (self._by_word.get(word, []) for word in "".join(wanted).split())
             for sample in min(postings, key=len, default=[]):
                 if all(phrase in sample for phrase in wanted):
                     return True
         return False
-
-
-def _words(text: str) -> str:
-    """A text without punctuation, and with a space around each word, so only whole ones match."""
-    folded = _folded(text)
-    spaced = folded.translate({ord(char): _spaced(char) for char in set(folded)})
-    return f" {' '.join(spaced.split())} "
-
-
-def _spaced(char: str) -> str:
-    """A character as a part of a word, as a word of its own, or as a space."""
-    # Chinese and Japanese have no spaces between words.
-    if char in _OPERATORS or (char.isalnum() and unicodedata.east_asian_width(char) == "W"):
-        return f" {char} "
-    is_mark = unicodedata.category(char).startswith("M")  # such as the vowel signs of Hindi
-    return char if char.isalnum() or is_mark or char == "_" else " "
-
-
-def _folded(text: str) -> str:
-    return unicodedata.normalize("NFC", text.casefold())

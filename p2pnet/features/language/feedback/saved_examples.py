@@ -12,6 +12,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +109,14 @@ class SavedExamples:
     def read(self) -> dict[str, Example]:
         """Returns the examples by id, oldest first. Raises UsageError if a file is damaged."""
         return {example_id(example): example for example in self._by_file().values()}
+
+    def dates(self) -> dict[str, datetime]:
+        """When each example was saved, by id."""
+        with file_errors(f"{self.folder} cannot be read"):
+            return {
+                example_id(example): datetime.fromtimestamp(path.stat().st_mtime, UTC)
+                for path, example in self._by_file().items()
+            }
 
     def delete(self, name: str) -> None:
         """Deletes the example with this id, if it still exists."""

@@ -1,1 +1,1 @@
-"""Objectives other than next-token prediction: DPO, and GRPO with its rewards."""
+"""Objectives other than next-token prediction: DPO, GRPO with its rewards, and rehearsal."""

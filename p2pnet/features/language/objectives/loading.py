@@ -3,43 +3,57 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
+from fractions import Fraction
 
+from p2pnet.client.training.small_jobs import check_rehearsal
+from p2pnet.data.fitting import fit
 from p2pnet.errors import UsageError
 from p2pnet.features.language.import_export import FILES_BYTES_MAX, parse_files
 from p2pnet.features.language.objectives.dpo import Dpo
 from p2pnet.features.language.objectives.grpo import Grpo
+from p2pnet.features.language.objectives.rehearsal import Rehearsal
 from p2pnet.features.language.objectives.terms import check_network
 from p2pnet.features.language.text.tokenizer import ByteTokenizer, PretrainedTokenizer
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.log.jobs import GRPO
+from p2pnet.log.jobs import DPO
 from p2pnet.v1 import log_pb2
-from p2pnet.vnode.training.objective import Objective
+from p2pnet.vnode.training.objective import Download, Objective
+
+REHEARSAL_BYTES_MAX = 16 << 20
 
 
 async def load_objective(
     graph: CompiledGraph,
-    terms: log_pb2.Objective,
+    job: log_pb2.JobBegin,
     reference: Mapping[str, bytes] | None,
-    fetch_tokenizer: Callable[[int], Awaitable[bytes]],
+    download: Download,
 ) -> Objective:
     """Raises UsageError if the network cannot train it.
 
     Args:
         reference: the trained states of `Job.reference`.
-        fetch_tokenizer: downloads the network's `tokenizer` dataset, of at most so many bytes.
     """
-    check_network(graph, terms)
-    if terms.kind == GRPO:
-        if not graph.tokenizer:
-            return await asyncio.to_thread(Grpo, terms, ByteTokenizer())
-        files = parse_files(
-            await fetch_tokenizer(FILES_BYTES_MAX), f"the tokenizer of {graph.name}"
-        )
-        return await asyncio.to_thread(lambda: Grpo(terms, PretrainedTokenizer(files)))
+    if job.HasField("rehearsal"):
+        check_rehearsal(graph, job)
+        x, y, _ = await download(job.rehearsal.dataset, REHEARSAL_BYTES_MAX)
+        conversations = await asyncio.to_thread(fit, graph, x, y)
+        share = Fraction(job.rehearsal.per_step, job.batch_size)
+        return Rehearsal(conversations, share, _kept(reference, "rehearsal"))
+    check_network(graph, terms := job.objective)
+    if terms.kind == DPO:
+        return Dpo(terms.beta, _kept(reference, DPO))
+    if not graph.tokenizer:
+        return await asyncio.to_thread(Grpo, terms, ByteTokenizer())
+    content, *_ = await download(graph.tokenizer, FILES_BYTES_MAX)
+    files = parse_files(content.tobytes(), f"the tokenizer of {graph.name}")
+    return await asyncio.to_thread(lambda: Grpo(terms, PretrainedTokenizer(files)))
+
+
+def _kept(reference: Mapping[str, bytes] | None, user: str) -> Mapping[str, bytes]:
     if reference is None:
         raise UsageError(
-            "the weights from the job's start, which dpo compares with, are no longer kept: start "
-            "a new job with --again"
+            f"the weights from the job's start, which {user} compares with, are no longer kept: "
+            "start a new job with --again"
         )
-    return Dpo(terms.beta, reference)
+    return reference

@@ -52,15 +52,10 @@ async def score_reference(
     """Adds `reference_log_odds` to a DPO job, before it begins and the weights change.
 
     Raises:
-        UsageError: there are too many validation pairs, or a job cannot be resumed.
+        UsageError: there are too many validation pairs.
     """
     odds = job.objective.reference_log_odds
     if job.done:
-        if job.after_step not in status.job.kept:
-            raise UsageError(
-                f"{network.name} no longer has the weights from the start of the interrupted run, "
-                "which dpo compares with: start a new run from the current weights with --again"
-            )
         interrupted = begun(status.job.begin)
         odds.extend(interrupted.objective.reference_log_odds)
     elif job.validation:

@@ -47,7 +47,10 @@ def uploaded(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """The examples that have left the machine."""
     sent: list[Any] = []
 
-    async def contribute(session: object, owner: object, examples: dict[str, Any]) -> Any:
+    async def contribute(
+        session: object, owner: object, examples: dict[str, Any], dates: Any
+    ) -> Any:
+        assert dates.keys() == examples.keys()
         sent.extend(examples.values())
         return {"name": "chat-1", "records": len(examples), "examples": list(examples)}
 

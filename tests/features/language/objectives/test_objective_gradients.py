@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from datetime import datetime
+from fractions import Fraction
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -22,9 +23,11 @@ from p2pnet.data.token_samples import write_samples
 from p2pnet.features.language.data.preferences import PreferenceEncoder, pairs_of
 from p2pnet.features.language.data.prompts import PromptEncoder
 from p2pnet.features.language.data.sources import RecordFiles
+from p2pnet.features.language.data.whole_samples import RecordEncoder
 from p2pnet.features.language.objectives import packs
 from p2pnet.features.language.objectives.dpo import Dpo
 from p2pnet.features.language.objectives.grpo import Group, Grpo
+from p2pnet.features.language.objectives.rehearsal import KL_WEIGHT, Rehearsal
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.compiled import Optimizer
 from p2pnet.graph.compiler import changed
@@ -208,3 +211,24 @@ def test_grpo(models: Models, is_aged: bool, by_trl: bool) -> None:
         advantages = table.ravel().repeat_interleave(torch.tensor([len(r) for _, r in sampled]))
         loss = -(ratios.clamp(max=2) * advantages * logprobs()).mean()
     models.assert_same_gradients(batch, loss)
+
+
+@pytest.mark.medium
+def test_rehearsal(models: Models) -> None:
+    """Positions 3 to 5 go with the rehearsed conversations 1 and 2."""
+    taught, own = (
+        models.data(RecordEncoder, [{"messages": [user(t[0]), assistant(t[side])]} for t in TEXTS])
+        for side in (1, 2)
+    )
+    batch = models.batch(Rehearsal(own, Fraction(1, 2), {}).at([range(3, 6)]), taught)
+
+    def logprobs(x: Any, y: Any) -> Any:
+        return models.model(torch.tensor(x)).logits[torch.tensor(y >= 0)].log_softmax(1)
+
+    reference = logprobs(own[0][1:], own[1][1:]).detach()
+    models.move(3)
+    divergence = (reference.exp() * (reference - logprobs(own[0][1:], own[1][1:]))).sum()
+    targets = torch.tensor(taught[1][taught[1] >= 0])
+    loss = torch.nn.functional.nll_loss(logprobs(*taught), targets)
+    models.assert_same_gradients(batch, loss + KL_WEIGHT * divergence / len(targets))
+    assert divergence > 0.01

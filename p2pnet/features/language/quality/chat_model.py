@@ -1,0 +1,75 @@
+"""Asks a network's hosts for the short replies and scores that rehearsal and comparisons need."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import aclosing
+from typing import TypeVar
+
+from p2pnet.base.tasks import for_each
+from p2pnet.base.waits import WorkCount
+from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.client.inference.scoring import SampleScorer
+from p2pnet.features.language.data.preferences import Completion
+from p2pnet.features.language.generation.generator import TextGenerator
+from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.objectives.packs import inputs_and_targets
+from p2pnet.features.language.quality.chat_format import ChatFormat, Example
+from p2pnet.hops.tensors import Array
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class ChatModel:
+    """A language model with a chat template, and its weights after `step`.
+
+    Its methods raise RemoteError if the hosts do not answer.
+    """
+
+    def __init__(self, router: InferenceRouter, chat: ChatFormat, step: int) -> None:
+        router.require_step(step)
+        self.graph, self.chat, self.step = router.graph, chat, step
+        self._generator = TextGenerator(router, chat.tokenizer, together=True)
+        self._scorer = SampleScorer(router, step)
+
+    async def write(
+        self,
+        prompt: Sequence[int],
+        sampling: Sampling,
+        is_enough: Callable[[list[int]], bool] = lambda written: False,
+    ) -> list[int]:
+        """Continues a prompt. Returns no tokens if that exceeds the model's context."""
+        written: list[int] = []
+        if len(prompt) > self._generator.context:
+            return written
+        async with aclosing(self._generator.sample(prompt, sampling)) as tokens:
+            async for token, _ in tokens:
+                written.append(token)
+                if is_enough(written):
+                    break
+        return written
+
+    def can_read(self, example: Example) -> bool:
+        """Whether an example fits the model's context."""
+        return len(example.prompt) + len(example.reply) <= self._generator.context
+
+    async def scores(self, example: Example) -> Array:
+        """For each token of a reply, its loss and the likeliest token there. One at a time."""
+        completion = Completion(example.prompt, example.reply)
+        return await self._scorer.score(*inputs_and_targets(completion))
+
+
+async def in_batches(
+    what: str, items: Sequence[T], ask: Callable[[T], Awaitable[R]], at_once: int = TEXTS_MAX
+) -> list[R]:
+    """Returns each item's result, and reports the progress of `what`."""
+    count, results = WorkCount(what, len(items)), dict[int, R]()
+
+    async def ask_one(number: int) -> None:
+        results[number] = await ask(items[number])
+        count.advance()
+
+    await for_each(range(len(items)), ask_one, at_once)
+    return [results[number] for number in range(len(items))]

@@ -1,0 +1,86 @@
+"""Puts the result of `compare_replies` into words. Sans-I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from p2pnet.features.language.quality.paired_counts import SIGNIFICANCE
+
+Comparison = Mapping[str, Any]
+
+QUESTION_KINDS = {
+    "new": "new examples",
+    "earlier": "earlier examples",
+    "ordinary": "ordinary questions",
+}
+
+
+def comparison_lines(row: Comparison) -> Iterator[str]:
+    """The counts, the changed replies, and a warning if the model is worse."""
+    yield f"{row['model']} against {row['against']}:"
+    for kind, title in QUESTION_KINDS.items():
+        if row[kind]["asked"]:
+            yield f"    {title:<20}{_counts_text(row[kind])}"
+    if row["drift"] is not None:
+        yield f"    {'drift':<20}{row['drift']:.2f} (KL divergence per token, on other subjects)"
+    yield from _remarks(row)
+    for change in row["changes"]:
+        yield f"{change['kind'].capitalize()}: {_one_line(change['question'])}"
+        yield f"    before  {_one_line(change['before'])}"
+        yield f"    now     {_one_line(change['after'])}"
+    if row["worse"]:
+        yield f"warning: {warning_text(row)}"
+
+
+def _counts_text(counts: Comparison) -> str:
+    text = f"{counts['after']} of {counts['asked']} right, {counts['before']} before"
+    if counts["gained"] or counts["lost"]:
+        verdict = "more than chance" if counts["p_value"] < SIGNIFICANCE else "may be chance"
+        text += f": {counts['gained']} gained, {counts['lost']} lost ({verdict})"
+    if counts["asked"] < counts["total"]:
+        text += f"; a sample of {counts['total']}"
+    return text
+
+
+def _remarks(row: Comparison) -> Iterator[str]:
+    yield "An example's reply must be nearly word for word. Ordinary questions are model-labelled."
+    if row["shortened"]:
+        yield "The model is large, so it got fewer questions, and a small loss may go unnoticed."
+    if not (row["ordinary"]["before"] or row["ordinary"]["after"]):
+        yield "Neither model answers the easiest ordinary questions, so the rest were left out."
+    if row["drift"] is None:
+        yield "Examples and drift need models with the same vocabulary, and room in their context."
+
+
+def warning_text(row: Comparison) -> str:
+    """Why a model is worse."""
+    reasons = []
+    for reason in row["worse"]:
+        if reason == "drift":
+            reasons.append(f"its replies on other subjects changed much (drift {row[reason]:.2f})")
+        else:
+            counts, title = row[reason], QUESTION_KINDS[reason]
+            reasons.append(f"it has {counts['after']} {title} right instead of {counts['before']}")
+    return f"{row['model']} {_verdict(row)} than {row['against']}: {', and '.join(reasons)}"
+
+
+def summary_text(row: Comparison) -> str:
+    """One line of the counts, for lists of releases."""
+    figures = [
+        f"{row[kind]['after']} of {row[kind]['asked']} {title} ({row[kind]['before']} before)"
+        for kind, title in QUESTION_KINDS.items()
+        if row[kind]["asked"]
+    ]
+    start = f"It {_verdict(row)} than" if row["worse"] else "Against"
+    drift = "" if row["drift"] is None else f"; drift {row['drift']:.2f}"
+    return f"{start} {row['against']}: right on {', '.join(figures)}{drift}"
+
+
+def _verdict(row: Comparison) -> str:
+    """Drift shows a change, which may be meant."""
+    return "may be worse" if row["worse"] == ["drift"] else "is worse"
+
+
+def _one_line(text: str) -> str:
+    return " ".join(text.split())

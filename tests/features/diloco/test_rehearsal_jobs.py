@@ -1,0 +1,144 @@
+"""Jobs with rehearsal: their defaults and data, and resuming, verification and audits."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from objective_jobs import Owner, imported
+from record_samples import assistant, user
+from rounding_emulation import emulate_rounding
+from test_community_rounds import cheat, counted, quarantined
+from test_packed_rounds import slow_down
+from virtual_time import InlineCompute
+
+from p2pnet import AsyncNetwork
+from p2pnet.client.inspection.adapter_plan import for_small_job, plan_adapter
+from p2pnet.client.training import small_jobs
+from p2pnet.client.training.data_sources import opened
+from p2pnet.errors import UsageError
+from p2pnet.features.language.quality import own_conversations, rehearsal_data
+from p2pnet.features.language.quality.chat_format import ChatFormat
+from p2pnet.features.language.quality.job_examples import examples_in
+from p2pnet.features.verification import audit
+from p2pnet.graph.adapters import Adaptation
+from p2pnet.log.jobs import begun
+
+pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
+
+DEFAULTS: dict[str, Any] = {"epochs": "auto", "rehearsal": "auto"}
+
+
+@pytest.fixture(autouse=True)
+def few_conversations(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rehearsal_data, "OWN_CONVERSATIONS_MAX", 2)
+    monkeypatch.setattr(own_conversations, "OWN_REPLY_TOKENS", 3)
+
+
+def talks(count: int, reply: str = "at {}") -> list[dict[str, Any]]:
+    return [{"messages": [user(f"tide {n}?"), assistant(reply.format(n))]} for n in range(count)]
+
+
+async def rehearsed_by(network: AsyncNetwork) -> dict[str, str]:
+    job, chat = begun((await network.status()).job.begin), ChatFormat.of(await network.tokenizer())
+    found = await examples_in(network._network.session, chat, [job.rehearsal.dataset])
+    return {each.question: chat.text(each.reply) for each in found}
+
+
+async def test_only_a_few_conversations_get_the_defaults(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(small_jobs, "SMALL_JOB_SAMPLES_MAX", 80)
+    async with imported(tmp_path) as (swarm, base):
+        slow_down(swarm["a"], 100.0)
+        new = await base.adapter(2, rounds="auto")
+        old = await base.adapter(2, rounds="auto", training_version=3, name="old")
+        for network, data, options, expected in (
+            (new, talks(4), {}, (60, 4)),
+            (new, talks(80), {}, (160, 4)),
+            (new, talks(80, "always"), {"rehearsal": 0}, (60, None)),
+            (new, talks(20), {"epochs": 2}, (6, 4)),
+            (new, talks(81), {}, (11, None)),
+            (new, [{"text": "a document"}], {}, (1, None)),
+            (old, talks(4), {}, (1, None)),
+        ):
+            steps = await network.begin_job(data, **DEFAULTS | options)
+            assert (steps, (await network.job()).get("rehearsal")) == expected
+            await network.stop_job()
+        await new.begin_job(talks(20), epochs="auto", validation=talks(1, "soon"))
+        assert begun((await new.status()).job.begin).validate_every == 12
+        for network, options, message in (
+            (new, {"rehearsal": 2}, "another job trains the network"),
+            (old, {"rehearsal": 2}, "training version 4"),
+            (new, {"rehearsal": 2, "objective": "dpo"}, "leave out it or --objective"),
+            (new, {"rehearsal": 0.5}, "0 to 1024 conversations"),
+        ):
+            with pytest.raises(UsageError, match=message):
+                await network.train(talks(4), **options)
+
+
+async def test_an_open_swarm_uses_rounds_to_rehearse_or_says_why_not(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with imported(tmp_path) as (swarm, base):
+        session, data = Owner(swarm).session, await opened(talks(4))
+        planned = await plan_adapter(session, "tiny", Adaptation(), data=data)
+        assert planned["small_job"].items() >= {"epochs": 60, "rehearsal": 4}.items()
+        assert (await for_small_job(session, base.info, Adaptation(), data)).rounds == "auto"
+        texts = await opened([{"text": "a document"}])
+        assert await for_small_job(session, base.info, Adaptation(), texts) == Adaptation()
+        assert "cannot rehearse" not in caplog.text
+        swarm["a"].training_version = 3
+        assert await for_small_job(session, base.info, Adaptation(), data) == Adaptation()
+        assert "cannot rehearse, since some hosts run an earlier p2pnet" in caplog.text
+        made = await base.adapter(rounds="auto")
+        assert (await base.adapter()).info.network_id == made.info.network_id
+
+
+async def test_the_loss_is_the_datas_and_earlier_examples_are_rehearsed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
+    async with imported(tmp_path) as (swarm, base):
+        await emulate_rounding(swarm)
+        adapter = await base.adapter(2, lr=0.02, rounds=4)
+        (row,) = await adapter.train(talks(3), rehearsal=2)
+        assert row["loss"] == pytest.approx((await base.evaluate(talks(3)))["loss"], rel=1e-3)
+        await adapter.train(talks(1, "never"), epochs=3, rehearsal=2)
+        rehearsed = await rehearsed_by(adapter)
+        assert rehearsed.items() > {"tide 1?": "at 1", "tide 2?": "at 2"}.items()
+        assert "tide 0?" not in rehearsed
+        found = await adapter.audit(talks(1, "never"))
+        assert (found.is_clear, found.host, found.why) == (True, "", "")
+
+
+async def test_a_resumed_job_keeps_its_conversations_and_reference(tmp_path: Path) -> None:
+    digests = []
+    options = {"batch_size": 2, "rehearsal": 1, "resume": True, "on_notice": lambda _: None}
+    for name in ("whole", "interrupted"):
+        async with imported(tmp_path / name) as (swarm, base):
+            adapter = await base.adapter(2, lr=0.02, rounds=2)
+            if name == "interrupted":
+                slow_down(swarm["a"], 1.0)
+                run = asyncio.create_task(adapter.train(talks(24), **options))
+                await swarm.until(lambda: swarm["a"].host.compute.steps == 9)
+                run.cancel()
+                await asyncio.gather(run, return_exceptions=True)
+                assert 4 < (await adapter.status()).committed_step < 12
+            await adapter.train(talks(24), **options)
+            digests.append(await adapter.digest())
+    assert digests[0] == digests[1]
+
+
+async def test_volunteers_rehearse_and_only_a_cheater_is_blamed(tmp_path: Path) -> None:
+    async with imported(tmp_path, "awxyz", trusted="a") as (swarm, base):
+        for node in swarm.nodes.values():
+            slow_down(node, 0.5)
+        cheat(swarm["z"], "with-standing")
+        swarm["w"].training_version = 3
+        adapter = await base.adapter(2, lr=0.01, rounds=1)
+        await adapter.train(talks(48), batch_size=4, rehearsal=2)
+        assert quarantined(swarm) == ["z"]
+        assert set("".join(counted(swarm))) & set("wxy") == {"x", "y"}
