@@ -6,7 +6,8 @@ import math
 
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.log.jobs import GRPO, best_of
+from p2pnet.log.jobs import GRPO, begun, best_of
+from p2pnet.records.datasets import open_dataset
 from p2pnet.v1 import log_pb2
 
 
@@ -39,6 +40,33 @@ def best_score(history: History) -> log_pb2.JobScore | None:
         return None
     latest = {score.step: score for score in history.job.all_scores}
     return best_of(score for step, score in latest.items() if step <= history.commit.step)
+
+
+def comparable_scores(history: History) -> list[log_pb2.JobScore]:
+    """The scores of the last job, and of earlier ones that were validated in the same way."""
+    if history.job is None or history.commit is None:
+        return []
+    wanted, is_same = _validation_of(history.job.begin), False
+    found: dict[int, log_pb2.JobScore] = {}
+    for entry in known_entries(history):
+        terms = log_pb2.JobTerms.FromString(entry.job.terms.payload)
+        if terms.HasField("begin") or terms.HasField("run"):
+            begin = begun(entry.job.terms)
+            is_same = bool(begin.validation) and _validation_of(begin) == wanted
+            if begin.steps:  # a revert may have undone later steps
+                found = {at: found[at] for at in found if at <= begin.after_step + begin.done}
+        elif terms.HasField("score") and is_same:
+            found[terms.score.step] = terms.score
+    found |= {score.step: score for score in history.job.all_scores}
+    return [found[step] for step in sorted(found) if step <= history.commit.step]
+
+
+def _validation_of(job: log_pb2.JobBegin) -> tuple[object, log_pb2.Objective]:
+    """Each upload of the same data has another id, but a community's job also names its shards."""
+    shards = {
+        each.dataset_id: list(each.about.parts) for each in map(open_dataset, job.descriptors)
+    }
+    return shards.get(job.validation, job.validation), job.objective
 
 
 def score_of(history: History, step: int) -> log_pb2.JobScore | None:

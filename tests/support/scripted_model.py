@@ -53,14 +53,14 @@ def config(**more: Any) -> dict[str, Any]:
     return {**tiny, **more}
 
 
-def published(path: Path, *, scale: float = 1.0, layers: int = 3) -> None:
+def published(path: Path, *, scale: float = 1.0, layers: int = 3, **more: Any) -> None:
     """Writes this model with random weights, in transformers' format."""
     import torch
     from transformers import CONFIG_MAPPING, AutoModelForCausalLM  # takes a second to import
 
     torch.manual_seed(5)
     model = AutoModelForCausalLM.from_config(
-        CONFIG_MAPPING["llama"](**config(num_hidden_layers=layers))
+        CONFIG_MAPPING["llama"](**config(num_hidden_layers=layers, **more))
     )
     with torch.no_grad():
         for param in model.parameters():

@@ -103,6 +103,7 @@ function drawReleases(releases) {
     const cell = (kind, text) => setText(row.querySelector(kind), text);
     cell(".name", titleOf(release));
     cell(".why", release.why);
+    cell(".comparison", release.comparison ?? "");
     cell(".date", date(release.proposed_at_ms));
     cell(".step", count(release.step));
     cell(".loss", figure(release.loss) || "–");
@@ -120,6 +121,7 @@ function drawProposals(proposals) {
     setText(find(".until"), `By ${name(proposal.proposer)}, open until ${date(proposal.lapses_at_ms)}`);
     setLines(find(".changes"), "li", [
       release && `Release ${release.name}, with ${score(release)}`,
+      release?.comparison,
       ...proposal.added_data.map(id => `Train on ${datasetText(id)}`),
       ...proposal.removed_data.map(id => `Stop training on ${datasetText(id)}`),
       ...proposal.others.map(capitalized),

@@ -27,7 +27,7 @@ from p2pnet.features.dashboard import community_view
 from p2pnet.features.dashboard.community_state import CommunityState
 from p2pnet.features.dashboard.local_view import REST, pick, repeat
 from p2pnet.features.dashboard.watcher import Board
-from p2pnet.features.governance import charters, communities, credits
+from p2pnet.features.governance import charters, communities, credits, stored_comparisons
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
@@ -121,13 +121,18 @@ class CommunityPoller:
     async def _decisions(self, community: Community) -> dict[str, Any]:
         state = await charters.find_charter(self._session, community.community_id)
         versions = await charters.versions_of(self._session, state)
-        return {
-            "releases": [
-                community_view.release_of(row) | pick(row, "proposed_at_ms why number current")
-                for row in map(charters.release_json, reversed(numbered(versions)))
-            ],
-            "proposals": list(map(community_view.proposal_of, charters.proposals_json(state))),
-        }
+        releases = [
+            community_view.release_of(row) | pick(row, "proposed_at_ms why number current")
+            for row in map(charters.release_json, reversed(numbered(versions)))
+        ]
+        proposals = list(map(community_view.proposal_of, charters.proposals_json(state)))
+        shown = releases + [each["release"] for each in proposals if each["release"]]
+        digests = (release["model_digest"] for release in shown)
+        compared = await stored_comparisons.find(self._session, versions, digests)
+        for release in shown:
+            if comparison := compared.get(release["model_digest"]):
+                release["comparison"] = comparison["text"]
+        return {"releases": releases, "proposals": proposals}
 
     async def _networks(self, community: Community) -> list[str] | None:
         """The ids of its current networks. Anybody can name a network like one of them."""

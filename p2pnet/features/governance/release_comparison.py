@@ -20,6 +20,8 @@ from p2pnet.client.training.jobs import with_reward
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.community_logs import networks_of
+from p2pnet.features.language.quality.comparison_text import warning_text
+from p2pnet.features.language.quality.job_examples import JOBS_READ_MAX, datasets_taught
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.frozen import frozen_states
@@ -35,37 +37,80 @@ from p2pnet.v1.records_pb2 import Release
 logger = logging.getLogger(__name__)
 
 NO_DATA = "neither was trained with --validate; name held-out data with --validate DATA"
-_KEYS = "data", "samples", "candidate", "current", "base", "best", "worse", "problem"
+_KEYS = "data", "samples", "candidate", "current", "base", "best", "worse", "problem", "replies"
 
 
 async def compare(
-    client: Connected, state: Governed, candidate: Release, refs: Sequence[str]
+    client: Connected,
+    state: Governed,
+    candidate: Release,
+    refs: Sequence[str],
+    earlier: Sequence[Release],
 ) -> dict[str, Any] | None:
     """Returns the `comparison` of `p2pnet propose --json`; None if there is nothing to compare.
 
     Without `refs` it uses the validation data of the candidate's job, or else of the current
     release's. A failure is only reported then, since a broken release must stay replaceable.
     If that job had a reward, both are scored by it; after DPO, both against its reference.
+    Chat models are also compared by their replies, with the examples of the `earlier` releases.
 
     Raises:
         UsageError, RemoteError: the candidate cannot be evaluated on `refs`.
         ForgedError: its weights are not the proposed ones.
     """
-    row: dict[str, Any] = dict.fromkeys(_KEYS) | {"worse_than": []}
-    log = base = None
+    row: dict[str, Any] = dict.fromkeys(_KEYS) | {"step": candidate.step, "worse_than": []}
+    log = base = is_validated = None
     try:
         if (trained := await client.session.look_up(candidate.of, ended=True)) is not None:
             log = await history_of(client.session, trained)
         is_validated = log and any(job.validation for job in jobs_before(log, candidate.step))
-        if log and state.release is None and state.community and (refs or is_validated):
+        if log and state.release is None and state.community:
             base = await _base_of(client.session, state.community, log)
     except RemoteError as error:
         row["problem"] = str(error)
-    if refs or base or (state.release and state.community):
+    if refs or (base and is_validated) or (state.release and state.community):
         row |= await _evaluated(client, state, candidate, base, refs)
+    if other := state.release or base:
+        try:
+            _add_replies(row, state, await _replies(client, state, candidate, other, earlier))
+        except (UsageError, RemoteError) as error:
+            if row["problem"] in (None, NO_DATA):
+                row["problem"] = str(error)
     if log is not None:
         _add_best(row, log, candidate, is_on_its_data=not refs)
-    return row if row["candidate"] or row["problem"] else None
+    return row if row["candidate"] or row["replies"] or row["problem"] else None
+
+
+async def _replies(
+    client: Connected,
+    state: Governed,
+    candidate: Release,
+    other: Release | NetworkInfo,
+    earlier: Sequence[Release],
+) -> dict[str, Any] | None:
+    """Compares the replies of two models; None unless the candidate can chat."""
+    new = AsyncNetwork(client, await _network_of(client, state, candidate))
+    tokenizer = await new.tokenizer()
+    if not (tokenizer.writes and tokenizer.converses):
+        return None
+    logger.warning("comparing the replies of %s and %s", candidate.name, other.name)
+    found = await _network_of(client, state, other) if isinstance(other, Release) else other
+    taught: list[str] = []
+    for release in earlier[-JOBS_READ_MAX:]:
+        taught += await datasets_taught(client.session, release.of, release.step)
+    return await new._compare(AsyncNetwork(client, found), list(dict.fromkeys(taught)))
+
+
+def _add_replies(row: dict[str, Any], state: Governed, replies: dict[str, Any] | None) -> None:
+    if replies is None:
+        return
+    row["replies"] = replies
+    if row["problem"] == NO_DATA:
+        row["problem"] = None
+    if replies["worse"]:
+        row["worse_than"] = ["base" if state.release is None else "current"]
+    if state.release is not None:
+        row["worse"] = bool(row["worse_than"])
 
 
 async def _evaluated(
@@ -146,10 +191,12 @@ def _add_best(
 
 
 def warnings_of(comparison: Mapping[str, Any]) -> Iterator[str]:
-    """Yields a sentence for each model that beats the candidate."""
+    """Yields a sentence for each model that beats the candidate on held-out data."""
     new = comparison["candidate"]
     for role in comparison["worse_than"]:
         old = comparison[role]
+        if role != "best" and (old is None or new["loss"] <= old["loss"]):
+            continue  # only its replies are better
         figure = "reward" if "reward" in old else "loss"
         if role == "best":
             yield (
@@ -168,6 +215,8 @@ def warn_if_worse(comparison: dict[str, Any]) -> None:
     """What the Python API does with a comparison by default."""
     for warning in warnings_of(comparison):
         logger.warning("%s", warning)
+    if (replies := comparison["replies"]) and replies["worse"]:
+        logger.warning("%s", warning_text(replies))
 
 
 async def _objective(session: Session, release: Release) -> Objective:

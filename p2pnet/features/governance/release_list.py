@@ -12,6 +12,7 @@ from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import MEM_SCHEME
 from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.features.governance import stored_comparisons
 from p2pnet.features.governance.charters import (
     find_charter,
     find_releases,
@@ -53,7 +54,9 @@ async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any
     rows = [_row(each, logs, known, versions) for each in releases]
     peers = dict.fromkeys(peer["peer_id"] for row in reversed(rows) for peer in row["contributors"])
     names = await credited_names(session, list(peers))
+    compared = await stored_comparisons.find(session, versions, (row["digest"] for row in rows))
     for row in rows:
+        row["comparison"] = compared.get(row["digest"])
         found = (peer | {"name": names.get(peer["peer_id"])} for peer in row["contributors"])
         row["contributors"] = [peer for peer in found if peer["name"] != ""]  # "" has opted out
     return rows

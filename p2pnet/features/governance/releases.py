@@ -26,7 +26,8 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import with_access
 from p2pnet.log.frozen import Pin, pin_of, states_digest
-from p2pnet.log.scores import best_score, score_of
+from p2pnet.log.jobs import best_of
+from p2pnet.log.scores import comparable_scores, score_of
 from p2pnet.log.unverified_updates import caught_text, unverified_of
 from p2pnet.log.verdicts import quarantine_ends
 from p2pnet.records.access import ANYONE, Access
@@ -125,13 +126,24 @@ async def latest_step(session: Session, network: NetworkInfo) -> int:
 
 
 async def best_step(session: Session, network: NetworkInfo) -> int:
-    """Returns the step with the last job's best score. Raises UsageError if it has none."""
-    if (best := best_score(await history_of(session, network))) is None:
-        raise UsageError(
-            f"{network.name} has no validation score to choose by: train it with --validate DATA, "
-            "or use --release latest"
+    """Returns the kept step with the best score, or else the latest. Raises as `latest_step`."""
+    history = await history_of(session, network)
+    scores = comparable_scores(history)
+    if (best := best_of(scores)) is None:
+        step = await latest_step(session, network)
+        logger.warning(
+            "the last job of %s has no validation score, so its latest weights count as the best",
+            network.name,
         )
-    return int(best.step)
+        return step
+    kept = best_of(score for score in scores if score.step in history.restorable) or best
+    if kept.step != best.step:
+        logger.warning(
+            "%s scored best at step %d, with a validation loss of %.4f, but no longer keeps those "
+            "weights: step %d, with %.4f, is the best that is left",
+            network.name, best.step, best.loss, kept.step, kept.loss,
+        )  # fmt: skip
+    return int(kept.step)
 
 
 async def check_proposed(

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import descriptor_json
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.features.governance import release_list
+from p2pnet.features.governance import release_list, stored_comparisons
 from p2pnet.features.governance.charters import find_charter, versions_of
 from p2pnet.features.governance.credits import credited_names
 from p2pnet.features.governance.release_verification import release_verification
@@ -59,7 +60,11 @@ async def _of_release(
     score = release.score if release.HasField("score") else score_of(log, release.step)
     verification = release_verification(found, log, versions) if found else None
     text = verification["text"] if verification else ""
-    return title, await _summary(session, log, release.step, score, text)
+    summary = await _summary(session, log, release.step, score, text)
+    compared = await stored_comparisons.find(session, versions, [release.model_digest])
+    return title, replace(
+        summary, comparison=compared.get(release.model_digest, {}).get("text", "")
+    )
 
 
 async def _summary(
@@ -134,6 +139,7 @@ def _job_settings(job: JobBegin) -> dict[str, Any]:
         "learning rate": job.lr,
         "schedule": job.schedule.kind,
         "warmup steps": job.schedule.warmup,
+        "own conversations rehearsed per step": job.rehearsal.per_step,
         "objective": job.objective.kind,
         "beta": job.objective.beta,
         "reward": job.objective.reward,

@@ -12,6 +12,7 @@ from validated_jobs import script_validation
 
 from p2pnet.errors import UsageError
 from p2pnet.features.governance.commands.releases import _comparison_text
+from p2pnet.features.governance.releases import best_step
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -21,7 +22,7 @@ async def test_a_validated_job_keeps_its_best_commit_for_a_release(
 ) -> None:
     script_validation(monkeypatch, {})
     async with founded(tmp_path, "a") as club:
-        with pytest.raises(UsageError, match="train it with --validate"):
+        with pytest.raises(UsageError, match="no trained weights"):
             await club.founder.propose(release="best", of="small")
         await club.network.train(data(), epochs=4, batch_size=10, validation=data())
         comparison = (await club.founder.propose(release="latest", of="small"))["comparison"]
@@ -33,6 +34,26 @@ async def test_a_validated_job_keeps_its_best_commit_for_a_release(
         row = await club.founder.propose(release="best")
         assert row["changes"]["release"]["would_be"]["step"] == 5
         assert row["comparison"]["best"] is None
+
+
+async def test_the_best_step_is_chosen_across_jobs_with_the_same_validation_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    script_validation(monkeypatch, {})
+    async with founded(tmp_path, "a") as club:
+        other = tuple(side[:20] for side in data())
+        for validation, step, remark in (
+            (data(), 5, ""),
+            (data(), 20, "scored best at step 5"),
+            (other, 35, ""),
+            (None, 60, "its latest weights count as the best"),
+        ):
+            await club.network.train(
+                data(), epochs=3, batch_size=10, validation=validation, schedule="cosine"
+            )
+            caplog.clear()
+            assert await best_step(club.founder.session, club.network.info) == step
+            assert remark in caplog.text if remark else not caplog.text
 
 
 async def test_the_first_release_is_compared_with_its_base_model(

@@ -13,7 +13,7 @@ from p2pnet.features.governance.commands import proposals, releases
 
 WORSE = {
     "data": "held.jsonl", "samples": 8, "worse": True, "problem": None,
-    "base": None, "best": None, "worse_than": ["current"],
+    "base": None, "best": None, "worse_than": ["current"], "step": 9, "replies": None,
     "candidate": {"name": "w3-9", "step": 9, "loss": 10.07, "accuracy": 0.0},
     "current": {"name": "w2-9", "step": 9, "loss": 6.49, "accuracy": 0.656},
 }  # fmt: skip

@@ -30,6 +30,7 @@ from p2pnet.hops.hops_shell import Answer, Handler
 from p2pnet.hops.peers import MemberView
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
+from p2pnet.log.replication.replica import BATCH_ENTRIES
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.methods import Method
 from p2pnet.records.community import Community
@@ -375,10 +376,14 @@ class MemorySwarm(Wire):
         histories = []
         for name in [node.name for node in self.nodes.values() if not node.dead]:
             request = log_pb2.ReadLogRequest(network_id=network_id)
-            reply = await self.ask(name, request)
             history = History(network_id)
-            for entry in reply.entries:
-                assert history.add(entry) == "", "an entry that does not count"
+            while True:
+                page = (await self.ask(name, request)).entries
+                for entry in page:
+                    assert history.add(entry) == "", "an entry that does not count"
+                if len(page) < BATCH_ENTRIES:
+                    break
+                request.from_slot = history.next_slot
             histories.append(history)
         longest = max(histories, key=lambda history: history.next_slot)
         for history in histories:

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.api.async_network import AsyncNetwork
+from p2pnet.base.waits import waiting
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import (
     charters,
-    release_comparison,
     release_keys,
     release_pruning,
 )
@@ -104,13 +104,22 @@ class ReleaseMethods(CharterMethods):
         self, validation: Sequence[str], compare: bool | Compared, state: Governed, release: Release
     ) -> dict[str, Any]:
         """Compares a release that is about to be signed. Returns more keys for its proposal."""
+        from p2pnet.features.governance import release_comparison, stored_comparisons
+
         number = comparison = None
+        earlier: Sequence[NumberedRelease] = ()
         with suppress(NotFoundError):
             earlier = await with_timeout(charters.find_releases(self.session, state.charter_id))
             number = number_of(earlier, release)
         if compare:
-            work = release_comparison.compare(self, state, release, as_list(validation))
+            released = [each.release for each in earlier]
+            work = release_comparison.compare(self, state, release, as_list(validation), released)
             if (comparison := await with_timeout(work, WEIGHTS_TIMEOUT_S)) is not None:
+                # After a rollback, a release keeps the comparison with its predecessor.
+                if comparison["replies"] and state.community and number == len(earlier) + 1:
+                    await stored_comparisons.store(
+                        self.session, self.owner(), release.model_digest, comparison["replies"]
+                    )
                 (release_comparison.warn_if_worse if compare is True else compare)(comparison)
         return {"release_number": number, "comparison": comparison}
 
@@ -130,13 +139,14 @@ class ReleaseMethods(CharterMethods):
                 return await self._rollback(state, earlier)
             step = await with_timeout(releases.latest_step(session, trained), WEIGHTS_TIMEOUT_S)
         elif step == "best":
-            step = await with_timeout(releases.best_step(session, trained))
+            step = await with_timeout(releases.best_step(session, trained), WEIGHTS_TIMEOUT_S)
         elif isinstance(step, str) or step < 1:
             raise UsageError(
                 f"a release is of a step from 1 on, 'best', 'latest' or 'v1', not {step!r}"
             )
         work = releases.release(session, me, trained, step, access, name, as_list(allow))
-        release = await with_timeout(work, WEIGHTS_TIMEOUT_S)
+        with waiting("the release's weights to be stored and verified"):
+            release = await with_timeout(work, WEIGHTS_TIMEOUT_S)
         await self.apply_charter(release.network_id, state.charter_id)
         return release
 

@@ -63,8 +63,8 @@ _PROPOSE_SECTIONS = {
 
 @click.command(cls=SectionedCommand, sections=_PROPOSE_SECTIONS)
 @click.option("--release", type=Parsed("step", _parse_step), metavar="STEP|best|latest|vN",
-              help="Release the weights of this step or of the best validation score, or roll "
-              "back to a release.")  # fmt: skip
+              help="Release the weights of this step or of the best validation score (without "
+              "one, the latest), or roll back to a release.")  # fmt: skip
 @comparison_options
 @click.option("--of", default="", metavar="NETWORK",
               help="The network for --release and --train-on. Default: as last time.")  # fmt: skip
@@ -162,7 +162,8 @@ def propose(
     even if most former ones are gone.
 
     JSON: one item of `proposals`. With a release also `release_number`, and `comparison`: null or
-    {"data", "samples", "candidate", "current", "base", "best", "worse", "worse_than", "problem"}.
+    {"data", "samples", "candidate", "current", "base", "best", "worse", "worse_than", "problem",
+    "step", "replies"}. `replies` is as for `evaluate --against`, or null unless the model chats.
     `candidate`, `current`, `base` (a first release's base model) and `best` (a better commit of its
     job) are null or {"name", "step", "loss", "accuracy"}, after grpo with "reward". `worse_than`
     lists those that beat the candidate, and `worse` is whether `current` does. `problem` says why a
@@ -236,7 +237,7 @@ def sign(
 ) -> None:
     """Sign a proposal, as a governor; by default the only open one. This cannot be withdrawn.
 
-    A release's weights are downloaded, verified and scored first. A community's new trusted nodes
+    A release's weights are downloaded, verified and compared first. A community's new trusted nodes
     and governors must be confirmed by their fingerprints. JSON: as for `propose`.
     """
 

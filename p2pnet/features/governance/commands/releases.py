@@ -37,6 +37,8 @@ def releases(name: str, common: CommonOptions) -> None:
     date, proposed_at_ms, why: of its first proposal; date is in ISO 8601
     score: {"loss", "accuracy"} on its job's validation data, or null; after grpo also
         "reward", and "evaluate": the {"data", "reward", "reply_length"} that reproduce it
+    comparison: of its replies with its predecessor's, or null: {"against", "new", "earlier",
+        "ordinary", "drift", "worse"} as for `evaluate --against`, without "total", and "text"
     data: what that network's jobs trained on, each {"id", "name"}; either may be null
     contributors: {"peer_id", "name", "steps", "samples", "replays"}, the most work first
     verification: {"method", "unverified_updates", "text"} for that network's training, or null if
@@ -61,6 +63,8 @@ def _release_text(row: Mapping[str, Any]) -> Iterator[str]:
     )
     if row["why"]:
         yield f"    {row['why']}"
+    if row["comparison"]:
+        yield f"    {row['comparison']['text']}"
     if row["data"]:
         yield f"    data: {', '.join(each['name'] or each['id'] for each in row['data'])}"
     if names := [each["name"] or short(each["peer_id"]) for each in row["contributors"]]:
@@ -107,7 +111,7 @@ def comparison_options(command: Callable[..., T]) -> Callable[..., T]:
     """Adds --validate and --no-compare."""
     command = click.option(
         "--compare/--no-compare", default=True,
-        help="Score a new release and the current one first, and ask on a terminal if it is worse.",
+        help="Compare a new release with the current one, and ask on a terminal if it is worse.",
     )(command)  # fmt: skip
     return click.option(
         "--validate", "validation", multiple=True, metavar="DATA",
@@ -129,20 +133,24 @@ def shown_comparison(common: CommonOptions) -> Callable[[Mapping[str, Any]], Non
     def show(row: Mapping[str, Any]) -> None:
         click.echo("\n".join(map(printable, _comparison_text(row))), err=True)
         if row["worse_than"] and not common.as_json and is_interactive():
-            raise WorseReleaseError(row["candidate"]["step"])
+            raise WorseReleaseError(row["step"])
 
     return show
 
 
 def _comparison_text(row: Mapping[str, Any]) -> Iterator[str]:
     from p2pnet.features.governance.release_comparison import warnings_of
+    from p2pnet.features.language.quality.comparison_text import comparison_lines
 
     if row["samples"]:
         yield f"On {row['data']} ({row['samples']} samples):"
     for key, role in (("candidate", "proposed"), ("current", "current "), ("base", "base    ")):
         if row[key] and row["samples"]:
             yield f"    {role}  {score_text(row[key], 6)}  {row[key]['name']}"
+    if row["replies"]:
+        yield from comparison_lines(row["replies"])
     if row["problem"]:
-        yield f"warning: it is not compared with the current release or its base: {row['problem']}"
+        what = "on held-out data" if row["replies"] else "with the current release or its base"
+        yield f"warning: it is not compared {what}: {row['problem']}"
     for warning in warnings_of(row):
         yield f"warning: {warning}"
