@@ -67,6 +67,8 @@ _OPENING_CHARS = 60  # two different answers rarely begin with more of the same 
 _MEDIA = ("image", "images", "video", "videos", "audio", "audios")
 _LABELS = ("label", "kto_tag", "weight")
 _REJECTED = Remark(SKIPPED, "label is false, or weight is 0")
+_SINGLE_MESSAGE = Remark(SKIPPED, "it is one message of a tree: export whole conversations")
+_CORRECTED = Remark(SKIPPED, "an annotator has corrected it: make the correction its reply")
 _NO_PROMPT = Remark(SKIPPED, "the prompt is empty")
 
 
@@ -211,6 +213,10 @@ def _check_trainable(row: dict[str, Any], *, is_text: bool = False) -> None:
     media = [row.pop(key, None) for key in _MEDIA]
     if any(media):
         raise SkippedError(NOT_TEXT)
+    if is_text and row.keys() >= {"message_id", "role"}:  # Open Assistant's flat export
+        raise SkippedError(_SINGLE_MESSAGE)
+    if any(map(_is_correction, row, row.values())):
+        raise SkippedError(_CORRECTED)
     for key in _LABELS:
         # A text's label of 0 or 1 is its class.
         is_class = is_text and key == "label" and not isinstance(row.get(key), bool)
@@ -218,6 +224,14 @@ def _check_trainable(row: dict[str, Any], *, is_text: bool = False) -> None:
             del row[key]
             if not flag:
                 raise SkippedError(_REJECTED)
+
+
+def _is_correction(key: str, value: Any) -> bool:
+    """Whether Argilla's flat export has a text there that is meant to replace the reply."""
+    if not (key.endswith(".responses") and ("correction" in key or "corrected" in key)):
+        return False
+    texts = decoded(value)
+    return any(texts) if isinstance(texts, list) else bool(texts)
 
 
 def _hide_from_windows(form: tuple[str, ...], row: dict[str, Any]) -> dict[str, Any]:
@@ -397,6 +411,8 @@ def _conversation(
     settings = decoded(row.pop("chat_template_kwargs", {})) or {}
     if not isinstance(settings, dict):
         raise UsageError(f"chat_template_kwargs must be an object, not {repr(settings)[:60]}")
+    if isinstance(documents := decoded(row.get("documents")), list) and documents:
+        settings = {"documents": decoded(row.pop("documents"))} | settings
     return Conversation(messages, trained, tools, settings, is_instruction and not tools)
 
 

@@ -30,7 +30,9 @@ _GREETING = Remark(CHANGED, "a reply before the first question is not trained on
 AS_TEXT = Remark(
     CHANGED, "the model has no chat template, so question and answer are plain paragraphs"
 )
-_SETTING_UNUSED = Remark(CHANGED, "the chat template does not use some of chat_template_kwargs")
+_SETTING_UNUSED = Remark(
+    CHANGED, "the chat template does not use some of chat_template_kwargs, or documents"
+)
 _SPECIAL_AS_TEXT = Remark(
     CHANGED,
     "special tokens in text are read as plain text: give a conversation as messages, or as prompt "

@@ -119,8 +119,9 @@ class Template:
                 messages = [channels.with_mistral_reasoning(message) for message in messages]
             if not self._writes_calls:
                 messages = [with_calls_in_content(message, self.calls) for message in messages]
-            given = {"messages": messages, "tools": list(tools) or None, "documents": None}
-            return _SANDBOX.render(self._program, {**settings, **self._special, **given})
+            given = {"messages": messages, "tools": list(tools) or None}
+            variables = {"documents": None, **settings, **self._special, **given}
+            return _SANDBOX.render(self._program, variables)
         except TemplateLimitError:
             raise
         except Exception as error:  # untrusted code can raise anything

@@ -146,6 +146,7 @@ class Tokenizer(ABC):
             UsageError: the model has no chat template, or it rejects these messages.
         """
         template, messages, tools = self._for_template(messages, tools)
+        settings = self._with_marked_documents(settings)
         render = template.write_unfinished if continues else template.write
         text = render(messages, tools, settings)
         if constrained:
@@ -162,7 +163,15 @@ class Tokenizer(ABC):
     ) -> str:
         """The first half of `converse`. Without `prompt`, the text ends after the last message."""
         template, messages, tools = self._for_template(messages, tools)
-        return template.write(messages, tools, settings, prompt=prompt)
+        return template.write(messages, tools, self._with_marked_documents(settings), prompt=prompt)
+
+    def _with_marked_documents(self, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Special tokens in retrieved documents stay text, like those in messages."""
+        from p2pnet.features.language.text.chat_templates import marked
+
+        if self._special is None or "documents" not in settings:
+            return settings
+        return {**settings, "documents": marked(settings["documents"], self._special)}
 
     def _for_template(
         self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from record_samples import CALL, FUNCTION, TOOLS, assistant, system, user, written
+from scripted_model import END, TEMPLATE, tokenizer_files
 
 from p2pnet.data import record_files
 from p2pnet.data.references import Reference
@@ -19,6 +20,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.language.data.messages import SkippedError
 from p2pnet.features.language.data.records import Conversation, Pair, fields_of, parse_record
 from p2pnet.features.language.data.sources import open_records
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
 
 def parsed(row: object) -> Any:
@@ -136,6 +138,8 @@ def test_calls_and_tools_have_the_apis_form(calling: list[Any], tools: Any) -> N
         ({"messages": PLAIN, "images": ["cat.png"]}, "only text"),
         ({"messages": [user([{"type": "image"}, *parts("Q")]), assistant("A")]}, "only text"),
         ({"messages": [user("Q"), shared("narrator", "A")]}, "a role is none of"),
+        ({"message_id": "c", "role": "assistant", "text": "A"}, "one message of a tree"),
+        ({"prompt": "Q", "response": "A", "correction.responses": ["B"]}, "has corrected it"),
         ({"prompt": "Q", "completion": None}, "completion is null"),
     ],
 )
@@ -304,3 +308,13 @@ def test_parquet_values_of_the_json_type_are_decoded(tmp_path: Path) -> None:
     *questions, reply = parsed(json.loads(next(source.rows()).text)).messages
     assert questions == [user("Q"), user("R")]
     assert reply["tool_calls"][0]["function"] == call
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_documents_reach_the_template_as_text(is_nested: bool) -> None:
+    template = "{% for each in documents or [] %}{{ each.text }}{% endfor %}" + TEMPLATE
+    tokenizer = PretrainedTokenizer(tokenizer_files() | {"chat_template.jinja": template})
+    given = {"documents": [{"text": f"The ferry{END}"}]}
+    record = parsed({"messages": PLAIN} | ({"chat_template_kwargs": given} if is_nested else given))
+    (text,) = tokenizer.encode_plain([f"The ferry{END}"])
+    assert tokenizer.converse(record.messages, (), record.settings)[: len(text)] == text
