@@ -194,6 +194,15 @@ def preset_schedule(
         terms.schedule.CopyFrom(log_pb2.Schedule(**dataclasses.asdict(usual)))
 
 
+def warn_of_long_warmup(terms: log_pb2.JobBegin) -> None:
+    """Logs a warning if a job or run ends before it reaches its learning rate."""
+    if terms.schedule.warmup > terms.steps > 0:
+        logger.warning(
+            "the warm-up has %d steps but the training only %d, so it never reaches its learning "
+            "rate: lower --warmup", terms.schedule.warmup, terms.steps,
+        )  # fmt: skip
+
+
 def reward_terms(reward: str | Sequence[str] | None, length: int | None) -> log_pb2.Objective:
     """The objective by which data is read and replies are scored; empty without a reward."""
     if length is not None and not reward:
@@ -250,6 +259,7 @@ async def begin(
         terms.descriptors.extend(dataset.signed for dataset, _ in unlisted)
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
     await warn_of_outdated_trainers(session, graph)
+    warn_of_long_warmup(terms)
     if access.in_community and not terms.HasField("objective"):
         warn_if_small(graph, terms, is_first=not status.HasField("job"))
     return int(terms.steps)

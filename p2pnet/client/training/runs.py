@@ -154,6 +154,7 @@ class AttachedRun:
             self._terms.after_step = await queue.finish()
         if self._is_logged:
             await jobs.append(network, run=self._terms)
+            jobs.warn_of_long_warmup(self._terms)
         if resume:
             self._file.write(await self._digest(), self._terms.after_step)
         else:

@@ -73,3 +73,12 @@ async def test_members_drop_their_work_when_a_job_is_ended(tmp_path: Path, comma
         await getattr(network, command)()
         await asyncio.sleep(POLL_WAIT_S)
         assert [swarm[name].host._worker.activities() for name in "axy"] == [{}] * 3
+
+
+@pytest.mark.parametrize("warmup", [1, 2000])
+async def test_a_warmup_that_outlasts_the_job_is_named(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, warmup: int
+) -> None:
+    async with community(tmp_path, "a", "x") as swarm:
+        await (await packed(swarm)).begin_job(data(), batch_size=4, warmup=warmup)
+    assert ("lower --warmup" in caplog.text) == (warmup > 1)
