@@ -91,9 +91,18 @@ def next_of(items: queue.SimpleQueue[T]) -> T:
 
 def output_of(command: Sequence[str], timeout_s: float) -> str:
     """Runs a program and returns its output; "" if it is missing, fails or takes too long."""
+    flags = 0
+    if sys.platform == "win32":  # a service has no console, so the child would open a window
+        flags = subprocess.CREATE_NO_WINDOW
     try:
         return subprocess.check_output(
-            command, stdin=DEVNULL, stderr=DEVNULL, text=True, errors="replace", timeout=timeout_s
+            command,
+            stdin=DEVNULL,
+            stderr=DEVNULL,
+            text=True,
+            errors="replace",
+            timeout=timeout_s,
+            creationflags=flags,
         )
     except (OSError, subprocess.SubprocessError):
         return ""
