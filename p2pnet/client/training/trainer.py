@@ -328,9 +328,10 @@ class NetworkTrainer(NetworkBase):
         if data is None:
             data = await mix_references(network.session)
         samples = await self._upload(terms, data, validation, options)
-        ResumeFile(network).delete()
         begin = jobs.begin(network.session, network.info, network.owner(), terms, samples)
-        return await with_timeout(begin, jobs.begin_timeout_s(terms))
+        steps = await with_timeout(begin, jobs.begin_timeout_s(terms))
+        ResumeFile(network).delete()  # a refused job leaves the interrupted run as it was
+        return steps
 
     async def job(self) -> dict[str, Any] | None:
         """Returns the last training job as `p2pnet jobs --json` prints it, or None."""

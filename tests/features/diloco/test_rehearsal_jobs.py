@@ -124,6 +124,8 @@ async def test_a_resumed_job_keeps_its_conversations_and_reference(tmp_path: Pat
                 slow_down(swarm["a"], 1.0)
                 run = asyncio.create_task(adapter.train(talks(24), **options))
                 await swarm.until(lambda: swarm["a"].host.compute.steps == 9)
+                with pytest.raises(UsageError, match="another job"):
+                    await adapter.begin_job(talks(2))
                 run.cancel()
                 await asyncio.gather(run, return_exceptions=True)
                 assert 4 < (await adapter.status()).committed_step < 12
