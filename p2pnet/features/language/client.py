@@ -6,6 +6,7 @@ Every client loads this module, so its methods import the rest of the feature wh
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from p2pnet.features.language.generation.generator import TextGenerator
     from p2pnet.features.language.quality.chat_model import ChatModel
     from p2pnet.features.language.text.tokenizer import Tokenizer
+
+logger = logging.getLogger(__name__)
 
 
 class LanguageModel(NetworkInference, NetworkWeights):
@@ -148,7 +151,11 @@ class LanguageModel(NetworkInference, NetworkWeights):
                 f"{self.name} has no chat template that marks turns, so its replies cannot be "
                 "compared: evaluate it on held-out data"
             )
-        step = await self._steps.finish() or int((await self.status()).committed_step)
+        await self._steps.finish()
+        status = await self.status()
+        if status.state == "training":
+            logger.warning("%s is in training, so its weights may change meanwhile", self.name)
+        step = int(status.committed_step)
         release = self.info.release
         trained = (self.info.network_id, step) if release is None else (release.of, release.step)
         taught = await datasets_taught(self._network.session, *trained)
