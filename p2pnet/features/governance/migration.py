@@ -177,7 +177,8 @@ class _Migration:
         if not needs_reference(begin) or not begin.done:
             return
         if begin.after_step not in (await self._session.status(network)).job.kept:
-            raise UsageError("the weights that its loss compares with could not be moved")
+            loss = begin.objective.kind or "rehearsal"
+            raise UsageError(f"the weights that {loss} compares with could not be moved")
 
     async def _submit(self, ended: History, graph: CompiledGraph) -> tuple[NetworkInfo, int]:
         """Submits a successor from the newest commit whose states are all available."""
