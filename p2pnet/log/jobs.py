@@ -19,7 +19,7 @@ from p2pnet.graph.lr_schedule import Schedule
 from p2pnet.log.loss_curve import LossCurve
 from p2pnet.records.datasets import open_dataset
 from p2pnet.records.manifest import check_network_id
-from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
+from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
 
 JOB_ENDS = DONE, STOPPED, FAILED = ("done", "stopped", "failed")
 BY_PROGRAM = "fed by a program"  # placeholder end state of an open run: no node feeds it
@@ -189,6 +189,11 @@ def best_of(scores: Iterable[log_pb2.JobScore]) -> log_pb2.JobScore | None:
 def datasets_of(begin: log_pb2.JobBegin) -> list[str]:
     """The ids of the datasets that a job reads."""
     return list(filter(None, (begin.dataset, begin.validation, begin.rehearsal.dataset)))
+
+
+def descriptors_of(begin: log_pb2.JobBegin) -> dict[str, records_pb2.Dataset]:
+    """The descriptors that a job's statement carries, by their datasets' ids."""
+    return {each.dataset_id: each.about for each in map(open_dataset, begin.descriptors)}
 
 
 def has_own_loss(begin: log_pb2.JobBegin) -> bool:

@@ -6,8 +6,7 @@ import math
 
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.log.jobs import GRPO, begun, best_of
-from p2pnet.records.datasets import open_dataset
+from p2pnet.log.jobs import GRPO, begun, best_of, descriptors_of
 from p2pnet.v1 import log_pb2
 
 
@@ -63,10 +62,8 @@ def comparable_scores(history: History) -> list[log_pb2.JobScore]:
 
 def _validation_of(job: log_pb2.JobBegin) -> tuple[object, log_pb2.Objective]:
     """Each upload of the same data has another id, but a community's job also names its shards."""
-    shards = {
-        each.dataset_id: list(each.about.parts) for each in map(open_dataset, job.descriptors)
-    }
-    return shards.get(job.validation, job.validation), job.objective
+    about = descriptors_of(job).get(job.validation)
+    return job.validation if about is None else list(about.parts), job.objective
 
 
 def score_of(history: History, step: int) -> log_pb2.JobScore | None:

@@ -127,8 +127,8 @@ async def plan_adapter(
             and can_rehearse(graph)
             and (recipe := await _recipe(session, graph, data, batch_size))
         ):
-            step_tokens = epoch["tokens"] * min(1, batch_size / epoch["samples"])
-            seconds *= recipe.epochs * rehearsal_slowdown(recipe.rehearsal, step_tokens)
+            size = epoch["samples"], epoch["tokens"]
+            seconds *= recipe.epochs * rehearsal_slowdown(recipe.rehearsal, batch_size, *size)
             found["small_job"] = recipe._asdict() | {"seconds": round(seconds, 1)}
     return found
 

@@ -74,8 +74,9 @@ async def recipe_for(
     return Recipe(math.ceil(epochs), rehearsal)
 
 
-def rehearsal_slowdown(per_step: int, step_tokens: float) -> float:
-    """About how many times as long a step of some tokens takes with rehearsal."""
+def rehearsal_slowdown(per_step: int, batch_size: int, samples: int, tokens: int) -> float:
+    """About how many times as long an epoch of some samples and tokens takes with rehearsal."""
+    step_tokens = tokens * min(1, batch_size / samples)
     return 1 + per_step * _REHEARSED_COST_TOKENS / step_tokens
 
 
@@ -126,11 +127,11 @@ async def preset_small_job(
         )  # fmt: skip
     if "rehearsal" in open_options:
         terms.rehearsal.per_step = recipe.rehearsal
-        step_tokens = tokens * min(1, terms.batch_size / count)
+        slowdown = rehearsal_slowdown(recipe.rehearsal, terms.batch_size, count, tokens)
         logger.warning(
             "to keep what the model knows, each step also rehearses %d of its own conversations, "
             "and takes about %.1f times as long: to change its style or language, add "
-            "--rehearsal 0", recipe.rehearsal, rehearsal_slowdown(recipe.rehearsal, step_tokens),
+            "--rehearsal 0", recipe.rehearsal, slowdown,
         )  # fmt: skip
 
 

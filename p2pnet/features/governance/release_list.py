@@ -25,11 +25,12 @@ from p2pnet.features.governance.succession import age_of, manifest_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.credits import credits
 from p2pnet.log.history import History
+from p2pnet.log.jobs import descriptors_of
 from p2pnet.log.reward_versions import reward_options
 from p2pnet.log.scores import jobs_before, known_entries, reward_job
 from p2pnet.records.charter import is_release
 from p2pnet.records.dataset_sources import has_source, is_source_truncated
-from p2pnet.records.datasets import OpenDataset, open_dataset
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
 from p2pnet.v1.log_pb2 import JobBegin
@@ -82,8 +83,7 @@ def _may_have_read(job: JobBegin, dataset: OpenDataset) -> bool:
     """A job with more sources than its log names may have read any dataset that existed then."""
     if job.dataset == dataset.dataset_id:
         return True
-    signed = {each.dataset_id: each.about for each in map(open_dataset, job.descriptors)}
-    about = signed.get(job.dataset, Dataset())
+    about = descriptors_of(job).get(job.dataset, Dataset())
     existed = dataset.about.created_at_ms <= about.created_at_ms
     return has_source(about, dataset) or (existed and is_source_truncated(about))
 
@@ -141,8 +141,7 @@ def _row(
 
 def descriptor_of(job: JobBegin, known: Mapping[str, Dataset]) -> Dataset:
     """The descriptor of a job's training data; empty if it is lost."""
-    signed = {each.dataset_id: each.about for each in map(open_dataset, job.descriptors)}
-    return signed.get(job.dataset) or known.get(job.dataset) or Dataset()
+    return descriptors_of(job).get(job.dataset) or known.get(job.dataset) or Dataset()
 
 
 def data_of(trained: History, step: int, known: Mapping[str, Dataset]) -> list[dict[str, Any]]:

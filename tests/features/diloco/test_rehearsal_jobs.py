@@ -37,7 +37,7 @@ def few_conversations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(own_conversations, "OWN_REPLY_TOKENS", 3)
 
 
-def talks(count: int, reply: str = "at {}") -> list[dict[str, Any]]:
+def conversations(count: int, reply: str = "at {}") -> list[dict[str, Any]]:
     return [{"messages": [user(f"tide {n}?"), assistant(reply.format(n))]} for n in range(count)]
 
 
@@ -56,18 +56,18 @@ async def test_only_a_few_conversations_get_the_defaults(
         new = await base.adapter(2, rounds="auto")
         old = await base.adapter(2, rounds="auto", training_version=3, name="old")
         for network, data, options, expected in (
-            (new, talks(4), {}, (60, 4)),
-            (new, talks(80), {}, (160, 4)),
-            (new, talks(80, "always"), {"rehearsal": 0}, (60, None)),
-            (new, talks(20), {"epochs": 2}, (6, 4)),
-            (new, talks(81), {}, (11, None)),
+            (new, conversations(4), {}, (60, 4)),
+            (new, conversations(80), {}, (160, 4)),
+            (new, conversations(80, "always"), {"rehearsal": 0}, (60, None)),
+            (new, conversations(20), {"epochs": 2}, (6, 4)),
+            (new, conversations(81), {}, (11, None)),
             (new, [{"text": "a document"}], {}, (1, None)),
-            (old, talks(4), {}, (1, None)),
+            (old, conversations(4), {}, (1, None)),
         ):
             steps = await network.begin_job(data, **DEFAULTS | options)
             assert (steps, (await network.job()).get("rehearsal")) == expected
             await network.stop_job()
-        await new.begin_job(talks(20), epochs="auto", validation=talks(1, "soon"))
+        await new.begin_job(conversations(20), epochs="auto", validation=conversations(1, "soon"))
         assert begun((await new.status()).job.begin).validate_every == 12
         for network, options, message in (
             (new, {"rehearsal": 2}, "another job trains the network"),
@@ -76,14 +76,14 @@ async def test_only_a_few_conversations_get_the_defaults(
             (new, {"rehearsal": 0.5}, "0 to 1024 conversations"),
         ):
             with pytest.raises(UsageError, match=message):
-                await network.train(talks(4), **options)
+                await network.train(conversations(4), **options)
 
 
 async def test_an_open_swarm_uses_rounds_to_rehearse_or_says_why_not(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with imported(tmp_path) as (swarm, base):
-        session, data = Owner(swarm).session, await opened(talks(4))
+        session, data = Owner(swarm).session, await opened(conversations(4))
         planned = await plan_adapter(session, "tiny", Adaptation(), data=data)
         assert planned["small_job"].items() >= {"epochs": 60, "rehearsal": 4}.items()
         assert (await for_small_job(session, base.info, Adaptation(), data)).rounds == "auto"
@@ -104,13 +104,15 @@ async def test_the_loss_is_the_datas_and_earlier_examples_are_rehearsed(
     async with imported(tmp_path) as (swarm, base):
         await emulate_rounding(swarm)
         adapter = await base.adapter(2, lr=0.02, rounds=4)
-        (row,) = await adapter.train(talks(3), rehearsal=2)
-        assert row["loss"] == pytest.approx((await base.evaluate(talks(3)))["loss"], rel=1e-3)
-        await adapter.train(talks(1, "never"), epochs=3, rehearsal=2)
+        (row,) = await adapter.train(conversations(3), rehearsal=2)
+        assert row["loss"] == pytest.approx(
+            (await base.evaluate(conversations(3)))["loss"], rel=1e-3
+        )
+        await adapter.train(conversations(1, "never"), epochs=3, rehearsal=2)
         rehearsed = await rehearsed_by(adapter)
         assert rehearsed.items() > {"tide 1?": "at 1", "tide 2?": "at 2"}.items()
         assert "tide 0?" not in rehearsed
-        found = await adapter.audit(talks(1, "never"))
+        found = await adapter.audit(conversations(1, "never"))
         assert (found.is_clear, found.host, found.why) == (True, "", "")
 
 
@@ -122,14 +124,14 @@ async def test_a_resumed_job_keeps_its_conversations_and_reference(tmp_path: Pat
             adapter = await base.adapter(2, lr=0.02, rounds=2)
             if name == "interrupted":
                 slow_down(swarm["a"], 1.0)
-                run = asyncio.create_task(adapter.train(talks(24), **options))
+                run = asyncio.create_task(adapter.train(conversations(24), **options))
                 await swarm.until(lambda: swarm["a"].host.compute.steps == 9)
                 with pytest.raises(UsageError, match="another job"):
-                    await adapter.begin_job(talks(2))
+                    await adapter.begin_job(conversations(2))
                 run.cancel()
                 await asyncio.gather(run, return_exceptions=True)
                 assert 4 < (await adapter.status()).committed_step < 12
-            await adapter.train(talks(24), **options)
+            await adapter.train(conversations(24), **options)
             digests.append(await adapter.digest())
     assert digests[0] == digests[1]
 
@@ -141,6 +143,6 @@ async def test_volunteers_rehearse_and_only_a_cheater_is_blamed(tmp_path: Path) 
         cheat(swarm["z"], "with-standing")
         swarm["w"].training_version = 3
         adapter = await base.adapter(2, lr=0.01, rounds=1)
-        await adapter.train(talks(48), batch_size=4, rehearsal=2)
+        await adapter.train(conversations(48), batch_size=4, rehearsal=2)
         assert quarantined(swarm) == ["z"]
         assert set("".join(counted(swarm))) & set("wxy") == {"x", "y"}

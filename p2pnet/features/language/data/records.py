@@ -412,7 +412,8 @@ def _conversation(
     if not isinstance(settings, dict):
         raise UsageError(f"chat_template_kwargs must be an object, not {repr(settings)[:60]}")
     if isinstance(documents := decoded(row.get("documents")), list) and documents:
-        settings = {"documents": decoded(row.pop("documents"))} | settings
+        del row["documents"]
+        settings = {"documents": documents} | settings
     return Conversation(messages, trained, tools, settings, is_instruction and not tools)
 
 

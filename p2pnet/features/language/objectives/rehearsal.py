@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pnet.data.packing import pack, trained_tokens, with_shared_prefixes
+from p2pnet.data.packing import pack, with_shared_prefixes
 from p2pnet.data.token_samples import Array
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.hops.targets import batch_samples
 from p2pnet.vnode.token_weights import GradientRecorder, TokenWeights
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
 
@@ -57,7 +57,7 @@ class Rehearsal(Objective):
         rehearsed = _packs(graph, self.conversations, self._rehearsed_with(rows))
         recorders = [GradientRecorder() for _ in rehearsed]
         yield from fixed.record(rehearsed, recorders)
-        scale = _targets(taught + rehearsed) / max(1, _targets(taught))
+        scale = batch_samples(graph, taught + rehearsed) / batch_samples(graph, taught)
         weights = [_EqualWeights(scale) for _ in taught]
         weights += [_EqualWeights(scale * KL_WEIGHT, each.gradient) for each in recorders]
         return WeightedBatch(taught + rehearsed, weights, reported=len(taught))
@@ -73,10 +73,6 @@ class Rehearsal(Objective):
 def _packs(graph: CompiledGraph, data: tuple[Array, Array], rows: Array) -> list[dict[str, Array]]:
     packs = pack(graph, data[0][rows], data[1][rows]) if len(rows) else []
     return [with_shared_prefixes(graph, each) for each in packs]
-
-
-def _targets(packs: Sequence[Mapping[str, Array]]) -> int:
-    return sum(trained_tokens(each[TARGET]) for each in packs)
 
 
 class _EqualWeights(TokenWeights):

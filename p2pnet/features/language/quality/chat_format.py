@@ -5,10 +5,10 @@ A job's data is stored as tokens, and the files that it came from may be on anot
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import NamedTuple
 
 import numpy as np
@@ -71,8 +71,8 @@ class ChatFormat:
         if (one.count(_QUESTION), two.count(_QUESTION)) != (1, 2):
             return None
         (preamble, ending), between = one.split(_QUESTION), two.split(_QUESTION)[1]
-        opening = _common_start(preamble[::-1], between[::-1])[::-1]
-        closing = _common_start(ending, between).rstrip()
+        opening = os.path.commonprefix([preamble[::-1], between[::-1]])[::-1]  # noqa: RUF071
+        closing = os.path.commonprefix([ending, between]).rstrip()  # noqa: RUF071
         return cls(tokenizer, preamble, ending, opening, closing) if opening and closing else None
 
     def example(self, prompt: list[int], reply: list[int]) -> Example | None:
@@ -111,8 +111,3 @@ class ChatFormat:
 def _spelled(tokenizer: Tokenizer, tokens: Sequence[int]) -> str:
     """The text of some tokens, including the special ones."""
     return b"".join(map(tokenizer.spell, tokens)).decode(errors="replace")
-
-
-def _common_start(one: str, other: str) -> str:
-    pairs = takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False))
-    return "".join(char for char, _ in pairs)

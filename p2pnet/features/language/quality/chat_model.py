@@ -30,7 +30,7 @@ class ChatModel:
 
     def __init__(self, router: InferenceRouter, chat: ChatFormat, step: int) -> None:
         router.require_step(step)
-        self.graph, self.chat, self.step = router.graph, chat, step
+        self.graph, self.chat = router.graph, chat
         self._generator = TextGenerator(router, chat.tokenizer, together=True)
         self._scorer = SampleScorer(router, step)
 
