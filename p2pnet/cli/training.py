@@ -284,7 +284,7 @@ def train(
                 sources = refs or client.training_mix()
                 adaptation = _with_room_for_pairs(client, network, adaptation, sources)
             if not has_own_loss and AUTOMATIC in (epochs, options["rehearsal"]):
-                adaptation = client.run(
+                adaptation = client.wait(  # it may tokenize the data, which can take hours
                     for_small_job(client.session, network.info, adaptation, data)
                 )
             network = network.adapter(**asdict(adaptation))

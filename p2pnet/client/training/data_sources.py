@@ -113,7 +113,7 @@ class TrainingData:
         self._title = self._given  # for messages
         self._held_out, self._may_be_on_hub = held_out, False
         self._raw: Records | _Mixture | ImageFolder | Corpus | None = None
-        self._whole: dict[tuple[str, int], tuple[Array, Array]] = {}  # by tokenizer and length
+        self._whole: dict[tuple[str, int, bool], tuple[Array, Array]] = {}  # see `samples`
         if isinstance(samples, Records):
             self._raw = samples
         elif samples is not None:
@@ -235,7 +235,8 @@ class TrainingData:
         """
         await self.locate(session)
         if graph is not None and (length := sample_limit(graph, self.max_length)):
-            if (key := (graph.tokenizer, length)) not in self._whole:
+            takes_newest = bool(self._parts) and can_rehearse(graph)  # `_with_newest_replies`
+            if (key := (graph.tokenizer, length, takes_newest)) not in self._whole:
                 self._whole = {key: await self._whole_samples(session, graph, length)}
             return await asyncio.to_thread(fit, graph, *self._whole[key])
         x, y = await self._rows_for(session, graph)

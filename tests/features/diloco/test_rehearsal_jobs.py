@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from objective_jobs import Owner, imported
-from record_samples import assistant, user
+from record_samples import assistant, user, written
 from rounding_emulation import emulate_rounding
 from test_community_rounds import cheat, counted, quarantined
 from test_packed_rounds import slow_down
@@ -18,6 +18,7 @@ from p2pnet import AsyncNetwork
 from p2pnet.client.inspection.adapter_plan import for_small_job, plan_adapter
 from p2pnet.client.training import small_jobs
 from p2pnet.client.training.data_sources import opened
+from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.features.language.quality import own_conversations, rehearsal_data
 from p2pnet.features.language.quality.chat_format import ChatFormat
@@ -95,6 +96,19 @@ async def test_an_open_swarm_uses_rounds_to_rehearse_or_says_why_not(
         assert "cannot rehearse, since some hosts run an earlier p2pnet" in caplog.text
         made = await base.adapter(rounds="auto")
         assert (await base.adapter()).info.network_id == made.info.network_id
+
+
+async def test_the_newest_reply_wins_in_data_that_was_read_before_the_adapter_had_rounds(
+    tmp_path: Path,
+) -> None:
+    files = [written(tmp_path / f"{age}.jsonl", *conversations(1, age)) for age in ("old", "new")]
+    async with imported(tmp_path) as (swarm, base):
+        data = await opened(list(map(str, files)))
+        settings = await for_small_job(Owner(swarm).session, base.info, Adaptation(), data)
+        adapter = await base.adapter(rounds=settings.rounds)
+        chat = ChatFormat.of(await adapter.tokenizer())
+        examples = chat.examples(samples_of(*await adapter.samples(data, lazy=True)))
+        assert [chat.text(each.reply) for each in examples] == ["new", "new"]
 
 
 async def test_the_loss_is_the_datas_and_earlier_examples_are_rehearsed(
