@@ -408,7 +408,6 @@ class Network:
 
     who_answers = blocking(AsyncNetwork.who_answers)
     evaluate = blocking(AsyncNetwork.evaluate)
-    compare = blocking(AsyncNetwork.compare)
     begin_job = blocking(AsyncNetwork.begin_job)
     job = blocking(AsyncNetwork.job)
     stop_job = blocking(AsyncNetwork.stop_job)
@@ -432,6 +431,7 @@ class Network:
     __call__ = blocking(AsyncNetwork.__call__)
     infer = streaming(AsyncNetwork.infer)
     generate = streaming(LanguageModel.generate)
+    compare = blocking(LanguageModel.compare)
     tokenizer = blocking(LanguageModel.tokenizer)
 
     def chat(
