@@ -25,10 +25,15 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.packed_memory import checkpoint_bytes, saved_bytes
 from p2pnet.graph.training_mode import mode_of
+from p2pnet.platforms.system import trim_heap
 from p2pnet.vnode.stage_plan import Operation, StagePlan
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+# Freed activations fragment the heap, which raises the peak by up to a fifth, and by chance. A pack
+# that nearly fills its reservation has no room for that. Trimming costs it about 7 % of its time.
+TRIMMED_LENGTH_SHARE, TRIMMED_SEGMENT_BYTES = 0.75, 16 << 20
 
 Outside = Mapping[tuple[str, int], "Tensor"]  # a stage's inputs, by node and slot
 # A node's forward pass; the flag says whether it keeps what its backward pass needs.
@@ -53,6 +58,7 @@ class _Pack:
     outside: Outside
     size_bytes: int = 0  # of the spare memory
     is_dropped: bool = False  # only `outside` is kept
+    is_long: bool = False  # see `TRIMMED_LENGTH_SHARE`
     checkpoints: dict[int, dict[str, Tensor]] = field(default_factory=dict)  # by segment
 
 
@@ -118,6 +124,8 @@ class Recomputation:
                 self.recomputed += len(segments)
             for index, segment in reversed(list(enumerate(segments))):
                 if index in pack.checkpoints:
+                    if pack.is_long and segment.saved_bytes >= TRIMMED_SEGMENT_BYTES:
+                        trim_heap()
                     _run(segment.ops, pack.checkpoints.pop(index), pack.outside, compute, keep=True)
                     self.recomputed += 1
                 yield from reversed(segment.ops)
@@ -157,6 +165,7 @@ class Recomputation:
         longest = self._graph.max_length
         tokens = max(max(t.shape[1:2], default=1) for t in pack.outside.values())
         tokens = min(longest, tokens + _shared_tokens(run, pack.outside))
+        pack.is_long = tokens >= TRIMMED_LENGTH_SHARE * longest
         size = 0 if is_oldest else sum(s.checkpoint_bytes for s in segments) * tokens // longest
         pack.is_dropped = size > max(0, room)
         if pack.is_dropped:
