@@ -31,6 +31,8 @@ _CLOCK_MS = 1000  # smaller clock differences are not reported
 def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool) -> None:
     """Show the local node's events in causal order.
 
+    With --output, the trace also has what each machine did and waited for in a job in rounds.
+
     JSON: one {"event", "at", "wall_ms", ...} per line. With --follow, the event `following`
     separates past events from new ones. --network also accepts a cancelled network.
     """
@@ -88,15 +90,18 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     clock_ahead_ms: clock offset, by peer
     out_of_order: empty unless a clock is hours off or a peer reports false events
     """
+    from p2pnet.base.clock import wall_ms
     from p2pnet.base.datadir import write_whole
     from p2pnet.base.keys import short
     from p2pnet.client.inspection import trace as ask
     from p2pnet.client.inspection.chrome_trace import chrome_trace
+    from p2pnet.client.inspection.job_timeline import job_timeline
 
     with common.connect() as client:
         shown, timeline = client.run(ask.trace(client.session, name))
-    if output is not None:
-        write_whole(output, json.dumps(chrome_trace(timeline)).encode())
+        if output is not None:
+            job = client.run(job_timeline(client.session, client.run(client.session.find(name))))
+            write_whole(output, json.dumps(chrome_trace(timeline, job, wall_ms())).encode())
     lines = [
         f"{row['ms'] / 1000:10.3f}  {short(event.node)}  {event.event:14}  "
         f"{ask.fields_text(event.fields)}".rstrip()

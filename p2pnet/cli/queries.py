@@ -182,6 +182,10 @@ def status(name: str | None, common: CommonOptions) -> None:
         "verified_samples", "note", "peers"}; the samples have counted, or were replayed, since the
         last takeover; peers: {"peer_id", "standing", "why", "until_ms"};
         a peer takes part unless its standing is none, suspended or quarantined
+    timeline: of its last job in rounds, since the last takeover, else null: {"seconds",
+        "activities", "waits", "machines"}; activities: the machines' seconds of loading, training,
+        verifying, aggregating, transferring and waiting; waits: the last of these, by reason;
+        machines: {"peer_id", "activities", "waits"}
     max_length: the most tokens in a training sample; 0 unless the network is packed
     vnodes: {"vnode", "peer_id", "standbys", "lanes", "epoch", "step", "instantiated", "error"},
         as of the last heartbeat; standbys: the other replicas; lanes: shards by peer
@@ -200,6 +204,7 @@ def status(name: str | None, common: CommonOptions) -> None:
         return
 
     from p2pnet.client.inspection.describe import status_json
+    from p2pnet.client.inspection.job_timeline import job_timeline, timeline_json
     from p2pnet.client.machine_names import machine_names
     from p2pnet.client.training.jobs import RUNNING, WAITING, job_json
 
@@ -219,6 +224,9 @@ def status(name: str | None, common: CommonOptions) -> None:
         if job is not None and job["dataset"] and job["state"] in (RUNNING, WAITING):
             shown["data"] = _or_none(lambda: client.dataset(job["dataset"]))
         shown["lr"] = _or_none(network.learning_rate)
+        shown["timeline"] = None
+        if reply.HasField("round"):
+            shown["timeline"] = timeline_json(client.run(job_timeline(session, network.info)))
     common.print(shown, (_with_names(line, names) for line in _status_text(shown)))
 
 
@@ -229,6 +237,7 @@ def _with_names(line: str, names: Mapping[str, str]) -> str:
 
 def _status_text(shown: dict[str, Any]) -> Iterator[str]:
     from p2pnet.client.callbacks import rollouts_line
+    from p2pnet.client.inspection.job_timeline import timeline_lines
     from p2pnet.client.inspection.verification_status import volunteer_lines
 
     yield (
@@ -256,6 +265,8 @@ def _status_text(shown: dict[str, Any]) -> Iterator[str]:
     yield f"  {shown['verification']}"
     if shown["volunteers"]:
         yield from (f"  {line}" for line in volunteer_lines(shown["volunteers"]))
+    if shown.get("timeline"):
+        yield from (f"  {line}" for line in timeline_lines(shown["timeline"]))
     for line in scores_of(shown["job"]) if shown["job"] else ():
         yield f"  {line}"
     if data := shown["data"]:

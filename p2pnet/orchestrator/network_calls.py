@@ -83,6 +83,9 @@ class NetworkCalls:
         if (stored := self._stored.status(request.network_id)) is not None:
             return pb.StatusReply(network_id=request.network_id) if request.traffic_only else stored
         network = self._find(request.network_id)
+        if request.timeline_only:
+            timeline = network.core.training.timeline(self._swarm.now())
+            return pb.StatusReply(network_id=request.network_id, timeline=timeline)
         traffic = network.core.traffic(self._swarm.now())
         if request.traffic_only:
             return pb.StatusReply(network_id=request.network_id, traffic=traffic)

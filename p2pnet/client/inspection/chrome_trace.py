@@ -11,8 +11,9 @@ from typing import Any
 
 from p2pnet.base.keys import short
 from p2pnet.client.inspection.timeline import NodeEvent, Timeline
+from p2pnet.v1.orchestrator_pb2 import JobTimeline
 
-TRACKS = ("orchestrator", "steps", "log", "host", "members")  # each peer's, in this order
+TRACKS = ("orchestrator", "steps", "log", "host", "members", "job")  # each peer's, in this order
 _TRACK_OF = {
     "claimed": "log",
     "committed": "log",
@@ -36,10 +37,16 @@ _ENDS_PLACING = ("placed", "over", "closed", "recovering")
 Record = dict[str, Any]
 
 
-def chrome_trace(timeline: Timeline) -> Record:
-    """Returns the content of the trace file, ready for JSON encoding."""
-    events = timeline.events
-    nodes = sorted(dict.fromkeys(event.node for event in events))
+def chrome_trace(timeline: Timeline, job: JobTimeline | None = None, now_ms: int = 0) -> Record:
+    """Returns the content of the trace file, ready for JSON encoding.
+
+    Args:
+        job: what the machines did in the network's last job, as fetched at the time `now_ms`.
+    """
+    events, job = timeline.events, job or JobTimeline()
+    nodes = sorted({event.node for event in events} | {span.peer_id for span in job.spans})
+    job_ms = now_ms - round(job.age_s * 1000) - timeline.start_ms if events and job.spans else 0
+    events_ms, job_ms = max(0, -job_ms), max(0, job_ms)  # whichever began first is at 0
     pids = {node: number for number, node in enumerate(nodes, start=1)}
     records = [record for node in nodes for record in _names(node, pids[node])]
     placing: dict[tuple[str, str], tuple[NodeEvent, int]] = {}  # by node and network
@@ -47,7 +54,7 @@ def chrome_trace(timeline: Timeline) -> Record:
     claims: dict[tuple[str, str], tuple[NodeEvent, int]] = {}  # by network and term
     arrows = 0
     for event, ms in zip(events, timeline.times_ms(), strict=True):
-        pid, ts = pids[event.node], ms * 1000
+        pid, ts = pids[event.node], (events_ms + ms) * 1000
         network, term = _text(event, "network_id"), _text(event, "epoch")
         role = (event.node, network)
         if event.event in _ENDS_PLACING and role in placing:
@@ -72,6 +79,10 @@ def chrome_trace(timeline: Timeline) -> Record:
                 arrows += 1
                 records.append(_arrow("s", arrows, pids[cause.node], when, "log"))
                 records.append(_arrow("f", arrows, pid, ts, "host"))
+    for span in job.spans:
+        ts, duration = job_ms * 1000 + round(span.start_s * 1e6), int(span.seconds * 1e6)
+        pid, args = pids[span.peer_id], {"why": span.why}
+        records.append(_record("X", span.activity, pid, "job", ts, dur=duration, args=args))
     return {"traceEvents": records, "displayTimeUnit": "ms"}
 
 

@@ -90,9 +90,16 @@ class Timeline:
         These are estimates, accurate to a round trip unless a clock was changed in between. Only
         the order is certain.
         """
-        times = [event.wall_ms - self.ahead_ms.get(event.node, 0) for event in self.events]
-        start = min(times, default=0)
-        return [time - start for time in times]
+        start = self.start_ms
+        return [self._wall_ms(event) - start for event in self.events]
+
+    @property
+    def start_ms(self) -> int:
+        """The time of the first event, by the collecting node's wall clock."""
+        return min(map(self._wall_ms, self.events), default=0)
+
+    def _wall_ms(self, event: NodeEvent) -> int:
+        return event.wall_ms - self.ahead_ms.get(event.node, 0)
 
 
 def read_clock(

@@ -82,6 +82,10 @@ class TrainingStrategy(ABC):
         """The standings of a community's volunteers; None unless they can train the network."""
         return None
 
+    def timeline(self, now: float) -> orchestrator_pb2.JobTimeline | None:
+        """What the machines did in the last job; None unless that was trained in rounds."""
+        return None
+
     def why_no_feeder(self) -> str:
         """Why only jobs can train the network; "" if a program may feed it batches."""
         return ""

@@ -37,6 +37,7 @@ from p2pnet.features.diloco.open_swarm.round import (
     WrapUp,
 )
 from p2pnet.features.diloco.open_swarm.verification import Finding, RoundVerification, SignedUpdate
+from p2pnet.features.diloco.orchestrator import job_timeline
 from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
 from p2pnet.features.diloco.orchestrator.round_commits import with_holders
 from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
@@ -164,6 +165,19 @@ class DilocoTraining(RoundStrategy):
                 self._ask(peer)
             else:
                 worker.at = now + IDLE_POLL_S
+        self._timeline.update({peer: self._activity(peer) for peer in self._workers.by_peer}, now)
+
+    def _activity(self, peer: str) -> job_timeline.Activity:
+        worker = self._workers.by_peer[peer]
+        if not worker.ready:
+            return job_timeline.LOADING if worker.invited else job_timeline.LEFT_OUT
+        if self._open is None:
+            return job_timeline.AWAITS_START
+        if self._updates:  # each peer fetches them all, and applies the outer step
+            return job_timeline.AGGREGATING
+        if peer in self._assignments and peer not in self._made:
+            return job_timeline.TRAINING
+        return job_timeline.VERIFYING if self._is_verifying(peer) else job_timeline.AWAITS_TRAINERS
 
     def _forget_rounds(self) -> None:
         self._round, self._ahead_since = None, math.inf

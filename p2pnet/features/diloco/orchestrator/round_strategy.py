@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from p2pnet.base.keys import short
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.orchestrator.job_timeline import JobTimeline
 from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
 from p2pnet.features.diloco.orchestrator.round_commits import serve_commit
 from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger, ledger_for
@@ -29,7 +30,7 @@ from p2pnet.orchestrator.training.snapshots import States
 from p2pnet.orchestrator.training.step_ledger import Saved
 from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.orchestrator.training.verifier import Verifier
-from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
+from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +49,7 @@ class RoundStrategy(TrainingStrategy):
         self._step = network.committed_step
         self._job = b""  # the statement of the job that rounds are run for
         self._times = RoundTimes()
+        self._timeline = JobTimeline(network.now)
         self._abort_reason = ""  # why the last round failed
         self._gather_until: float | None = None
         self._waits_until = 0.0
@@ -56,6 +58,9 @@ class RoundStrategy(TrainingStrategy):
     def step(self) -> int:
         """The last step of the last finished round."""
         return self._step
+
+    def timeline(self, now: float) -> orchestrator_pb2.JobTimeline:
+        return self._timeline.to_proto(now)
 
     def request_snapshot(self, *, last: bool = False) -> None:
         """Does nothing: every round is stored anyway."""
@@ -173,6 +178,7 @@ class RoundStrategy(TrainingStrategy):
         if network.job.signed.payload != self._job:
             self._job, self._times = network.job.signed.payload, RoundTimes()
             self._gather_until, self._abort_reason = None, ""
+            self._timeline = JobTimeline(network.now)
             self._workers.job_begins()
             self._forget_rounds()
 

@@ -18,6 +18,7 @@ from functools import partial
 from p2pnet.base.keys import short
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.algorithm.assignments import assignment_in, samples_of
+from p2pnet.features.diloco.community.orchestrator.activities import activities_of
 from p2pnet.features.diloco.community.orchestrator.aggregation import Aggregation
 from p2pnet.features.diloco.community.orchestrator.notices import Notices
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
@@ -258,6 +259,9 @@ class CommunityTraining(RoundStrategy):
         # 6. Tell the members. They are polled even during a validation, or their leases would end.
         work_of = partial(requests.work_of, may_commit=self._may_commit)
         self._polls.send(requests.involved(), work_of, requests.add_starts)
+        verifiers, in_trial = self._verification.queue.busy_peers(), self._trials.running
+        activities = activities_of(self._roster, chain, self._wait, verifiers, in_trial)
+        self._timeline.update(activities, network.now)
 
         self._seen_slot = network.history.next_slot
         self._could_commit = self._may_commit
@@ -473,6 +477,7 @@ class CommunityTraining(RoundStrategy):
         if reply.HasField("unit"):
             unit = self._open_update(peer, reply.unit, current.start.base, current.ledger)
             took_s = current.reported(peer, reply.unit, unit)
+            self._timeline.trained_for(peer, reply.seconds, self._network.now)
             load = samples_of(unit) * assigned.length
             self._roster.claimed_speeds[peer] = self._times.reported(load, reply.seconds, took_s)
             return

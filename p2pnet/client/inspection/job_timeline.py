@@ -1,0 +1,59 @@
+"""Fetches a job's timeline from its orchestrator, and sums it up."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from p2pnet.base.text import printable
+from p2pnet.client.networks import NetworkInfo
+from p2pnet.client.session import ASK_TIMEOUT_S, Session
+from p2pnet.errors import RemoteError
+from p2pnet.v1.orchestrator_pb2 import JobTimeline, StatusRequest, TimeSpan
+
+WAITS_LISTED_MAX = 3
+
+
+async def job_timeline(session: Session, network: NetworkInfo) -> JobTimeline | None:
+    """That of a network's last job in rounds; None if its orchestrator has none, or is offline."""
+    request = StatusRequest(network_id=network.network_id, timeline_only=True)
+    orchestrator = session.newest(network).orchestrator
+    try:
+        reply = await session.call(orchestrator, request, timeout_s=ASK_TIMEOUT_S)
+    except RemoteError:
+        return None
+    return reply.timeline if reply.timeline.totals else None
+
+
+def timeline_json(timeline: JobTimeline | None) -> dict[str, Any] | None:
+    """The value of `timeline` in `p2pnet status --json`."""
+    if timeline is None:
+        return None
+    by_peer = defaultdict[str, list[TimeSpan]](list)
+    for total in timeline.totals:
+        by_peer[total.peer_id].append(total)
+    machines = [{"peer_id": peer, **_sums(by_peer[peer])} for peer in sorted(by_peer)]
+    return {"seconds": round(timeline.seconds, 1), **_sums(timeline.totals), "machines": machines}
+
+
+def timeline_lines(shown: Mapping[str, Any], waits_max: int = WAITS_LISTED_MAX) -> Iterator[str]:
+    """Says where the machines' time went, given the result of `timeline_json`."""
+    if whole := sum(shown["activities"].values()):
+        shares = (f"{kind} {seconds / whole:.0%}" for kind, seconds in shown["activities"].items())
+        yield f"the machines' time in its last job: {', '.join(shares)}"
+        for why, seconds in list(shown["waits"].items())[:waits_max]:
+            yield f"  {seconds / whole:.0%} waiting: {why}"
+
+
+def _sums(totals: Iterable[TimeSpan]) -> dict[str, dict[str, float]]:
+    activities, waits = defaultdict[str, float](float), defaultdict[str, float](float)
+    for each in totals:
+        activities[printable(each.activity)] += each.seconds
+        if each.activity == "waiting":
+            waits[printable(each.why)] += each.seconds
+    return {"activities": _largest_first(activities), "waits": _largest_first(waits)}
+
+
+def _largest_first(seconds: Mapping[str, float]) -> dict[str, float]:
+    return {key: round(seconds[key], 1) for key in sorted(seconds, key=lambda key: -seconds[key])}

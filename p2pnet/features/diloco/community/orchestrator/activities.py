@@ -1,0 +1,77 @@
+"""Derives what each member is doing from the rounds, replays and trials. Sans-I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound, Phase
+from p2pnet.features.diloco.community.orchestrator.roster import Roster
+from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
+from p2pnet.features.diloco.orchestrator import job_timeline as timeline
+from p2pnet.features.diloco.orchestrator.job_timeline import Activity, waiting
+from p2pnet.features.diloco.planning.round_plan import Idle, Wait
+
+TRIAL = Activity("verifying", "it runs its trial")
+AWAITS_UPLOADS = waiting("the aggregator is fetching the round's updates")
+AWAITS_OUTER_STEP = waiting("the aggregator is applying the outer step")
+AWAITS_RULING = waiting("the outer step needs the ruling on a first or disputed update")
+AWAITS_VERIFICATION = waiting("an earlier round, or the last one, is being verified")
+AWAITS_COMMIT = waiting("a round is being committed or validated")
+MISSED_START = waiting("it was not free when the round began")
+_PASSING = (Idle.NOT_READY, Idle.LACKS_WEIGHTS, Idle.REPLAYING)
+
+
+def activities_of(
+    roster: Roster,
+    chain: RoundChain,
+    wait: Wait | None,
+    verifiers: Iterable[str],
+    in_trial: Iterable[str],
+) -> dict[str, Activity]:
+    """The activity of each live member.
+
+    Args:
+        wait: why the planner has not begun the next round.
+    """
+    busy = dict.fromkeys(verifiers, timeline.VERIFYING) | dict.fromkeys(in_trial, TRIAL)
+    newest = chain.rounds[-1] if chain.rounds else None
+    if newest is not None:
+        busy |= dict.fromkeys(newest.trainers.unfetched, timeline.UPLOADING)
+        busy |= dict.fromkeys(filter(newest.was_asked, newest.trainers.working), timeline.TRAINING)
+        if newest.phase is Phase.OUTER_STEP:
+            busy[chain.aggregator] = timeline.AGGREGATING
+
+    found, common = {}, _common_wait(chain, wait)
+    for peer, worker in roster.by_peer.items():
+        if peer in busy:
+            found[peer] = busy[peer]
+        elif not worker.ready:
+            is_barred = roster.trust.is_identified(peer) and not roster.trust.may_train(peer)
+            found[peer] = timeline.LEFT_OUT if worker.why or is_barred else timeline.LOADING
+        elif newest is not None and newest.phase is Phase.COLLECTING:
+            found[peer] = common if peer in newest.assignments else _idle_in(newest, peer)
+        else:
+            found[peer] = common
+    return found
+
+
+def _idle_in(current: PendingRound, peer: str) -> Activity:
+    reason = current.ledger.plan.idle.get(peer)
+    return MISSED_START if reason is None or reason in _PASSING else waiting(reason.value)
+
+
+def _common_wait(chain: RoundChain, wait: Wait | None) -> Activity:
+    """What the trainers wait for that have delivered their updates."""
+    if wait is not None:
+        return waiting(f"the next round waits for {wait.reason.value}")
+    if not chain.rounds:
+        return timeline.AWAITS_START if chain.last_begun is None else AWAITS_COMMIT
+    newest = chain.rounds[-1]
+    match newest.phase:
+        case Phase.COLLECTING:
+            return timeline.AWAITS_TRAINERS if newest.trainers.working else AWAITS_UPLOADS
+        case Phase.VERIFYING:
+            return AWAITS_RULING
+        case Phase.OUTER_STEP:
+            return AWAITS_OUTER_STEP
+    return AWAITS_COMMIT if chain.rounds[0].has_required_rulings else AWAITS_VERIFICATION
