@@ -24,7 +24,7 @@ from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
 from benchmarks.systems import ALL, HIVEMIND, P2PNET, why_no_hivemind
 
-_RUNTIME, _COMMUNITY = "runtime", "community"
+_RUNTIME, _COMMUNITY, _PACED = "runtime", "community", "paced"
 _DHT_ROUNDS, _RUNTIME_ROUNDS = 2, 3  # the runtime's rounds are shorter
 _COMMUNITY_SEEDS = 2
 SMOKE_ROW_S = 600.0  # the time limit of each row
@@ -39,7 +39,9 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that child processes are stopped
     systems = [system for system in ALL if system.name in options.only]
     rows = [name for name in runtime.ROWS if {name, _family(name), _RUNTIME} & set(options.only)]
-    parts = [name for name in community.ROWS if {name, _COMMUNITY} & set(options.only)]
+    parts = [
+        name for name in community.ROWS if {name, _family(name), _COMMUNITY} & set(options.only)
+    ]
     outcomes = Outcomes(console, SMOKE_ROW_S if options.smoke else 0.0)
     if (HIVEMIND in systems or rows) and (why := why_no_hivemind()):
         outcomes.skip(HIVEMIND.name, why)
@@ -83,7 +85,8 @@ def main() -> None:
 
 def _options() -> argparse.Namespace:
     rows = dict.fromkeys(choice for name in runtime.ROWS for choice in (_family(name), name))
-    names = [*(system.name for system in ALL), _RUNTIME, *rows, _COMMUNITY, *community.ROWS]
+    names = [*(system.name for system in ALL), _RUNTIME, *rows, _COMMUNITY, _PACED]
+    names += community.ROWS
     parser = argparse.ArgumentParser(prog="make bench ARGS='...'", description=main.__doc__)
     add = parser.add_argument
     add_size = parser.add_mutually_exclusive_group().add_argument

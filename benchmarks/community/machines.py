@@ -8,7 +8,7 @@ import shlex
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ COMMAND_S, JOB_S = 300.0, 3600.0
 # Another version's command, such as an earlier release's, can be measured instead of this one.
 _P2PNET = shlex.split(os.environ.get("BENCH_P2PNET", "")) or [sys.executable, "-m", "p2pnet"]
 _JOIN = (
-    *("--until-eof", "--listen", "/ip4/0.0.0.0/tcp/0", "--no-lan", "--no-port-mapping"),
+    *("--until-eof", "--no-lan", "--no-port-mapping"),
     *("--device", "cpu", "--dedicated", "--cpus", "1"),
 )
 
@@ -32,25 +32,33 @@ class Machine:
     """A node in its own subnet and cgroup. Client commands run outside the cgroup.
 
     Args:
+        internet, shares: without them, it is on loopback, and its CPU cannot be limited.
         link: of the community that it joins.
         is_slow: it has a home link, instead of an unlimited one.
+        program: runs the node.
     """
 
     def __init__(
         self,
         processes: Processes,
-        internet: HomeLinks,
-        shares: CpuShares,
+        internet: HomeLinks | None,
+        shares: CpuShares | None,
         path: Path,
         *link: str,
         memory: str = "2GiB",
         is_slow: bool = True,
+        program: Sequence[str] = _P2PNET,
     ) -> None:
         self._processes, self._internet, self._shares = processes, internet, shares
-        self._path, self._group = path, shares.add()
-        self._host = internet.at_line(Speed()) if is_slow else internet.public()
+        self._path, listen = path, "/ip4/127.0.0.1/tcp/0"
+        if internet is not None:
+            self._host = internet.at_line(Speed()) if is_slow else internet.public()
+            listen = "/ip4/0.0.0.0/tcp/0"
+        if shares is not None:
+            self._group = shares.add()
+            program = shares.command(self._group, *program)
         self.node = self._start(
-            shares.command(self._group, *_P2PNET), "join", *link, *_JOIN, "--memory", memory
+            program, "join", *link, *_JOIN, "--listen", listen, "--memory", memory
         )
 
     def wait_for(self, event: str) -> Event:
@@ -68,25 +76,28 @@ class Machine:
 
     def limit(self, cores: float | None) -> None:
         """Sets the node's share of a core; None lifts the limit."""
+        assert self._shares is not None
         self._shares.limit(self._group, cores)
 
     def change_link(self, speed: Speed) -> None:
         """Changes the bandwidth of its home link."""
+        assert self._internet is not None
         self._internet.change(self._host, speed)
 
     def traffic_bytes(self) -> int:
         """What it has sent and received so far."""
+        assert self._internet is not None
         return self._internet.traffic_bytes(self._host)
 
     def disk_bytes(self) -> int:
         """The size of the weights and data that it stores."""
         return blob_bytes(self._path)
 
-    def _start(self, program: list[str], *words: object) -> Process:
+    def _start(self, program: Sequence[str], *words: object) -> Process:
         command = [*program, *map(str, words), "--json", "--data-dir", str(self._path)]
-        return self._processes.start(
-            self._internet.command(self._host, *command), self._path.parent
-        )
+        if self._internet is not None:
+            command = self._internet.command(self._host, *command)
+        return self._processes.start(command, self._path.parent)
 
 
 def blob_bytes(data_dir: Path) -> int:
@@ -111,14 +122,19 @@ def read_until(
 
 
 def found_community(
-    join: Callable[..., Machine], nodes: int, *, is_registered: bool = False
+    join: Callable[..., Machine],
+    nodes: int,
+    *,
+    is_invited: bool = False,
+    is_registered: bool = False,
 ) -> list[Machine]:
     """Starts a trusted node and then its volunteers, each by `join(name, *link)`."""
     trusted = join("trusted")
     trusted.wait_for("ready")
     link = trusted.run("community", "create", "bench")["link"]
-    if is_registered:
-        link = trusted.run("invite", "--machines", nodes - 1, "--registered")["link"]
+    if is_invited or is_registered:
+        vouched = ["--registered"] if is_registered else []
+        link = trusted.run("invite", "--machines", nodes - 1, *vouched)["link"]
     volunteers = [join(f"v{number}", link) for number in range(1, nodes)]
     for volunteer in volunteers:
         volunteer.wait_for("community")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.community import adapter, loss, needs, plot, pretraining, simulated
+from benchmarks.community import adapter, loss, needs, paced, plot, pretraining, simulated
 from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
@@ -24,6 +25,10 @@ _TIME_AXES = {
 }
 
 ROWS: dict[str, tuple[str, runtime.Measure]] = {
+    **{
+        name: ("Real nodes with paced steps", partial(paced.measure, setup))
+        for name, setup in paced.SETUPS.items()
+    },
     ADAPTER: ("Real nodes fine-tune SmolLM2-135M", adapter.measure),
     NODES: ("Real nodes pre-train a small Llama", pretraining.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
