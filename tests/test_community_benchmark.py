@@ -144,10 +144,7 @@ def test_nor_do_volunteers_on_slow_links() -> None:
 
 
 @pytest.mark.more
-def test_registering_costs_little_if_honest_updates_fail_the_screens() -> None:
-    machines = [0.1] * 8
-    verified_s = adapter_seconds(machines, 100)
-    assert adapter_seconds(machines, 100, is_registered=True) < 0.8 * verified_s
-    assert (
-        adapter_seconds(machines, 100, is_registered=True, fails_screens=True) < 1.05 * verified_s
-    )
+@pytest.mark.parametrize(("is_registered", "speedup"), [(False, 2.4), (True, 3.2)])
+def test_eight_machines_share_a_short_job(is_registered: bool, speedup: float) -> None:
+    alone_s = 50 * (4 + 8 * 4)  # each step has the fixed cost of a sample, which limits the gain
+    assert adapter_seconds([0.1] * 8, 50, is_registered=is_registered) < alone_s / speedup

@@ -214,16 +214,11 @@ def measure_lab(directory: Path, run: Run) -> Results:
         has_standing=True,
         is_registered=True,
     )
-    alone_s, lines, remarks = steps * (rates.step_s + _LAB_BATCH * rates.sample_s), [], list[str]()
-    for name, fails_screens in (
-        (f"simulated, a 1B adapter on {machines} registered machines: {steps} steps", False),
-        ("the same if their updates fail the screens", True),
-    ):
-        span = time_job(replace(setup, fails_screens=fails_screens), steps)
-        times = {COMMUNITY: summarize([span.seconds]), ONE: summarize([alone_s])}
-        lines.append(Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=Goal(ratio_min=12)))
-        remarks += span.remarks
-    return Results(lines, remarks)
+    alone_s, span = steps * (rates.step_s + _LAB_BATCH * rates.sample_s), time_job(setup, steps)
+    name = f"simulated, a 1B adapter on {machines} registered machines: {steps} steps"
+    times = {COMMUNITY: summarize([span.seconds]), ONE: summarize([alone_s])}
+    line = Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=Goal(ratio_min=12))
+    return Results([line], span.remarks)
 
 
 def measure_base(directory: Path, run: Run) -> Results:

@@ -112,7 +112,7 @@ async def _train(
         if _VECTOR.encode() in state:
             weights = view_state(state)[0][_VECTOR]
             change = rng.standard_normal(weights.shape, np.float32) / 1024
-            if not assignment.is_gradient:  # gradients have too little in common to pass screens
+            if not assignment.is_gradient:  # gradients have little in common
                 change += common.standard_normal(weights.shape, np.float32) / 2048
             after[vnode] = encode_state({_VECTOR: weights + change}, 0)
     encode = outer_step.encode_pseudo_gradient

@@ -30,7 +30,6 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client import auto_settings, submission
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.data.token_samples import write_samples
-from p2pnet.features.diloco.community.orchestrator import screens
 from p2pnet.features.diloco.community.orchestrator.trust import Trust
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.sim.community.members import DETECTION_S, FINGERPRINT
@@ -93,7 +92,6 @@ class Setup:
         round_trips_ms: between the nearest machines, and the farthest.
         has_standing: the first volunteers need not earn it.
         is_registered: all volunteers count as registered machines, whose updates are sampled.
-        fails_screens: their updates have too little in common to pass the screens.
         leaving: the share of the volunteers that are killed and replaced each hour.
     """
 
@@ -108,7 +106,6 @@ class Setup:
     round_trips_ms: tuple[float, float] = _HOME.round_trip_ms, _HOME.round_trip_ms
     has_standing: bool = False
     is_registered: bool = False
-    fails_screens: bool = False
     leaving: float = 0.0
     seed: int = 0
 
@@ -160,8 +157,6 @@ class Swarm:
             if setup.is_registered:
                 always = {"samples_registered": True, "is_screened": lambda *_: True}
                 stack.enter_context(patch.multiple(Trust, **always))
-            if setup.fails_screens:
-                stack.enter_context(patch.object(screens, "SIGNIFICANT_COSINE", 1.0))
             stack.callback(gc.set_threshold, *gc.get_threshold())
             # With the defaults, collections take a quarter of the time. Full ones must not become
             # rare, since every long call leaves reference cycles.

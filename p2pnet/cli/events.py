@@ -31,8 +31,6 @@ _CLOCK_MS = 1000  # smaller clock differences are not reported
 def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool) -> None:
     """Show the local node's events in causal order.
 
-    With --output, the trace also has what each machine did and waited for in a job in rounds.
-
     JSON: one {"event", "at", "wall_ms", ...} per line. With --follow, the event `following`
     separates past events from new ones. --network also accepts a cancelled network.
     """
@@ -82,6 +80,8 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
 @client_options
 def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     """Show a network's events on all peers in causal order.
+
+    With --output, the trace also has what each machine did and waited for in a job in rounds.
 
     \b
     JSON: network_id, name, events, silent, clock_ahead_ms, out_of_order

@@ -83,7 +83,7 @@ def plan(
         exchange_ms: the all-reduce's share of the step
     rounds: with `rounds` in the spec, based on a step measured on this machine:
         {"peers", "step_ms", "round_s", "sharing_s", "samples_per_s", "times", "steps",
-        "trainers", "batch", "machines", "speedup", "limit", "outlook", "seconds"};
+        "trainers", "batch", "machines", "speedup", "limit", "outlook", "advice", "seconds"};
         times, speedup: over this machine, and over an average one; sharing_s: time to
         exchange updates; trainers, batch: averages of a round; machines: how many help,
         including verifiers; limit: machines, length, batch, bandwidth, verification or
@@ -248,6 +248,8 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
         yield f"In a long job, {rounds['outlook']}. --data shows the time for a dataset."
     else:
         yield f"For this data, {rounds['outlook']}."
+    if advice := rounds.get("advice"):
+        yield f"{advice.capitalize()}."
         if "epoch" not in found:
             yield f"An epoch takes about {format_duration(rounds['seconds'])}."
 

@@ -21,6 +21,16 @@ class TrainingRules:
         has_planned_steps: the planner may choose the inner steps of each round.
         has_gradient_rounds: in a round of one step, peers may return their gradients, to which the
             outer step applies the network's AdamW.
+        clips_once: those gradients are summed, divided by the batch's targets, and then clipped,
+            as on one machine. Otherwise each peer clips its own, and the sum is not divided.
+        limits_by_size: the limit on a pseudo-gradient's norm allows for its samples, and those
+            that are zero are left out of the limit and of the mean.
+        seeds_by_position: GRPO's replies do not depend on which peer samples them.
+        shrinks_rounds: where the planner chooses the steps, rounds may shrink towards a job's end,
+            and the outer momentum then falls.
+        defers_commits: in a community, several rounds of gradients may share a commit.
+        rounds_by_bucket: a pseudo-gradient's rounding noise is drawn like a gradient's, which is
+            faster than seeding it for each tensor.
         has_wsd: a job may have the schedule `wsd`, which is the default of a packed network.
         shares_prefixes: in rounds, the samples of a pack compute a common prompt once.
         fuses_products: in rounds, a short pack is multiplied by quantized weights in a CPU kernel
@@ -51,6 +61,12 @@ class TrainingRules:
     scales_muon_by_batch: bool
     has_planned_steps: bool
     has_gradient_rounds: bool
+    clips_once: bool
+    limits_by_size: bool
+    seeds_by_position: bool
+    shrinks_rounds: bool
+    defers_commits: bool
+    rounds_by_bucket: bool
     has_wsd: bool
     shares_prefixes: bool
     fuses_products: bool
@@ -75,6 +91,12 @@ RULES = {
         scales_muon_by_batch=False,
         has_planned_steps=False,
         has_gradient_rounds=False,
+        clips_once=False,
+        limits_by_size=False,
+        seeds_by_position=False,
+        shrinks_rounds=False,
+        defers_commits=False,
+        rounds_by_bucket=False,
         has_wsd=False,
         shares_prefixes=False,
         fuses_products=False,
@@ -96,6 +118,12 @@ RULES = {
         scales_muon_by_batch=False,
         has_planned_steps=True,
         has_gradient_rounds=False,
+        clips_once=False,
+        limits_by_size=False,
+        seeds_by_position=False,
+        shrinks_rounds=False,
+        defers_commits=False,
+        rounds_by_bucket=False,
         has_wsd=False,
         shares_prefixes=False,
         fuses_products=False,
@@ -124,4 +152,14 @@ RULES[3] = replace(
     quantizes_mean=True,
     resets_momentum=True,
 )
-RULES[4] = replace(RULES[3], first_release="0.5.0", has_rehearsal=True)
+RULES[4] = replace(
+    RULES[3],
+    first_release="0.5.0",
+    has_rehearsal=True,
+    clips_once=True,
+    limits_by_size=True,
+    seeds_by_position=True,
+    shrinks_rounds=True,
+    defers_commits=True,
+    rounds_by_bucket=True,
+)

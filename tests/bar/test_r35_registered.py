@@ -59,14 +59,14 @@ class Lab:
 
     def __init__(self, swarm: FedSwarm) -> None:
         self.swarm = swarm
-        self.fault = ""  # of the third update that x makes with standing
+        self.fault = ""  # of the third update that x makes
         self._sent: list[tuple[str, bytes]] = []
 
     def send(self, name: str, update: bytes, *, has_standing: bool) -> bytes:
         """What a machine sends in place of its true update."""
         own = [data for author, data in self._sent if author == name]
         others = [data for author, data in self._sent if author != name]
-        if has_standing:
+        if has_standing or name != STRANGER:  # whose trial does not count
             self._sent.append((name, update))
         if name != "x" or len(own) != 2 or not self.fault:
             return update
@@ -172,7 +172,8 @@ async def test_only_registered_machines_are_sampled_whatever_their_shares(tmp_pa
         assert unverified.total() > sum(counted[name] for name in REGISTERED) / 2
         replays = lab.named_in("repeated")
         for name in REGISTERED + INVITED + STRANGER:
-            assert replays[name] == 1 + counted[name] - unverified[name], "one is its trial"
+            trials = name == STRANGER
+            assert replays[name] == trials + counted[name] - unverified[name]
 
         await revoke(lab.swarm)
         await lab.train(160)

@@ -1,15 +1,18 @@
 """Replays training in rounds for an audit, and names the first wrong pseudo-gradient.
 
-A commit's journal has each peer's signed description of its work in the round, and the log has the
-round's starting point. So a round can be replayed while the previous commit's states exist.
+A commit's journal has each peer's signed description of its work in its rounds, and the log has the
+first one's starting point. So they can be replayed while the previous commit's states exist.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
 
-from p2pnet.base.keys import sha256, short
+from p2pnet.base.keys import parse_message, sha256, short
 from p2pnet.client import datasets
 from p2pnet.client.inspection.explain import entries_of
 from p2pnet.client.training.audits import Audit
@@ -18,17 +21,21 @@ from p2pnet.data.arrays import Samples
 from p2pnet.errors import ForgedError, NotFoundError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.algorithm import outer_step
-from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_of, samples_of
+from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_of
 from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, Progress, RoundStart
+from p2pnet.features.diloco.algorithm.update_weights import size_of
 from p2pnet.features.diloco.host.round_samples import SUBSET_BYTES_MAX, round_samples
 from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job, TrainingTerms, has_own_loss
-from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2
+from p2pnet.log.trusted_nodes import trusted_nodes
+from p2pnet.records.manifest import open_manifest
+from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 from p2pnet.vnode.training.objective import OBJECTIVE, Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 OTHER_DATA = "no pseudo-gradient follows from this data, so the network was trained on other data"
+WRONG_OUTER_STEP = "all pseudo-gradients are correct, but the outer step is not"
 
 
 class RoundReplayer(Replayer):
@@ -51,6 +58,8 @@ class RoundReplayer(Replayer):
             if history.job is not None:
                 base = rounds.base_in(history, last)
                 self._bases[step][base] = history.terms, history.job
+        assert history.manifest is not None
+        self._in_community = bool(trusted_nodes(open_manifest(history.manifest)))
         return commits
 
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
@@ -71,46 +80,80 @@ class RoundReplayer(Replayer):
         states = self._states or await self.all_states(before, outer_step.trained(self.graph))
         self._states = {}
         steps, bases = (before.step + 1, commit.step), self._bases[before.step]
-        units = await self._signed_updates(commit, bases)
-        updates: dict[str, tuple[int, bytes]] = {}
+        journal, refs = await self._rounds_of(commit), dict(before.states)
+        for after, signed in enumerate(journal, before.step):
+            # Of several rounds in one commit, all but the last have one step.
+            step = commit.step if signed is journal[-1] else after + 1
+            try:
+                units = dict(rounds.open_update(u, self.network.network_id, bases) for u in signed)
+            except ForgedError:
+                if after == before.step:
+                    raise
+                return Audit(before.step, commit.step, {}, steps, why=WRONG_OUTER_STEP)
+            terms, job = bases[next(iter(units.values())).base]
+            start = RoundStart(self.graph, after, states, terms)
+            updates = await self._replay_updates(start, job, units)
+            wrong = [peer for peer in updates if sha256(updates[peer]) != units[peer].update.digest]
+            if wrong:
+                host, why = ("", OTHER_DATA) if len(wrong) == len(updates) else (wrong[0], "")
+                return Audit(before.step, commit.step, {}, steps, host=host, why=why)
+            if len(updates) < len(units):  # so the outer step cannot be replayed
+                return None
+            outer = partial(self._outer_step, start, job, units, updates, step)
+            states = outer(is_verified=self._in_community)
+            if self._in_community and not self.graph.rules.clips_once and _unequal(states, commit):
+                states = outer(is_verified=False)  # version 0.4.0 limited verified gradients too
+            refs |= {vnode: common_pb2.BlobRef(digest=sha256(states[vnode])) for vnode in states}
+            bases = {rounds.base_of(step, refs, (job.signed, *terms.signed)): (terms, job)}
+        if unequal := _unequal(states, commit):
+            theirs = await self.states(commit, unequal)
+            differences = {vnode: difference(states[vnode], theirs[vnode]) for vnode in unequal}
+            return Audit(before.step, commit.step, differences, steps, why=WRONG_OUTER_STEP)
+        self._states = states
+        return None
+
+    async def _replay_updates(
+        self, start: RoundStart, job: Job, units: Mapping[str, pnode_pb2.Unit]
+    ) -> dict[str, bytes]:
+        """The updates of those peers that round like this machine."""
+        updates = {}
         for peer, unit in units.items():
             if unit.fingerprint != self._inner_loop.fingerprint:
                 self._skipped[peer] = None
                 continue
-            terms, job = bases[unit.base]
             if self._job is None or self._job.signed != job.signed:
                 self._source.read_for(job.begin.objective)
                 self._data = await self.run.data.samples(self._source)
                 self._job, self._objective = job, await self._objective_of(job)
-            start = RoundStart(self.graph, before.step, states, terms, self._objective)
+            start = replace(start, objective=self._objective)
             assignment, progress = assignment_of(unit), Progress(steps_max=unit.steps)
             data = await self._data_of(job.begin, peer, assignment)
-            update, _ = await self._inner_loop.train(start, peer, data, assignment, progress)
-            updates[peer] = samples_of(unit), update
-        wrong = [peer for peer in updates if sha256(updates[peer][1]) != units[peer].update.digest]
-        if wrong:
-            host, why = ("", OTHER_DATA) if len(wrong) == len(updates) else (wrong[0], "")
-            return Audit(before.step, commit.step, {}, steps, host=host, why=why)
-        if len(updates) < len(units):  # so the outer step cannot be replayed
-            return None
-        job_after = 0 if self._job is None else self._job.begin.after_step
-        ours, _ = outer_step.apply_outer_step(
+            updates[peer], _ = await self._inner_loop.train(start, peer, data, assignment, progress)
+        return updates
+
+    def _outer_step(
+        self,
+        start: RoundStart,
+        job: Job,
+        units: Mapping[str, pnode_pb2.Unit],
+        updates: Mapping[str, bytes],
+        step: int,
+        *,
+        is_verified: bool,
+    ) -> dict[str, bytes]:
+        is_gradient = any(unit.assignment.is_gradient for unit in units.values())
+        states, _ = outer_step.apply_outer_step(
             self.graph,
-            states,
-            updates,
-            commit.step,
-            before.step,
-            job_after,
-            terms if assignment.is_gradient else None,
+            start.states,
+            {peer: (size_of(self.graph, units[peer]), updates[peer]) for peer in units},
+            step,
+            start.step,
+            job.begin.after_step,
+            start.terms if is_gradient else None,
+            job_steps=job.begin.steps,
+            is_verified=is_verified,
         )
-        unequal = [vnode for vnode in ours if sha256(ours[vnode]) != commit.states[vnode].digest]
-        if unequal:
-            theirs = await self.states(commit, unequal)
-            differences = {vnode: difference(ours[vnode], theirs[vnode]) for vnode in unequal}
-            why = "all pseudo-gradients are correct, but the outer step is not"
-            return Audit(before.step, commit.step, differences, steps, why=why)
-        self._states = states | ours
-        return None
+        return states
 
     def summary(self, first: Commit, last: Commit) -> Audit:
         peers = " and ".join(map(short, self._skipped))
@@ -136,14 +179,12 @@ class RoundReplayer(Replayer):
         await self._inner_loop.check(objective)
         return objective
 
-    async def _signed_updates(
-        self, commit: Commit, bases: Mapping[bytes, object]
-    ) -> dict[str, pnode_pb2.Unit]:
-        """Returns each peer's signed description of its work for a commit.
+    async def _rounds_of(self, commit: Commit) -> list[list[common_pb2.Signed]]:
+        """Returns the peers' signed descriptions of their work for a commit, by round.
 
         Raises:
             UnreachableError, NotFoundError: no peer still has the journal.
-            ForgedError, MalformedError: the journal belongs to another round or network.
+            MalformedError: it is invalid.
         """
         if not commit.log.HasField("journal"):
             raise NotFoundError(
@@ -151,7 +192,7 @@ class RoundReplayer(Replayer):
             )
         data = await self.session.fetch(commit.log.journal, self.network.state_url)
         units = orchestrator_pb2.StepJournal.FromString(data).units
-        return dict(rounds.open_update(unit, self.network.network_id, bases) for unit in units)
+        return [list(signed) for _, signed in groupby(units, _stated_base)]
 
     async def _data_of(self, job: log_pb2.JobBegin, peer: str, assignment: Assignment) -> Data:
         """Returns the part of the data that a peer trained on."""
@@ -160,3 +201,11 @@ class RoundReplayer(Replayer):
         dataset, _ = await datasets.existing(self.session, job.dataset)
         samples = round_samples(self.graph, dataset)
         return await samples.select(job, peer, assignment.positions, self._data)
+
+
+def _stated_base(signed: common_pb2.Signed) -> bytes:
+    return parse_message(pnode_pb2.Unit, signed.payload, "a journal cannot be parsed").base
+
+
+def _unequal(states: Mapping[str, bytes], commit: Commit) -> list[str]:
+    return [vnode for vnode in states if sha256(states[vnode]) != commit.states[vnode].digest]

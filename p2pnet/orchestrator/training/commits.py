@@ -88,14 +88,16 @@ class Commits:
         self,
         result: Decide,
         states: States,
-        units: Sequence[common_pb2.Signed],
+        units: Mapping[int, Sequence[common_pb2.Signed]],
         contributions: Sequence[log_pb2.Credit] = (),
         untrained: Sequence[range] = (),
         unverified: Sequence[str] = (),
     ) -> None:
-        """Commits states that peers already store: the result of a round with these `units`."""
+        """Commits states that peers already store: the result of rounds with these `units`."""
         network = self._network
-        self.journal.round_finished(result.step, units)
+        self.journal.forget_rounds()
+        for step, signed in units.items():
+            self.journal.round_finished(step, signed)
         self._snapshots.stored = StoredSnapshot(
             network.term,
             result.step,

@@ -66,6 +66,10 @@ class Journal:
         """Records the signed pseudo-gradients of the DiLoCo round that ends at `step`."""
         self._updates[step] = units
 
+    def forget_rounds(self) -> None:
+        """Drops the rounds of a commit that was never appended."""
+        self._updates.clear()
+
     def stated(self, step: int, statement: Statement, repeats: int) -> None:
         """Records a host's statement; for `repeats`, see `ReplicaAssignment`."""
         if self._statement_bytes < WAITING_BYTES_MAX:
@@ -95,7 +99,8 @@ class Journal:
 
     def statements(self, step: int) -> bytes:
         """Encodes the journal up to a step; beyond `JOURNAL_BYTES_MAX`, later steps are omitted."""
-        journal = orchestrator_pb2.StepJournal(units=self._updates.get(step, ()))
+        rounds = self._updates.values() if step in self._updates else ()
+        journal = orchestrator_pb2.StepJournal(units=[unit for each in rounds for unit in each])
         size_bytes = 0
         for at in sorted(at for at in self._statements if at <= step):
             in_step = [self._statements[at][place] for place in sorted(self._statements[at])]

@@ -150,11 +150,14 @@ class LocalTrainer:
             runner.do_apply(number, self._gradient_norm(number))
 
     def gradients(self, scale: float) -> dict[str, Array]:
-        """The gradients of the step that was not applied: clipped, and then multiplied."""
+        """The gradients of the step that was not applied, multiplied by `scale`.
+
+        They are clipped first, unless the rules leave that to the outer step.
+        """
         from p2pnet.vnode.training.optimizers import clip_scale  # torch
 
         number = self.runner.step + 1
-        if self._graph.clip_norm:
+        if self._graph.clip_norm and not self._graph.rules.clips_once:
             scale *= clip_scale(self._gradient_norm(number), self._graph.clip_norm)
         return {key: each * scale for key, each in self.runner.held_gradients(number).items()}
 

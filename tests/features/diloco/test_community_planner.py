@@ -48,7 +48,7 @@ def decide(job, machines, **fields):
     ("machine", "reason"),
     [
         (replace(USUAL, is_ready=False), Idle.NOT_READY),
-        (replace(USUAL, is_newcomer=True), Idle.NEWCOMER),
+        (replace(USUAL, is_newcomer=True, needs_trial=True), Idle.NEWCOMER),
         (replace(USUAL, is_backed_off=True), Idle.BACKED_OFF),
         (replace(USUAL, has_untested_build=True), Idle.UNTESTED_BUILD),
         (replace(USUAL, has_weights=False), Idle.LACKS_WEIGHTS),
@@ -100,11 +100,49 @@ def test_a_trusted_node_is_timed_before_volunteers_train_without_it():
     assert plan.idle == {"x": Idle.TIMING_TRUSTED_NODE}
 
 
-def test_a_free_trusted_node_trains_the_last_round_of_a_small_community():
-    job, machines = job_of(AUTO, 5000), {"x": USUAL, "y": busy(USUAL)}
-    assert decide(job, machines).outcome.idle == {"y": Idle.REPLAYING}
-    last = replace(job, after=job.last_step - 2, untrained=(range(16),))
-    assert decide(last, machines).outcome.idle == {"x": Idle.LAST_ROUND, "y": Idle.REPLAYING}
+def short_job(steps_left=50):
+    """A job of 50 steps, on machines that need 4 s for a sample and 3 s for a round's overhead."""
+    job = job_of(replace(AUTO, training_version=4), 50)
+    return replace(
+        job,
+        conditions=replace(job.conditions, speed=0.25, overhead_s=3.0),
+        after=job.last_step - steps_left,
+        untrained=(range(8 * steps_left),),
+    )
+
+
+def shares_of(plan):
+    return {peer: each.samples_in(each.steps) for peer, each in plan.assignments.items()}
+
+
+LAB = dict.fromkeys("abcdefg", replace(USUAL, verification_rate=0.1))
+
+
+def test_rounds_shrink_towards_the_end():
+    sizes = []
+    while sum(sizes) < 50:
+        sizes.append(decide(short_job(50 - sum(sizes)), LAB).outcome.samples // 8)
+    assert sizes == [10, 10, 10, 10, 5, 2, 3]
+
+
+def test_a_verifier_trains_what_it_can_finish_with_the_others():
+    machines = LAB | {"a": busy(LAB["a"], 0.04), "b": busy(LAB["b"], 0.2)}
+    plan = decide(short_job(), machines).outcome
+    assert shares_of(plan) == dict.fromkeys("Tcdefg", 12) | {"a": 8}
+    assert (plan.idle, plan.delays_s["a"]) == ({"b": Idle.REPLAYING}, 4.0)
+
+
+def test_the_only_free_machine_does_not_dominate_a_round():
+    machines = {peer: busy(each) for peer, each in LAB.items()} | {"T": busy(TRUSTED), "a": USUAL}
+    assert max(shares_of(decide(short_job(), machines).outcome).values()) <= 2 * 80 / 6
+
+
+def test_first_updates_are_small_since_the_next_round_waits_for_them():
+    new = replace(USUAL, is_newcomer=True)
+    one = shares_of(decide(short_job(), LAB | {"a": new}).outcome)
+    assert one["a"] <= 2 < 10 <= one["b"]
+    most = shares_of(decide(short_job(), dict.fromkeys(LAB, new)).outcome)
+    assert most == dict.fromkeys(["T", *LAB], 2)
 
 
 @pytest.mark.parametrize(

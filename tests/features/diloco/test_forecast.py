@@ -64,7 +64,8 @@ def test_forecast_of_a_community_names_its_limit() -> None:
     assert found(7, 10**6, replays=0.0)["limit"] == "machines"
     assert (found(199, 0)["limit"], found(199, 0)["seconds"]) == ("slots", None)
     assert found(7, 10**4, up_bytes_per_s=10)["outlook"].endswith("alone; the limit is bandwidth")
-    *_, outlook, time = _rounds_text({"rounds": found(99, 40_000)})
+    *_, outlook, advice, time = _rounds_text({"rounds": found(99, 40_000)})
+    assert advice.endswith("--batch-size 64 would use 100, in 625 steps instead of 5000.")
     assert outlook.endswith("of 100 machines help; the limit is the job's length.")
     assert time.startswith("An epoch takes about ")
 

@@ -193,10 +193,10 @@ def test_a_small_round_of_several_steps_is_divided_by_tokens_too() -> None:
 def test_the_first_samples_tell_the_planner_their_length() -> None:
     adapter = with_adapters(llama(576), Adaptation(rounds="auto", training_version=3))
     rounds = ledger(4, adapter, keeps_work=False)
-    assumed_s = rounds.usual_alone_s
+    assumed = rounds.view(AFTER, Conditions()).work.usual_speed
     assert rounds.upcoming == list(range(4 * BATCH))
     rounds.measured([1] * BATCH)
-    assert rounds.usual_alone_s < assumed_s
+    assert rounds.view(AFTER, Conditions()).work.usual_speed > assumed
 
 
 def test_earlier_versions_keep_their_rounds_of_one_inner_step() -> None:

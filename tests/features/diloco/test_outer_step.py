@@ -24,8 +24,8 @@ from p2pnet.features.diloco.algorithm.outer_step import (
     encode_pseudo_gradient,
     local_graph,
     trained,
-    weights_of,
 )
+from p2pnet.features.diloco.algorithm.update_weights import weights_of
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import TrainingTerms

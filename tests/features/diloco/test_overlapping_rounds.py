@@ -81,15 +81,15 @@ async def succeeds(network: AsyncNetwork) -> None:
 @pytest.fixture
 def trained(monkeypatch: pytest.MonkeyPatch) -> Counter[int]:
     """How often each position of the job is in a committed update."""
-    found, commit = Counter[int](), RoundStrategy._commit_round
+    found, commit = Counter[int](), RoundStrategy._commit_rounds
 
-    def noted(self: RoundStrategy, planner: Any, step: int, states: Any, units: Any, *more: Any):
-        for unit in opened(units):
+    def noted(self: RoundStrategy, ledger: Any, units: Any, *more: Any):
+        for unit in opened([unit for each in units.values() for unit in each]):
             for each in first(assignment_of(unit).positions, samples_of(unit)):
                 found.update(each)
-        commit(self, planner, step, states, units, *more)
+        commit(self, ledger, units, *more)
 
-    monkeypatch.setattr(RoundStrategy, "_commit_round", noted)
+    monkeypatch.setattr(RoundStrategy, "_commit_rounds", noted)
     monkeypatch.setattr(audit, "ComputePool", InlineCompute)
     return found
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import pytest
@@ -14,6 +15,7 @@ from p2pnet.features.diloco.planning.round_sizes import (
     Conditions,
     Workload,
     choose,
+    size_advice,
 )
 
 AUTO = language_graph(max_length=CONTEXT, rounds={"steps": "auto"})
@@ -29,7 +31,12 @@ SMALL, MEDIUM, ADAPTER = (
 def chosen(model: tuple[int, float, float], samples: int, machines: int, **seen: float) -> Choice:
     """The choice for a community that verifies everything once, at 20 Mbit/s up and 100 down."""
     values, step_cost, speed = model
-    work = replace(Workload.of(AUTO, BATCH, samples), values=values, step_cost=step_cost)
+    work = replace(
+        Workload.of(AUTO, BATCH, samples),
+        values=values,
+        step_cost=step_cost,
+        step_cost_s_max=math.inf,
+    )
     given = Conditions(machines, max(1, machines / 2 + 0.25), speed, has_aggregator=True)
     return choose(work, replace(given, **seen))  # type: ignore[arg-type]
 
@@ -88,8 +95,15 @@ def test_slow_aggregator_trains_alone() -> None:
     assert (choice.trainers, choice.machines, choice.limit) == (1, 1, "bandwidth")
 
 
-@pytest.mark.parametrize(("machines", "ends_alone"), [(3, True), (8, False)])
-def test_two_trainers_gain_nothing_in_the_last_round(machines: int, ends_alone: bool) -> None:
-    choice = chosen(MEDIUM, 200_000, machines)
-    assert choice.trainers > 1
-    assert choice.ends_alone == ends_alone
+@pytest.mark.parametrize(
+    ("samples", "machines", "advice"),
+    [
+        (4000, 8, ""),
+        (4000, 40, "--batch-size 32 would use 40, in 125 steps instead of 500"),
+        (200, 40, "only more data would use them all"),
+    ],
+)
+def test_a_small_job_names_the_batch_that_would_use_all_machines(samples, machines, advice):
+    work = replace(Workload.of(AUTO, BATCH, samples), step_cost=0.0)
+    given = Conditions(machines, machines / 2, speed=0.25, has_aggregator=True)
+    assert size_advice(work, given).partition(": ")[2] == advice

@@ -36,7 +36,7 @@ RECORDED: dict[tuple[int, str], tuple[float, int, int, str]] = {
     (2, "AdamW"): (4.707767, 190, 26, "ff80bc1e6854b321"),
     (2, "Muon"): (4.463083, 190, 32, "235da0bda128f00c"),
     (3, "Muon"): (4.463083, 190, 32, "235da0bda128f00c"),
-    (4, "Muon"): (4.463083, 190, 32, "235da0bda128f00c"),
+    (4, "Muon"): (4.463083, 190, 32, "c8344ca917dbb482"),
 }
 
 

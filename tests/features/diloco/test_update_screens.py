@@ -44,7 +44,7 @@ def test_sketches_estimate_norms_and_cosines(size: int, shared: float) -> None:
     other = shared * one + noise(2, size)
     cosine = one @ other / np.linalg.norm(one) / np.linalg.norm(other)
     assert sketch(one).norm == pytest.approx(np.linalg.norm(one))
-    assert sketch(one).cosine(sketch(other)) == pytest.approx(cosine, abs=SIGNIFICANT_COSINE)
+    assert sketch(one).cosine(sketch(other)) == pytest.approx(cosine, abs=SIGNIFICANT_COSINE / 2)
 
 
 def test_honest_updates_of_unequal_shares_pass(screens: Screens) -> None:
@@ -63,5 +63,31 @@ def test_an_update_of_an_earlier_round_fails(screens: Screens) -> None:
 
 def test_nothing_passes_without_a_sound_comparison(screens: Screens) -> None:
     assert screens.screen_round({"a": honest(3)}) == []
-    assert screens.screen_round({peer: sketch(noise(ord(peer))) for peer in "abcd"}) == []
     assert screens.screen_round({peer: sketch(np.zeros(VALUES)) for peer in "abcd"}) == []
+
+
+def test_updates_with_nothing_in_common_pass_unless_zero_or_copied(screens: Screens) -> None:
+    updates = {peer: sketch(noise(ord(peer))) for peer in "abcd"}
+    updates |= {"zero": sketch(np.zeros(VALUES)), "copy": sketch(noise(ord("d")))}
+    assert screens.screen_round(updates) == list("abc")
+
+
+@pytest.mark.parametrize("others", ["a", "ab", "abcd"])
+def test_a_flipped_update_cannot_turn_its_screen_off(screens: Screens, others: str) -> None:
+    updates = {peer: honest(ord(peer)) for peer in others}
+    updates["x"] = sketch(-8 * noise(0) - 5 * 8**0.5 * noise(9))
+    assert "x" not in screens.screen_round(updates)
+
+
+def test_a_screen_lets_pass_what_the_jobs_honest_updates_looked_like(screens: Screens) -> None:
+    def updates(seed: int, factor: float) -> dict[str, Sketch]:
+        usual = {peer: sketch(noise(seed + ord(peer))) for peer in "abc"}
+        return usual | {"x": sketch(factor * noise(seed))}
+
+    first = updates(10, 3.0)
+    assert screens.screen_round(first) == list("abc")
+    screens.were_honest(first.values())
+    assert "x" in screens.screen_round(updates(20, 3.0))
+    assert "x" not in screens.screen_round(updates(30, 5.0))
+    screens.job_begins()
+    assert "x" not in screens.screen_round(updates(40, 3.0))

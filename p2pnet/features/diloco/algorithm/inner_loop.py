@@ -25,6 +25,7 @@ from p2pnet.data.packing import with_shared_prefixes
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.update_weights import targets_of
 from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET, usual_warmup
@@ -117,7 +118,8 @@ class InnerLoop:
         self._make_runner = make_runner or StageRunner
         self._frozen: StageRunner | None = None
         self._lacks_kernels = False
-        self._idle: LocalTrainer | None = None  # has computed a gradient, and can be used again
+        # The last inner loop's trainer, and its reference model, if they can be used again.
+        self._idle: tuple[LocalTrainer | None, LocalTrainer | None] = None, None
         self._loading = asyncio.Lock()
 
     @property
@@ -136,7 +138,7 @@ class InnerLoop:
 
     def release(self) -> None:
         """Frees the activations that an interrupted step has left."""
-        self._idle = None
+        self._idle = None, None
         if self._spare is not None:
             self._spare.release()
 
@@ -179,17 +181,14 @@ class InnerLoop:
         began = loop_time()
         sizes = len(data[0]), assignment.steps, assignment.samples
         batches = await asyncio.to_thread(batching_of(graph).inner_batches, *sizes)
-        # Building a trainer takes about as long as the gradient of a short sample.
-        trainer, self._idle = self._idle if assignment.is_gradient else None, None
-        if trainer is None:
-            trainer = await self._trainer(graph, start.states, start.step)
-        else:
-            await self._compute.run(trainer.runner.do_load_weights, start.states, start.step)
-        fixed = trainer
+        idle, self._idle = self._idle, (None, None)
+        trainer = fixed = await self._trainer(graph, start.states, start.step, idle[0])
         if objective is not None:
             objective = objective.at(assignment.positions)
             states = objective.reference or start.unperturbed or start.states
-            fixed = await self._trainer(graph, states, start.step)
+            fixed = await self._trainer(
+                graph, states, start.step, idle[1] if objective.reference else None
+            )
             fixed.runner.cores = self._compute.cores
         done: list[Metrics] = []
         rollouts = pnode_pb2.RolloutTotals()
@@ -202,7 +201,10 @@ class InnerLoop:
                     trainer.runner.shares_prefixes = graph.rules.shares_prefixes
                 else:
                     fixed.runner.recomputation.use_workers_of(trainer.runner.recomputation)
-                    making = objective.batch(fixed, data, rows, f"{graph.seed} {number}")
+                    seed = f"{graph.seed} {number}"
+                    if graph.rules.seeds_by_position:
+                        seed = f"{start.graph.seed} {start.step}"
+                    making = objective.batch(fixed, data, rows, seed)
                     if (made := await self._make_batch(making, progress)) is None:
                         break
                     batch = made
@@ -219,18 +221,6 @@ class InnerLoop:
             add_rollouts(rollouts, batch.rollouts)
             progress.steps, progress.seconds = len(done), loop_time() - began
             progress.step_share = 0.0
-        if assignment.is_gradient:  # of the summed loss, so that the peers' gradients add up
-            gradients = await run_for(self, trainer.gradients, done[0].samples)
-            self._idle = None if trainer.runner.draws else trainer  # the next one has another seed
-            encode = partial(outer_step.encode_gradient, graph, start.states, gradients)
-        else:
-            after = await run_for(self, trainer.states, outer_step.trained(graph))
-            encode = partial(outer_step.encode_pseudo_gradient, graph, start.states, after)
-        try:
-            update = await asyncio.to_thread(encode, start.step)
-        except UsageError:
-            why = "the weights are not finite any more: a lower learning rate may help"
-            raise RefusedError(why, code=BAD_REQUEST) from None
         unit = pnode_pb2.Unit(
             steps=len(done),
             samples=len(batches[0]),
@@ -243,13 +233,35 @@ class InnerLoop:
         )
         if mode_of(graph).counts_tokens:  # its steps have different numbers of targets
             unit.loss = math.fsum(each.loss * each.samples for each in done) / max(1, unit.answers)
+        if assignment.is_gradient:  # of the summed loss, so that the peers' gradients add up
+            targets = targets_of(unit) if graph.rules.clips_once else unit.answers
+            gradients = await run_for(self, trainer.gradients, targets)
+            encode = partial(outer_step.encode_gradient, graph, start.states, gradients)
+        else:
+            after = await run_for(self, trainer.states, outer_step.trained(graph))
+            encode = partial(outer_step.encode_pseudo_gradient, graph, start.states, after)
+        if start.graph.has_gradient_rounds and not trainer.runner.draws:  # seeds would differ
+            self._idle = trainer, fixed if objective and objective.reference else None
+        try:
+            update = await asyncio.to_thread(encode, start.step)
+        except UsageError:
+            why = "the weights are not finite any more: a lower learning rate may help"
+            raise RefusedError(why, code=BAD_REQUEST) from None
         return update, unit
 
     async def _trainer(
-        self, graph: CompiledGraph, states: Mapping[str, bytes], step: int
+        self,
+        graph: CompiledGraph,
+        states: Mapping[str, bytes],
+        step: int,
+        idle: LocalTrainer | None,
     ) -> LocalTrainer:
+        """Building one takes about as long as a short step, so an `idle` one is used again."""
         from p2pnet.vnode.training.local_trainer import LocalTrainer  # torch
 
+        if idle is not None and idle.runner.graph.optimizer == graph.optimizer:
+            await self._compute.run(idle.runner.do_load_weights, states, step)
+            return idle
         weights = _without_optimizer(graph, states)
         trainer = await self._compute.run(
             LocalTrainer, graph, weights, step, self.device, self._make_runner, self._frozen

@@ -35,6 +35,7 @@ class OuterOptimizer:
         job_after: the step after which the round's job began.
         terms: if the updates are gradients, they give the learning rate.
         is_single: the round has only one update.
+        job_steps: the length of that job; 0 if it has no end.
     """
 
     graph: CompiledGraph
@@ -43,6 +44,7 @@ class OuterOptimizer:
     job_after: int = 0
     terms: TrainingTerms | None = None
     is_single: bool = False
+    job_steps: int = 0
 
     @property
     def takes_gradients(self) -> bool:
@@ -90,13 +92,20 @@ class OuterOptimizer:
 
         So it is for an adapter's single update. No averaging has shortened that, so momentum would
         overshoot, and a short job has too few rounds to recover.
+
+        Where rounds shrink, it falls towards the job's end as it rose at its start. Otherwise each
+        short round would move the weights about as far as a long one.
         """
         graph = self.graph
         if self.is_single and graph.has_gradient_rounds:
             return 0.0
         steps = self.step - self.after if graph.is_packed else graph.rounds
         warmup_after = self.job_after if graph.rules.resets_momentum else 0
-        return outer_momentum(graph.round_momentum, steps, self.step - warmup_after)
+        momentum = outer_momentum(graph.round_momentum, steps, self.step - warmup_after)
+        if graph.rules.shrinks_rounds and graph.plans_steps and self.job_steps:
+            steps_left = max(steps, self.job_after + self.job_steps - self.after)
+            return outer_momentum(momentum, steps, steps_left)
+        return momentum
 
     def _adamw(
         self, bucket: Bucket, gradient: Array, old: Mapping[str, Array]

@@ -3,7 +3,7 @@
 A peer's pseudo-gradient (`update` in the protocol) is the change of its weights in the inner loop.
 It is quantized with stochastic rounding, so that errors cancel out without error feedback. The
 outer step passes the weighted mean of all pseudo-gradients to the `OuterOptimizer`. In a round of
-one step the updates may be gradients instead, and their sum then takes the mean's place.
+one step the updates may be gradients instead, and the mean is then the batch's gradient.
 
 From training version 2 on, the outer step's change of the weights, the *delta*, is quantized to
 int8 before it is applied. So a peer with the old weights needs only the delta for the new ones.
@@ -16,7 +16,6 @@ from __future__ import annotations
 import hashlib
 import io
 import math
-import statistics
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -25,7 +24,8 @@ from typing import IO
 import numpy as np
 
 from p2pnet.errors import MalformedError
-from p2pnet.features.diloco.algorithm.buckets import Bucket, buckets_of, is_parameter
+from p2pnet.features.diloco.algorithm import update_weights
+from p2pnet.features.diloco.algorithm.buckets import Bucket, TensorOf, buckets_of, is_parameter
 from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, per_graph
@@ -46,7 +46,6 @@ from p2pnet.vnode.state import (
 from p2pnet.vnode.training.all_reduce import rounded, rounding_noise
 
 GRAIN = 18  # int8 step size: a block has 17 distinct values, under 4 bits each when compressed
-NORM_MAX = 2.0  # a pseudo-gradient's norm is clipped to this multiple of the others' median
 # The largest relative distance between two pseudo-gradients of the same samples. Measured after 30
 # and 300 steps of a transformer and an MLP: 0.0004 with other threads or instructions, 0.02 where
 # float32 is multiplied in bfloat16, and at least 0.36 with other samples. After quantization these
@@ -123,6 +122,9 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
     Raises:
         UsageError: a parameter is no longer finite.
     """
+    if graph.rules.rounds_by_bucket:
+        old, new = _all_weights(graph, before), _all_weights(graph, after)
+        return _encode(graph, new, lambda key: old[key] - new[key], step)
     found: dict[str, Array] = {}
     coarse = replace(graph, exchange="int8")
     for vnode in trained(graph):
@@ -139,11 +141,15 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
 
 def encode_gradient(graph: CompiledGraph, states: States, gradients: _Tensors, step: int) -> bytes:
     """Like `encode_pseudo_gradient`, for the gradients of these states by `VNODE/NAME`."""
+    return _encode(graph, _all_weights(graph, states), gradients.__getitem__, step)
+
+
+def _encode(graph: CompiledGraph, weights: _Tensors, change_of: TensorOf, step: int) -> bytes:
+    """An update with the buffers of these weights, and a change of each of their parameters."""
     random, found = np.random.Philox(key=graph.seed), dict[str, Array]()
-    for bucket in buckets_of(dict(sorted(gradients.items()))):
+    for bucket in buckets_of(dict(sorted(weights.items()))):
         noise = rounding_noise(random, bucket.size)
-        found |= bucket.quantize(bucket.join(gradients.__getitem__), noise, GRAIN)
-    weights = _all_weights(graph, states)
+        found |= bucket.quantize(bucket.join(change_of), noise, GRAIN)
     found |= {key: array for key, array in weights.items() if not is_parameter(key)}
     return encode_state(found, step)
 
@@ -155,45 +161,70 @@ class OuterStep:
 
     Args:
         like: any weights of all VNodes in `trained`, for their shapes.
+        is_verified: the updates are trusted, verified or screened, so gradients need no limit.
 
     Attributes:
         invalid: the reason for each pseudo-gradient that is left out.
         delta, mean: the tensors of the VNodes so far, where the rules quantize them.
     """
 
-    def __init__(self, optimizer: OuterOptimizer, like: States) -> None:
+    def __init__(
+        self, optimizer: OuterOptimizer, like: States, *, is_verified: bool = False
+    ) -> None:
         self.invalid: dict[str, str] = {}
         self.delta: dict[str, Array] = {}
         self.mean: dict[str, Array] = {}
         self.optimizer = optimizer
         self._like = {vnode: weights_in(vnode, like[vnode]) for vnode in trained(optimizer.graph)}
-        self._samples: dict[str, int] = {}
+        self._all_like = {key: each for own in self._like.values() for key, each in own.items()}
+        self._limits_norms = not (is_verified and optimizer.takes_gradients)
+        self._sizes: dict[str, int] = {}
         self._norms: dict[str, float] = {}
         self._files: dict[str, StateFile] = {}
 
-    def inspect(self, peer: str, samples: int, file: IO[bytes]) -> None:
-        """Checks and measures a peer's pseudo-gradient. Its file must stay open."""
-        like = {key: array for own in self._like.values() for key, array in own.items()}
+    def inspect(self, peer: str, size: int, file: IO[bytes]) -> None:
+        """Checks and measures a peer's pseudo-gradient. Its file must stay open.
+
+        Args:
+            size: see `update_weights.size_of`.
+        """
         try:
-            self._norms[peer] = _norm(like, _open_update(like, file.read()))
+            update = _open_update(self._all_like, file.read())
+            if self._limits_norms:
+                self._norms[peer] = _norm(self._all_like, update)
         except MalformedError as error:
             self.invalid[peer] = str(error)
         else:
-            self._samples[peer] = samples
+            self._sizes[peer] = size
             self._files[peer] = StateFile(file)
             self.optimizer = replace(self.optimizer, is_single=len(self._files) == 1)
 
     def apply(self, vnode: str, state: bytes) -> bytes:
         """Returns a VNode's new state. Raises MalformedError if no pseudo-gradient is valid."""
-        if not self._samples:
+        if not self._sizes:
             why = next(iter(self.invalid.values()), "none")
             raise MalformedError(f"a round has no valid update: {why}")
-        new, delta = self.optimizer.apply(vnode, state, self._means(self._like[vnode]).__getitem__)
+        if self.optimizer.takes_gradients and self.optimizer.graph.rules.clips_once:
+            means = self.mean or self._clipped_mean()
+        else:
+            means = self._means(self._like[vnode])
+        new, delta = self.optimizer.apply(vnode, state, means.__getitem__)
         self.delta |= delta
         return new
 
+    def _clipped_mean(self) -> dict[str, Array]:
+        """The quantized gradient of all VNodes, clipped by its global norm."""
+        like, clip_norm = self._all_like, self.optimizer.graph.clip_norm
+        mean = self._means(like)
+        if clip_norm and (norm := _norm(like, mean)) > clip_norm:
+            factor = np.float32(clip_norm / norm)
+            for bucket in buckets_of(like):
+                mean |= bucket.quantize(bucket.dequantize(mean.__getitem__) * factor)
+        self.mean = mean
+        return mean
+
     def _means(self, like: _Tensors) -> dict[str, Array]:
-        """The means of a VNode's tensors, quantized if the rules say so."""
+        """The means of some tensors, quantized if the rules say so."""
         quantizes = self.optimizer.graph.rules.quantizes_mean
         means = {key: self._buffer_mean(key, like[key]) for key in like if not is_parameter(key)}
         for bucket in buckets_of(like):
@@ -215,7 +246,7 @@ class OuterStep:
             return np.asarray(np.max([tensor for _, tensor in self._read(key)], axis=0), like.dtype)
         total = np.zeros_like(like)
         for peer, tensor in self._read(key):
-            total += tensor * np.float32(self._samples[peer] / sum(self._samples.values()))
+            total += tensor * np.float32(self._sizes[peer] / max(1, sum(self._sizes.values())))
         return total
 
     def _read(self, key: str) -> Iterator[tuple[str, Array]]:
@@ -225,10 +256,16 @@ class OuterStep:
 
     @cached_property
     def _shares(self) -> dict[str, float]:
+        graph, sizes, norms = self.optimizer.graph, self._sizes, self._norms
         if not self.optimizer.takes_gradients:
-            return weights_of(self._samples, self._norms)
-        # Each gradient is already a sum over its samples.
-        shares = weights_of(dict.fromkeys(self._samples, 1), self._norms)
+            if graph.rules.limits_by_size:
+                return update_weights.pseudo_gradient_weights(sizes, norms)
+            return update_weights.weights_of(sizes, norms)
+        if graph.rules.clips_once:
+            return update_weights.gradient_weights(sizes, norms, graph.clip_norm)
+        if not self._limits_norms:
+            return dict.fromkeys(sizes, 1.0)
+        shares = update_weights.weights_of(dict.fromkeys(sizes, 1), norms)
         return {peer: share * len(shares) for peer, share in shares.items()}
 
 
@@ -256,14 +293,18 @@ def apply_outer_step(
     after: int = 0,
     job_after: int = 0,
     terms: TrainingTerms | None = None,
+    *,
+    job_steps: int = 0,
+    is_verified: bool = False,
 ) -> tuple[dict[str, bytes], dict[str, str]]:
-    """Runs `OuterStep` on each peer's samples and pseudo-gradient; returns states and `invalid`.
+    """Runs `OuterStep` on each peer's size and pseudo-gradient; returns states and `invalid`.
 
     With `terms`, the updates are gradients.
     """
-    outer = OuterStep(OuterOptimizer(graph, after, step, job_after, terms), states)
-    for peer, (samples, update) in sorted(updates.items()):
-        outer.inspect(peer, samples, io.BytesIO(update))
+    optimizer = OuterOptimizer(graph, after, step, job_after, terms, job_steps=job_steps)
+    outer = OuterStep(optimizer, states, is_verified=is_verified)
+    for peer, (size, update) in sorted(updates.items()):
+        outer.inspect(peer, size, io.BytesIO(update))
     return {vnode: outer.apply(vnode, states[vnode]) for vnode in trained(graph)}, outer.invalid
 
 
@@ -276,7 +317,7 @@ def check_update(graph: CompiledGraph, states: States, data: bytes) -> None:
 def parameter_changes(graph: CompiledGraph, states: States, data: bytes) -> Iterator[Array]:
     """Decodes a pseudo-gradient, in an order that it cannot choose. Raises MalformedError."""
     like = _all_weights(graph, states)
-    return _decoded(like, _open_update(like, data))
+    yield from _decoded(like, _open_update(like, data))
 
 
 def is_near(
@@ -310,18 +351,6 @@ def perturbed(states: States) -> dict[str, bytes]:
             if name.startswith(PARAM) and array.dtype == _FLOAT32:
                 tensors[name] = np.asarray(array.view("<u4") ^ np.uint32(1)).view(_FLOAT32)
         found[vnode] = encode_state(tensors, step)
-    return found
-
-
-def weights_of(samples: Mapping[str, int], norms: Mapping[str, float]) -> dict[str, float]:
-    """Weights each pseudo-gradient by its samples, and clips those far larger than the others."""
-    whole = sum(samples.values())
-    found = {}
-    for peer, count in samples.items():
-        others = [norm for other, norm in norms.items() if other != peer]
-        limit = NORM_MAX * statistics.median_high(others) if len(others) > 1 else math.inf
-        cap = min(1.0, limit / norms[peer]) if norms[peer] else 1.0
-        found[peer] = cap * count / whole
     return found
 
 

@@ -175,13 +175,15 @@ class RoundTrainer:
     ) -> dict[str, bytes]:
         fetch_slots = asyncio.Semaphore(FETCHED_AT_ONCE)
 
-        async def fetch(vnode: str) -> bytes:
+        async def fetch(ref: common_pb2.BlobRef) -> bytes:
             async with fetch_slots:
-                ref = refs[vnode]
                 return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
 
         wanted = outer_step.trained(net.graph)
-        return dict(zip(wanted, await asyncio.gather(*map(fetch, wanted)), strict=True))
+        distinct = {refs[vnode].digest: refs[vnode] for vnode in wanted}
+        fetched = await asyncio.gather(*map(fetch, distinct.values()))
+        states = dict(zip(distinct, fetched, strict=True))
+        return {vnode: states[refs[vnode].digest] for vnode in wanted}
 
     async def train(
         self, base: StartingPoint, peer: str, assignment: Assignment, progress: Progress

@@ -46,7 +46,8 @@ class StartingPoint:
         """The optimizer of the round from here to a step; for `is_gradient` see `Assignment`."""
         start = self.start
         terms = start.terms if is_gradient else None
-        return OuterOptimizer(start.graph, start.step, step, int(self.job.after_step), terms)
+        job_after, job_steps = int(self.job.after_step), int(self.job.steps)
+        return OuterOptimizer(start.graph, start.step, step, job_after, terms, job_steps=job_steps)
 
     def at(self, step: int, digest: bytes, states: Mapping[str, bytes]) -> StartingPoint:
         """Another starting point of the same job."""

@@ -14,6 +14,7 @@ from p2pnet.errors import P2PNetError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.algorithm import assignments
 from p2pnet.features.diloco.algorithm.outer_step import OuterStep, trained
+from p2pnet.features.diloco.algorithm.update_weights import size_of
 from p2pnet.features.diloco.host.round_trainer import FETCHED_AT_ONCE
 from p2pnet.features.diloco.host.starting_point import StartingPoint
 from p2pnet.storage.blob_service import BlobService
@@ -47,10 +48,14 @@ class HeldUpdates:
 
 
 class WorkerUpdates:
-    """Access to peers' pseudo-gradients, which stay on the disk. Runs on the gRPC thread."""
+    """Access to peers' pseudo-gradients, which stay on the disk. Runs on the gRPC thread.
 
-    def __init__(self, blobs: BlobService, tasks: TaskSet) -> None:
-        self._blobs, self._tasks = blobs, tasks
+    Args:
+        is_verified: see `OuterStep`.
+    """
+
+    def __init__(self, blobs: BlobService, tasks: TaskSet, *, is_verified: bool = False) -> None:
+        self._blobs, self._tasks, self._is_verified = blobs, tasks, is_verified
 
     async def fetch(
         self, held: HeldUpdates, base: StartingPoint, units: Sequence[common_pb2.Signed]
@@ -96,14 +101,16 @@ class WorkerUpdates:
         """Opens and inspects these peers' pseudo-gradients, which have been fetched."""
         is_gradient = any(held.updates[peer].assignment.is_gradient for peer in peers)
         optimizer = base.outer_optimizer(step, is_gradient=is_gradient)
-        outer = await asyncio.to_thread(OuterStep, optimizer, base.start.states)
+        outer = await asyncio.to_thread(
+            OuterStep, optimizer, base.start.states, is_verified=self._is_verified
+        )
         with ExitStack() as files:
             for peer in sorted(peers):
                 unit = held.updates[peer]
                 ref = common_pb2.BlobRef(digest=unit.update.digest, holders=[peer])
                 file = await self._blobs.open(ref, base.net.network_id, base.net.guard)
                 files.enter_context(file)
-                await asyncio.to_thread(outer.inspect, peer, assignments.samples_of(unit), file)
+                await asyncio.to_thread(outer.inspect, peer, size_of(optimizer.graph, unit), file)
             yield outer
 
     async def combine(

@@ -42,7 +42,7 @@ from p2pnet.features.diloco.orchestrator.participants import Participant, Partic
 from p2pnet.features.diloco.orchestrator.round_commits import with_holders
 from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.features.diloco.orchestrator.round_status import round_detail, round_status
-from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy, opened
+from p2pnet.features.diloco.orchestrator.round_strategy import INCOMPLETE, RoundStrategy, opened
 from p2pnet.features.diloco.planning.round_planner import plan_round
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.verifier_shell import NodeVerifier
@@ -392,6 +392,10 @@ class DilocoTraining(RoundStrategy):
                 case WrapUp(peers):
                     self._wrap_up(peers, self._after)
                 case RequestOuterStep(peers):
+                    if self._must_repeat(self._ledger, opened([self._made[p] for p in peers])):
+                        self._round.phase = Phase.OVER
+                        self._ended(self._round, self._after, INCOMPLETE)
+                        return
                     self._conclude(peers)
                     for peer in self._round.peers:
                         if peer in self._workers.by_peer:
@@ -421,7 +425,7 @@ class DilocoTraining(RoundStrategy):
         made = self._workers.by_peer[holders[0]].states
         assert made is not None
         states = with_holders(network, made, holders)
-        self._commit_round(self._ledger, self._new_step, states, self._updates)
+        self._commit_rounds(self._ledger, {self._new_step: self._updates}, states)
 
 
 def _has_outer_step(reply: pnode_pb2.RoundReply) -> bool:

@@ -17,6 +17,7 @@ from itertools import chain
 
 from p2pnet.features.diloco.algorithm.assignments import (
     LOOP_STEPS_MAX,
+    RANGES_MAX,
     Assignment,
     Positions,
     assignment_of,
@@ -26,6 +27,7 @@ from p2pnet.features.diloco.algorithm.assignments import (
     samples_of,
     without,
 )
+from p2pnet.features.diloco.algorithm.update_weights import targets_of
 from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.diloco.planning.round_plan import RoundPlan
 from p2pnet.features.diloco.planning.round_planner import MEASURED_MAX, Assignments, assign
@@ -36,6 +38,8 @@ from p2pnet.log.entries import UNTRAINED_MAX
 from p2pnet.log.jobs import GRPO, Job
 from p2pnet.orchestrator.placement.cost_model import Samples
 from p2pnet.v1 import log_pb2, pnode_pb2
+
+MEASURED_BATCHES = 16  # enough for the next round of a short job
 
 
 class RoundLedger(ABC):
@@ -103,10 +107,9 @@ class RoundLedger(ABC):
             self._work = Workload.of(self._graph, self._batch_size, self._work.samples, kind)
         self._lengths = {at: max(1, each) / self._mean_tokens for at, each in tokens.items()}
 
-    @property
-    def usual_alone_s(self) -> float:
-        """The time that the whole job takes one slow machine, according to the cost model."""
-        return self._work.samples / self._work.usual_speed
+    def loses_samples(self, units: Sequence[pnode_pb2.Unit]) -> bool:
+        """Whether these units lack samples of the round, and no later step could train those."""
+        return False
 
     @abstractmethod
     def accepts(self, assigned: Assignment, unit: pnode_pb2.Unit) -> bool:
@@ -214,7 +217,11 @@ class WholeBatches(RoundLedger):
         if after == self._next.after:
             untrained, previous = self._next.untrained, self._next.ahead
         elif self._plan is not None and after == self._plan.job.after:  # the round is repeated
-            untrained, previous = self._plan.job.untrained, self._plan.assignments
+            is_last = self._plan.job.steps_left <= 1  # then all samples must be assigned anew
+            untrained, previous = (
+                self._plan.job.untrained,
+                {} if is_last else self._plan.assignments,
+            )
         else:
             start = (after - int(self._job.begin.after_step)) * self._batch_size
             untrained, previous = (range(start, self._end),), {}
@@ -242,14 +249,21 @@ class WholeBatches(RoundLedger):
             return []  # its time depends on replies that are yet to be sampled
         if not self._work.has_gradients or self._next.after >= self._job.last_step:
             return []
+        most = min(MEASURED_MAX, max(RANGES_MAX, MEASURED_BATCHES * self._batch_size))
         if self._plan is None:
-            return list(range(min(MEASURED_MAX, self._end)))
-        if self._was_gradient or self._plan.samples <= MEASURED_MAX:
-            return list(chain.from_iterable(first(self._next.untrained, MEASURED_MAX)))
+            return list(range(min(most, self._end)))
+        if self._was_gradient or self._plan.samples <= most:
+            return list(chain.from_iterable(first(self._next.untrained, most)))
         return []
+
+    def loses_samples(self, units: Sequence[pnode_pb2.Unit]) -> bool:
+        return self.plan.job.steps_left <= 1 and sum(map(samples_of, units)) < self.plan.samples
 
     def accepts(self, assigned: Assignment, unit: pnode_pb2.Unit) -> bool:
         """See `RoundLedger`. Of two orchestrators' inner loops that overlap, the first counts."""
+        sequences = samples_of(unit) * max(1, self._job.begin.objective.group_size)
+        if assigned.is_gradient and targets_of(unit) > sequences * self._graph.max_length:
+            return False  # it would dilute the others' gradients
         stated = assignment_of(unit)
         is_possible = (
             0 < max((each.stop for each in stated.positions), default=0) <= self._end

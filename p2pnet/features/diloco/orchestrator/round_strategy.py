@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from p2pnet.base.keys import short
 from p2pnet.errors import MalformedError, RemoteError
@@ -36,10 +36,12 @@ logger = logging.getLogger(__name__)
 
 GATHER_S = 20.0  # how long the first ready peer waits for others
 ROUND_RETRY_S = 5.0
+LAST_STEP_RETRIES_MAX = 3  # then the job ends without the missing samples
+INCOMPLETE = "the job's last step lacks a trainer's samples, so it is repeated"
 
 
 class RoundStrategy(TrainingStrategy):
-    """Trains a network in rounds; every round is committed."""
+    """Trains a network in rounds."""
 
     _keeps_work: bool  # see `RoundLedger`
     _workers: Participants
@@ -53,6 +55,7 @@ class RoundStrategy(TrainingStrategy):
         self._abort_reason = ""  # why the last round failed
         self._gather_until: float | None = None
         self._waits_until = 0.0
+        self._last_step_retries = 0
 
     @property
     def step(self) -> int:
@@ -63,7 +66,7 @@ class RoundStrategy(TrainingStrategy):
         return self._timeline.to_proto(now)
 
     def request_snapshot(self, *, last: bool = False) -> None:
-        """Does nothing: every round is stored anyway."""
+        """Does nothing: rounds are committed at their own pace."""
 
     def why_no_feeder(self) -> str:
         """Explains that workers read the dataset themselves."""
@@ -177,7 +180,7 @@ class RoundStrategy(TrainingStrategy):
         assert network.job is not None
         if network.job.signed.payload != self._job:
             self._job, self._times = network.job.signed.payload, RoundTimes()
-            self._gather_until, self._abort_reason = None, ""
+            self._gather_until, self._abort_reason, self._last_step_retries = None, "", 0
             self._timeline = JobTimeline(network.now)
             self._workers.job_begins()
             self._forget_rounds()
@@ -211,6 +214,18 @@ class RoundStrategy(TrainingStrategy):
         if why:
             self._waits_until = self._network.now + ROUND_RETRY_S
         report_end(self._network, done, after, why)
+
+    def _must_repeat(self, ledger: RoundLedger, units: Sequence[pnode_pb2.Unit]) -> bool:
+        """Whether to give up a round with only these units, since it is `INCOMPLETE`."""
+        if not ledger.loses_samples(units):
+            return False
+        self._last_step_retries += 1
+        if has_failed := self._last_step_retries > LAST_STEP_RETRIES_MAX:
+            name = self._network.graph.name
+            logger.warning(
+                "%s ends without some samples: trainers keep missing its last step", name
+            )
+        return not has_failed
 
     def _reset(self) -> None:
         self._step = self._network.committed_step
@@ -255,24 +270,29 @@ class RoundStrategy(TrainingStrategy):
 
     # Commits
 
-    def _commit_round(
+    def _commit_rounds(
         self,
         ledger: RoundLedger,
-        step: int,
+        units: Mapping[int, Sequence[common_pb2.Signed]],
         states: States,
-        units: Sequence[common_pb2.Signed],
         contributions: Sequence[log_pb2.Credit] = (),
         unverified: Sequence[str] = (),
     ) -> None:
-        """Commits the stored states that the outer step has made of these units."""
+        """Commits the stored states that the outer steps have made of some rounds' units.
+
+        Args:
+            units: by the step that their round has reached, in order.
+        """
         network = self._network
-        *earlier, result = mean_steps(parsed := opened(units), network.committed_step, step)
-        for each in earlier:
-            self._record(each)
-        self._step = step
-        self._decided(result)
-        self._metrics.sampled(step, [unit.rollouts for unit in parsed])
-        if network.graph.is_packed:  # a round may have several epochs
+        self._step = network.committed_step
+        for step, signed in units.items():
+            *earlier, result = mean_steps(parsed := opened(signed), self._step, step)
+            for each in earlier:
+                self._record(each)
+            self._step = step
+            self._decided(result)
+            self._metrics.sampled(step, [unit.rollouts for unit in parsed])
+        if network.graph.is_packed:  # a commit may have several epochs
             self._metrics.spread_time()
         self.commits.stored(result, states, units, contributions, ledger.untrained, unverified)
 

@@ -20,6 +20,7 @@ from p2pnet.features.diloco.planning.sample_shares import Speeds
 
 FREE_MIN = 0.25  # the share of a round that a verifier must have left to be a candidate
 CAPACITY_MIN = 0.6  # a round waits until this share of the usual trainers' speed is free
+FIRST_SHARE = 1 / 8  # of a usual one, for a newcomer: the next round will wait for its replay
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,17 +54,16 @@ class Decision:
 
 def plan_community_round(job: JobView, community: CommunityView, rng: random.Random) -> Decision:
     """Plans a job's next round, or says what it must wait for."""
-    rules = job.graph.rules
     unable = {
         peer: why
         for peer, each in community.machines.items()
-        if (why := why_unable(each, has_trials=rules.has_trials, is_unstable=community.is_unstable))
+        if (why := why_unable(each, is_unstable=community.is_unstable))
     }
     others = {peer: each for peer, each in community.machines.items() if peer not in unable}
     able = Candidates(others, unable)
     if not able.trusted:
         return Decision(able.wait_for(WaitsFor.TRUSTED_NODE))
-    if not rules.publishes_weights:  # so rounds cannot overlap
+    if not job.graph.rules.publishes_weights:  # so rounds cannot overlap
         return Decision(_plan_version_1(job, community, able, rng))
 
     fast_trainers, fast_verifiers = trainer_slots.fast_machines(
@@ -87,13 +87,20 @@ def plan_community_round(job: JobView, community: CommunityView, rng: random.Ran
     return replace(decision, fast_verifiers=frozenset(fast_verifiers))
 
 
-def why_unable(machine: Machine, *, has_trials: bool, is_unstable: bool) -> Idle | None:
+def speedup_over(old: RoundPlan, new: RoundPlan | Wait) -> float:
+    """About how many times as fast as a round another plan would train, by their trainers."""
+    if isinstance(new, Wait):
+        return 1.0
+    return min(len(new.assignments), new.job.conditions.trainers) / len(old.assignments)
+
+
+def why_unable(machine: Machine, *, is_unstable: bool) -> Idle | None:
     """Why a machine cannot train, whatever the others do; None if it can."""
     if not machine.is_ready:
         return Idle.NOT_READY
     if machine.is_trusted:
         return None
-    if machine.is_newcomer and has_trials:
+    if machine.needs_trial:
         return Idle.NEWCOMER
     if machine.is_backed_off:
         return Idle.BACKED_OFF
@@ -135,11 +142,16 @@ def _plan_version_1(
 
 
 def _plan_alone(job: JobView, community: CommunityView, able: Candidates, trusted: str) -> Decision:
-    """One trusted node trains. Its updates need no replay, so no volunteer needs the weights."""
+    """One trusted node trains. Its updates need no replay, so no volunteer needs the weights.
+
+    Those that are not ready yet may change that, so they fetch the weights as soon as they can.
+    """
     alone = able.only([trusted], others=Idle.ONE_TRAINER)
+    coming = sum(why in (Idle.NOT_READY, Idle.NEWCOMER) for why in able.idle.values())
+    may_grow = coming and job.conditions.trainers <= 1 and len(able.machines) + coming > 2
     return Decision(
         _plan_for(job, community, alone, {trusted: 1.0}),
-        Prefetch((), peers_max=0),
+        Prefetch((), peers_max=job.work.slots if may_grow else 0),
         passed_over=tuple(peer for peer in able.machines if peer != trusted),
     )
 
@@ -151,8 +163,9 @@ def _plan_beside_replays(
     # 1. Who has time for this round?
     free_shares = _free_shares(job, community, able)
     free = able.without(Idle.LACKS_WEIGHTS, lambda each: not (each.has_weights or each.is_trusted))
-    have_time = (peer for peer in free.machines if free_shares[peer] >= FREE_MIN)
-    free = free.only(have_time, others=Idle.REPLAYING)
+    have_time = [peer for peer in free.machines if free_shares[peer] >= FREE_MIN]
+    if not (have_time and job.trains_after_replays):
+        free = free.only(have_time, others=Idle.REPLAYING)
     ranked = _least_busy_first(job, community, free, free_shares, rng)
 
     # 2. Are they enough?
@@ -160,13 +173,16 @@ def _plan_beside_replays(
         return Decision(free.wait_for(WaitsFor.FREE_MACHINE))
     if not free.trusted and not community.knows_trusted_speed:
         return Decision(free.wait_for(WaitsFor.TRUSTED_SPEED))
-    if _are_too_few(job, able, free, free_shares):
+    if not job.trains_after_replays and _are_too_few(job, able, free, free_shares):
         return Decision(free.wait_for(WaitsFor.MORE_MACHINES))
 
     # 3. Are they too many? Then the first ones train. Each volunteer's update will keep `replays`
     # machines busy in the next round, so only a share of the volunteers trains in any one round.
     replays = community.replays_per_update(able.volunteers)
-    machines_per_trainer = 1 + replays if community.overlaps else 1
+    newcomers = sum(each.is_newcomer for each in free.machines.values())
+    job = replace(job, has_newcomers=2 * newcomers >= len(free.machines))
+    all_train = job.trains_after_replays or job.times_machines or job.has_newcomers
+    machines_per_trainer = 1 + replays if community.overlaps and not all_train else 1
     trainers_max = len(able.trusted) + math.ceil(len(able.volunteers) / machines_per_trainer)
     drawn = free.only(ranked[: job.slots], others=Idle.NO_SLOT)
     drawn = drawn.only(list(drawn.machines)[:trainers_max], others=Idle.KEPT_FOR_REPLAYS)
@@ -196,7 +212,8 @@ def _least_busy_first(
     rng.shuffle(ranked)
     ranked.sort(key=lambda peer: -round(free_shares[peer], 1))
     # One trusted node precedes them all, so that its time sets the round's deadlines.
-    if trusted := next((peer for peer in ranked if free.machines[peer].is_trusted), ""):
+    trusted = next((peer for peer in ranked if free.machines[peer].is_trusted), "")
+    if trusted and (free_shares[trusted] >= FREE_MIN or not community.knows_trusted_speed):
         ranked.remove(trusted)
         ranked.insert(0, trusted)
     # Rounds of gradients go by free time alone. Among equals the aggregator comes last, since it
@@ -240,17 +257,12 @@ def _divide(
     """Divides the round among the drawn machines by their speeds, which may leave out some more."""
     expected = speed_estimates.expected(able.machines)
     speeds = trainer_slots.capped({peer: expected[peer] for peer in drawn.machines}, ())
+    if not (job.plans_gradients or job.has_newcomers):
+        for peer in speeds:
+            speeds[peer] *= FIRST_SHARE if drawn.machines[peer].is_newcomer else 1
     plan = _plan_for(job, community, drawn, speeds)
-    without_backlog = [peer for peer, each in drawn.machines.items() if each.backlog_s is None]
-
-    # No other round would overlap the verification of the job's final round.
-    ends_sooner_alone = plan.is_last and job.graph.plans_steps and job.choice.ends_alone
-    if ends_sooner_alone and speed_estimates.fastest_trusted(able.machines) in without_backlog:
-        speeds = {peer: expected[peer] for peer in drawn.trusted if peer in without_backlog}
-        trusted = drawn.only(speeds, others=Idle.LAST_ROUND)
-        return Decision(_plan_for(job, community, trusted, speeds))
-
-    if job.plans_gradients:
+    if job.plans_gradients or job.trains_after_replays:
+        without_backlog = [peer for peer, each in drawn.machines.items() if each.backlog_s is None]
         passed_over = tuple(peer for peer in without_backlog if peer not in plan.assignments)
         return Decision(plan, passed_over=passed_over)
 
@@ -266,13 +278,18 @@ def _plan_for(
     job: JobView, community: CommunityView, drawn: Candidates, speeds: Speeds
 ) -> RoundPlan:
     """The plan in which the drawn machines have these speeds."""
-    backlogs = {peer: (drawn.machines[peer].backlog_s or 0.0) * speeds[peer] for peer in speeds}
-    assignments = assign(job, speeds, backlogs)
-    trainers = drawn.only(assignments, others=Idle.NO_SAMPLES)
+    delays_s = {}
+    if job.plans_gradients or job.trains_after_replays:
+        delays_s = {peer: drawn.machines[peer].backlog_s or 0.0 for peer in speeds}
+    assignments = assign(job, speeds, {peer: delays_s[peer] * speeds[peer] for peer in delays_s})
+    not_busy = (peer for peer in drawn.machines if peer in assignments or not delays_s.get(peer))
+    trainers = drawn.only(not_busy, others=Idle.REPLAYING).only(assignments, others=Idle.NO_SAMPLES)
     if not trainers.trusted and not community.knows_trusted_speed:
         assignments = assign(job, {drawn.trusted[0]: 1.0}, {})
         trainers = drawn.only(assignments, others=Idle.TIMING_TRUSTED_NODE)
-    return RoundPlan(job, assignments, trainers.idle, _note(job, community, trainers.idle))
+    return RoundPlan(
+        job, assignments, trainers.idle, _note(job, community, trainers.idle), delays_s
+    )
 
 
 def _note(job: JobView, community: CommunityView, idle: Mapping[str, Idle]) -> str:

@@ -15,7 +15,8 @@ class Machine:
     Attributes:
         is_trusted: the charter names it. Otherwise it is a volunteer.
         is_ready: it has loaded the job, and has the right to train.
-        is_newcomer: no trusted node has reproduced a result of it yet.
+        is_newcomer: no result of it has been reproduced yet.
+        needs_trial: it is such a newcomer, and may not train before its trial.
         is_backed_off: it sits out some rounds, since its work was late, unusable or interrupted.
         has_untested_build: its software differs from the trusted nodes', and has passed no trial.
         has_other_rounding: its floating-point rounding differs from all ready trusted nodes'.
@@ -35,6 +36,7 @@ class Machine:
     is_trusted: bool = False
     is_ready: bool = True
     is_newcomer: bool = False
+    needs_trial: bool = False
     is_backed_off: bool = False
     has_untested_build: bool = False
     has_other_rounding: bool = False

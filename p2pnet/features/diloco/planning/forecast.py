@@ -14,6 +14,7 @@ from p2pnet.features.diloco.planning.round_sizes import (
     Workload,
     choose,
     distribution_s,
+    size_advice,
 )
 from p2pnet.features.diloco.planning.round_times import with_trainer_links
 from p2pnet.features.diloco.planning.sample_shares import batch_sizes
@@ -103,6 +104,7 @@ def forecast(
         "speedup": round(choice.speedup, 2),
         "limit": choice.limit,
         "outlook": choice.outlook(len(able)),
+        "advice": size_advice(work, given) if job.samples else "",
         "seconds": round(choice.seconds, 1) if job.samples else None,
         **(_community_json(graph, given, choice) if job.in_community else {}),
     }

@@ -20,6 +20,7 @@ class JobView:
         after: the network's step from which the round starts.
         last_step: the network's step at which the job ends.
         expects_peers: more peers will soon be ready, so the round should be short.
+        has_newcomers: likewise, since the next one must wait for most of its updates' replays.
         measured_batch: the median trainer's samples per step in the last round; 0 before the first.
         was_gradient: whether that was a round of gradients; None before the first.
 
@@ -37,6 +38,7 @@ class JobView:
     after: int
     last_step: int
     expects_peers: bool = False
+    has_newcomers: bool = False
     measured_batch: float = 0.0
     was_gradient: bool | None = None
     untrained: Positions = ()
@@ -69,7 +71,7 @@ class JobView:
         That is as many as can have a sample in each step. If the user has left the rounds' length
         to the planner (`plans_steps`), it is only as many as end the job sooner.
         """
-        if self.graph.plans_steps:
+        if self.graph.plans_steps and not self.times_machines:
             best, given = self.choice.trainers, self.conditions
             # With a single volunteer both are 1, since the trusted node replays all of its work.
             is_alone = best == 1 and given.machines > 1
@@ -80,7 +82,29 @@ class JobView:
     @property
     def plans_gradients(self) -> bool:
         """Whether this round is one step, in which the peers share a batch."""
-        return self.work.has_gradients and (self.expects_peers or self.choice.is_gradient)
+        is_short = self.expects_peers or self.times_machines
+        return self.work.has_gradients and (is_short or self.choice.is_gradient)
+
+    @property
+    def times_machines(self) -> bool:
+        """Whether it is a community's first round: one step, which shows everybody's speed."""
+        work, given = self.work, self.conditions
+        is_first = self.steps_left * work.batch_size == work.samples and not given.speed
+        return is_first and work.has_gradients and given.has_aggregator and given.trainers > 1
+
+    @property
+    def trains_after_replays(self) -> bool:
+        """Whether verifiers train too, for the rest of the round after their replays.
+
+        They do if all trainers share one batch and that is faster, and once the rounds shrink.
+        Otherwise machines take turns, which gives trainers larger batches and halves the traffic.
+        """
+        if not (self.graph.plans_steps and self.conditions.has_aggregator) or self.plans_gradients:
+            return False
+        work, choice = self.work, self.choice
+        in_round = choice.steps * choice.trainers * choice.batch
+        is_ending = self.steps_left * work.batch_size <= 2 * in_round
+        return is_ending or (work.in_step_max <= work.batch_size and not choice.takes_turns)
 
     def _choose(self, work: Workload, given: Conditions) -> Choice:
         return choose(work, given, self.measured_batch, was_gradient=self.was_gradient)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
 
@@ -33,7 +33,6 @@ class Idle(Enum):
     KEPT_FOR_REPLAYS = "only some machines train, so that the others are free to verify"
     NO_SAMPLES = "the round has too few samples, or the others finish them sooner without it"
     TIMING_TRUSTED_NODE = "a trusted node trains alone, so that its speed can set the deadlines"
-    LAST_ROUND = "trusted nodes end the job sooner alone, since their updates need no verification"
 
 
 class WaitsFor(Enum):
@@ -61,12 +60,14 @@ class RoundPlan:
     Attributes:
         job: the view from which it was planned.
         note: for `p2pnet status`: why it gains less from its peers than it could; may be empty.
+        delays_s: how long trainers still replay first, where their shares allow for that.
     """
 
     job: JobView
     assignments: Mapping[str, Assignment]
     idle: Mapping[str, Idle]
     note: str
+    delays_s: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def steps(self) -> int:
@@ -77,6 +78,11 @@ class RoundPlan:
     def samples(self) -> int:
         """The samples of all inner loops together."""
         return sum(each.samples_in(each.steps) for each in self.assignments.values())
+
+    @cached_property
+    def is_gradient(self) -> bool:
+        """Whether it is a round of gradients."""
+        return any(each.is_gradient for each in self.assignments.values())
 
     @cached_property
     def is_last(self) -> bool:
@@ -92,8 +98,7 @@ class RoundPlan:
         Only a packed network can assign their other samples again, and after the last round those
         would need a round of their own. A gradient has just one step.
         """
-        is_gradient = any(each.is_gradient for each in self.assignments.values())
-        return not self.job.graph.is_packed or self.is_last or is_gradient
+        return not self.job.graph.is_packed or self.is_last or self.is_gradient
 
     @property
     def seconds_left(self) -> float:

@@ -19,10 +19,11 @@ from p2pnet.features.diloco.algorithm.assignments import (
 )
 from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.diloco.planning.round_plan import Idle, RoundPlan
-from p2pnet.features.diloco.planning.round_sizes import LIMITS
+from p2pnet.features.diloco.planning.round_sizes import LIMITS, size_advice
 from p2pnet.features.diloco.planning.sample_shares import (
     BATCH_FACTOR_MAX,
     Speeds,
+    after_backlogs,
     batch_sizes,
     divide_batch,
     divide_by_count,
@@ -31,7 +32,8 @@ from p2pnet.features.diloco.planning.sample_shares import (
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 
 # Rounds of up to so many samples are divided by tokens. In larger ones, the lengths average out.
-MEASURED_MAX = RANGES_MAX
+MEASURED_MAX = 4 * RANGES_MAX
+FIRST_STEPS = 2  # of a round in which most updates are first ones
 
 Assignments = dict[str, Assignment]  # by peer
 
@@ -47,14 +49,15 @@ def assign(job: JobView, speeds: Speeds, backlogs: Mapping[str, float]) -> Assig
     """Divides a round among peers. If it has few samples, the slowest ones may get none.
 
     Args:
-        backlogs: the samples that peers must replay first. Only rounds of gradients allow for them.
+        backlogs: the samples that peers must replay first. Rounds of gradients allow for them, and
+            those that `JobView.trains_after_replays`.
     """
     if not job.graph.is_packed:
         return _assign_batch_shares(job, speeds)
     started = {peer: each for peer, each in job.started.items() if peer in speeds}
     if job.plans_gradients:
         return started or _assign_gradients(job, speeds, backlogs)
-    return _assign_inner_loops(job, speeds, started)
+    return _assign_inner_loops(job, speeds, backlogs, started)
 
 
 def _assign_batch_shares(job: JobView, speeds: Speeds) -> Assignments:
@@ -77,13 +80,16 @@ def _assign_gradients(job: JobView, speeds: Speeds, backlogs: Mapping[str, float
     }
 
 
-def _assign_inner_loops(job: JobView, speeds: Speeds, started: Assignments) -> Assignments:
+def _assign_inner_loops(
+    job: JobView, speeds: Speeds, backlogs: Mapping[str, float], started: Assignments
+) -> Assignments:
     """Each peer trains batches of its own, and the job's steps count all of them."""
-    steps, shares = _inner_loop_sizes(job, speeds)
+    steps, shares = _inner_loop_sizes(job, speeds, backlogs)
     total = sum(shares.values())
-    lengths = _lengths_of(job, first(job.untrained, total)) if total <= MEASURED_MAX else {}
+    is_small = total <= MEASURED_MAX and max(shares.values()) <= RANGES_MAX
+    lengths = _lengths_of(job, first(job.untrained, total)) if is_small else {}
     if not started and len(set(lengths.values())) > 1:
-        samples_max = steps * BATCH_FACTOR_MAX * job.work.batch_size
+        samples_max = min(RANGES_MAX, steps * BATCH_FACTOR_MAX * job.work.batch_size)
         taken = divide_by_tokens(lengths, shares, samples_max, {})
     else:
         begun = chain.from_iterable(each.positions for each in started.values())
@@ -101,29 +107,60 @@ def _assign_inner_loops(job: JobView, speeds: Speeds, started: Assignments) -> A
     return assignments
 
 
-def _inner_loop_sizes(job: JobView, speeds: Speeds) -> tuple[int, dict[str, int]]:
-    """Returns a round's inner steps, and each peer's samples in all of them.
-
-    The job's remaining samples are divided into rounds of equal length.
-    """
-    work, left = job.work, count(job.untrained)
+def _inner_loop_sizes(
+    job: JobView, speeds: Speeds, backlogs: Mapping[str, float]
+) -> tuple[int, dict[str, int]]:
+    """Returns a round's inner steps, and each peer's samples in all of them."""
+    work = job.work
     if work.steps:
         sizes = batch_sizes(work.batch_size, speeds)
-        steps, in_step_max = work.steps, work.in_step_max
-    else:
-        choice = job.choice
-        # Rounds that alternate between two numbers of trainers keep the same length.
-        if not choice.trainers - 1 < len(speeds) < job.conditions.trainers + 1:
-            choice = job.choice_for(len(speeds))
+        in_step = max(1.0, min(math.fsum(sizes.values()), work.in_step_max))
+        steps, samples = _next_round(job, in_step, work.steps)
+        return steps, divide_batch(samples, sizes, most=int(in_step))
+
+    # Rounds that alternate between two numbers of trainers keep the same length.
+    choice = job.choice
+    has_more = len(speeds) >= job.conditions.trainers + 1 and not job.trains_after_replays
+    if has_more or len(speeds) <= choice.trainers - 1:
+        choice = job.choice_for(len(speeds))
+    steps = min(choice.steps, FIRST_STEPS) if job.has_newcomers else choice.steps
+    if not job.trains_after_replays:
         sizes = batch_sizes(choice.batch, speeds, math.ceil(choice.trainers))
-        steps, in_step_max = choice.steps, math.inf
-    in_step = max(1.0, min(math.fsum(sizes.values()), in_step_max))
+        in_step = max(1.0, math.fsum(sizes.values()))
+        steps, samples = _next_round(job, in_step, steps, choice.last_steps)
+        return steps, divide_batch(samples, sizes, most=int(in_step))
+
+    in_step = max(1, round(choice.batch * choice.trainers))
+    steps, samples = _next_round(job, in_step, steps, choice.last_steps)
+    fastest = {peer: speeds[peer] or 1.0 for peer in batch_sizes(1, speeds, job.slots)}
+    exact = after_backlogs(samples, fastest, backlogs)
+    # A cheater that skips its replays is always free, but must not dominate a round.
+    most = math.ceil(BATCH_FACTOR_MAX * choice.batch * steps)
+    # Equal machines get equal shares, or all would wait for those that have one sample more.
+    shares = {peer: min(most, round(share)) for peer, share in exact.items() if round(share)}
+    if samples < count(job.untrained) and sum(shares.values()) >= work.batch_size:
+        return steps, shares
+    # These samples cannot be left to a later round.
+    shares = divide_batch(samples, {peer: exact[peer] for peer in shares or exact})
+    return max(steps, math.ceil(max(shares.values()) / BATCH_FACTOR_MAX / work.batch_size)), shares
+
+
+def _next_round(
+    job: JobView, in_step: float, steps_max: int, last_steps: float = math.inf
+) -> tuple[int, int]:
+    """Returns its inner steps and its samples, if all peers together train `in_step` in a step.
+
+    The job's remaining samples are divided into rounds of equal length. The last one is halved
+    again and again, down to `last_steps`.
+    """
+    left = count(job.untrained)
     steps_left = math.ceil(left / in_step)
-    rounds_left = math.ceil(steps_left / steps)
-    if not work.steps:  # a round that trained less than a batch would skip the rest
-        rounds_left = max(1, min(rounds_left, left // work.batch_size))
-    shares = divide_batch(math.ceil(left / rounds_left), sizes, most=int(in_step))
-    return math.ceil(steps_left / rounds_left), shares
+    rounds_left = math.ceil(steps_left / steps_max)
+    if rounds_left == 1 and steps_left > last_steps:
+        rounds_left = 2
+    if not job.work.steps:  # a round that trained less than a batch would skip the rest
+        rounds_left = max(1, min(rounds_left, left // job.work.batch_size, job.steps_left))
+    return math.ceil(steps_left / rounds_left), math.ceil(left / rounds_left)
 
 
 def _lengths_of(job: JobView, positions: Positions) -> dict[int, float]:
@@ -148,8 +185,14 @@ def _peers_for_rate(job: JobView, steps: int, shares: Mapping[str, int]) -> int:
 
 def note_for(job: JobView, peers: int) -> str:
     """Why a round gains less than it could from this many possible trainers; may be empty."""
-    if not job.graph.is_packed:
+    if not job.graph.is_packed or job.times_machines:
         return ""
+    idle = _idle_note(job, peers)
+    advice = idle and size_advice(job.work, job.conditions, job.measured_batch)
+    return "; ".join(filter(None, (idle, advice)))
+
+
+def _idle_note(job: JobView, peers: int) -> str:
     if job.graph.plans_steps:
         choice = job.choice_for(peers) if peers > job.conditions.machines else job.choice
         if (idle := max(peers, job.conditions.machines) - choice.machines) <= 0:

@@ -15,6 +15,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import (
     DELTA_BYTES,
     DELTA_COPIES,
+    UNCOMMITTED_MAX,
     UPDATE_BYTES,
     frozen_bytes,
     trained_values,
@@ -27,8 +28,10 @@ from p2pnet.orchestrator.placement.cost_model import (
 )
 
 SEQUENTIAL_STEPS_MIN = 1000  # batches grow with the peers only while a job keeps this many steps
+ADVISED_STEPS_MIN = 20  # no batch is advised that leaves a job fewer steps
 ROUNDS_MIN = 20  # of a job, as long as each has INNER_STEPS_MIN
 INNER_STEPS_MIN, INNER_STEPS_MAX = 10, 200  # honest replays drift apart with more steps
+HALVINGS_MAX = UNCOMMITTED_MAX - 2  # so that all short rounds can overlap one long replay
 ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round longer
 # The share of a job's time that long rounds waste is a round's length divided by the smallest of
 # these: the trainers' weights drift apart, a job of few rounds learns less (measured with 15 and 50
@@ -43,6 +46,7 @@ ADAPTER_WASTE_SHARE, GRPO_WASTE_SHARE = 0.03, 0.2
 # gradients, since inner loops reset AdamW's moments anyway.
 TO_LOOPS_GAIN_MIN, TO_GRADIENTS_GAIN_MIN = 1.1, 1.5
 FROZEN_PASS_TOKENS = 40  # a pass reads the frozen weights in about the time of so many tokens
+STEP_COST_SLOWDOWN_MAX = 2.0  # of a machine slower still, the samples are taken to be the cause
 TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
 USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
@@ -99,10 +103,12 @@ class Workload:
         steps: a round's inner steps; 0 if they are to be chosen.
         values: the number of trained values.
         step_cost: the part of a step's time that does not depend on its batch, in samples.
+        step_cost_s_max: the most that this part takes, however slow the machines turn out to be.
         usual_speed: samples per second at `batch_size`, until a speed is measured.
         is_divided: the trainers share one batch, however long the job is.
         has_gradients: rounds of one step are possible, in which they share one batch too.
         waste_share: how much of the expected waste counts against longer rounds.
+        shrinks: rounds may become shorter towards the end.
     """
 
     samples: int
@@ -116,6 +122,8 @@ class Workload:
     is_divided: bool = False
     has_gradients: bool = False
     waste_share: float = ADAPTER_WASTE_SHARE
+    step_cost_s_max: float = math.inf
+    shrinks: bool = False
 
     @classmethod
     def of(
@@ -153,6 +161,8 @@ class Workload:
             fixed_ns / each_ns,
             speed,
             has_gradients=has_gradients,
+            step_cost_s_max=STEP_COST_SLOWDOWN_MAX * fixed_ns / 1e9,
+            shrinks=graph.rules.shrinks_rounds,
         )
 
 
@@ -165,7 +175,8 @@ class Choice:
         train_s, overhead_s: the two parts of a round; `transfer_s` is a part of the overhead.
         seconds: of the whole job.
         speedup: over one trainer without rounds.
-        ends_alone: one trainer does the last round sooner than all with its verification.
+        last_steps: at the job's end, rounds halve until they have at most so many inner steps.
+        takes_turns: verifiers should sit a round out, instead of training smaller batches in it.
         machines: how many of them help, as trainers or verifiers.
         limit: what keeps the job from ending sooner; a key of `LIMITS`.
         is_gradient: they are rounds of gradients.
@@ -179,7 +190,8 @@ class Choice:
     transfer_s: float
     seconds: float
     speedup: float
-    ends_alone: bool = False
+    last_steps: float = math.inf
+    takes_turns: bool = False
     machines: int = 1
     limit: str = "machines"
     is_gradient: bool = False
@@ -224,10 +236,34 @@ def choose(
     return gradients if loops_s > gain_min * gradients.seconds else loops
 
 
+def size_advice(work: Workload, given: Conditions, measured_batch: float = 0.0) -> str:
+    """Says that a job is too small for these machines, and what batch would use them; else ""."""
+    choice = choose(work, given, measured_batch)
+    is_small = choice.limit in ("length", "batch") and choice.machines < given.machines
+    if work.is_divided or not is_small or given.trainers <= 1:
+        return ""
+    too_small = "the job is too small to gain from more machines"
+    if not given.speed:
+        given, measured_batch = replace(given, speed=work.usual_speed), work.batch_size
+    batch = 2 * work.batch_size
+    while work.samples >= ADVISED_STEPS_MIN * batch:
+        in_step = max(batch, work.in_step_max)
+        slots = min(TRAINERS_MAX, int(in_step))
+        larger = replace(work, batch_size=batch, in_step_max=in_step, slots=slots)
+        other = choose(larger, given, measured_batch or work.batch_size)
+        if other.machines >= given.machines or other.trainers >= TRAINERS_MAX:
+            steps = f"{work.samples // batch} steps instead of {work.samples // work.batch_size}"
+            return f"{too_small}: --batch-size {batch} would use {other.machines}, in {steps}"
+        batch *= 2
+    return f"{too_small}: only more data would use them all"
+
+
 def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all: bool) -> Choice:
     """Chooses the number of trainers, and finds what limits it."""
     batch = (given.speed and measured_batch) or work.batch_size
-    sample_s = batch / (batch + work.step_cost) / (given.speed or work.usual_speed)
+    step_s = batch / (given.speed or work.usual_speed)
+    sample_s = max(step_s / (batch + work.step_cost), (step_s - work.step_cost_s_max) / batch)
+    work = replace(work, step_cost=step_s / sample_s - batch)
     most = max(1.0, min(given.trainers, work.slots))
     counts = [most] if uses_all else [*range(1, math.ceil(most)), most]
     options = [_option(work, given, sample_s, trainers) for trainers in counts]
@@ -262,6 +298,8 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
     if not steps:
         batch = max(1.0, min(batch, ROUND_S_MAX / INNER_STEPS_MIN / sample_s - work.step_cost))
     step_s, in_step = (batch + work.step_cost) * sample_s, trainers * batch
+    if steps == 1 and work.has_gradients:  # all wait for those that got one sample more
+        step_s += min(0.5, math.ceil(batch) - batch) * sample_s
     if not steps:
         # The interval that balances overhead against waste (Young, 1974).
         horizon_s = _horizon_s(work, in_step, step_s)
@@ -273,15 +311,31 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
     train_s = steps * step_s
     seconds = work.samples / in_step * step_s
     seconds += overhead_s * max(1.0, work.samples / in_step / steps)
-    ends_alone = False
+    last_steps = math.inf
     if given.has_aggregator and trainers > 1 and given.machines > given.trainers:
-        # No round overlaps the last one's verification.
-        replay_s = min(seconds, train_s) * min(1.0, given.machines - given.trainers)
-        seconds += replay_s
-        ends_alone = alone_s * steps * in_step / work.samples < train_s + transfer_s + replay_s
+        # No round overlaps the last one's verification. Halving that round saves half of this wait,
+        # and costs another round's overhead.
+        replay_chance = min(1.0, given.machines - given.trainers)
+        if work.shrinks and not work.steps:
+            worthwhile = 2 * overhead_s / (replay_chance * step_s)
+            last_steps = max(worthwhile, math.ceil(steps / 2**HALVINGS_MAX))
+            seconds += overhead_s * max(0.0, math.log2(steps / last_steps))
+        seconds += replay_chance * min(seconds, min(steps, last_steps) * step_s)
+    # Taking turns idles verifiers in the first round. Otherwise each repeats a step's fixed cost.
+    verifiers = min(given.machines / max(1.0, given.trainers), work.slots / trainers) - 1
+    takes_turns = verifiers * work.step_cost * sample_s / step_s > train_s / 2 / seconds
     speedup = alone_s / seconds
     return Choice(
-        trainers, batch, steps, train_s, overhead_s, transfer_s, seconds, speedup, ends_alone
+        trainers,
+        batch,
+        steps,
+        train_s,
+        overhead_s,
+        transfer_s,
+        seconds,
+        speedup,
+        last_steps,
+        takes_turns,
     )
 
 

@@ -53,6 +53,18 @@ def divide_batch(
     return found
 
 
+def after_backlogs(samples: int, speeds: Speeds, backlogs: Mapping[str, float]) -> dict[str, float]:
+    """The shares of some samples with which all peers finish at once (water-filling).
+
+    A peer that is busy for longer gets none. For `speeds` and `backlogs`, see `divide_by_tokens`.
+    """
+    work = samples + math.fsum(backlogs.get(peer, 0.0) for peer in speeds)
+    level = work / math.fsum(speeds.values())
+    shares = {peer: level * speed - backlogs.get(peer, 0.0) for peer, speed in speeds.items()}
+    free = {peer: speeds[peer] for peer, share in shares.items() if share > 0}
+    return shares if len(free) == len(speeds) else after_backlogs(samples, free, backlogs)
+
+
 def divide_by_count(
     free: Positions, shares: Mapping[str, int], before: Mapping[str, Positions]
 ) -> dict[str, Positions]:

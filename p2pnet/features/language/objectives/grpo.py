@@ -15,6 +15,8 @@ import hashlib
 import math
 from collections import Counter
 from collections.abc import Generator, Sequence
+from copy import copy
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -60,6 +62,12 @@ class Grpo(Objective):
 
     def __init__(self, terms: log_pb2.Objective, tokenizer: Tokenizer) -> None:
         self._terms, self._tokenizer, self._reward = terms, tokenizer, parse_reward(terms.reward)
+        self._positions: Sequence[int] = ()
+
+    def at(self, positions: Sequence[range]) -> Grpo:
+        placed = copy(self)
+        placed._positions = list(chain(*positions))
+        return placed
 
     def check_machine(self, frozen: StageRunner) -> None:
         if why := why_not_here(frozen):
@@ -72,10 +80,13 @@ class Grpo(Objective):
         reward, tokenizer = self._reward, self._tokenizer
         prompts, answers = zip(*prompts_of(data[0][rows], data[1][rows]), strict=True)
         size, longest = terms.group_size, min(graph.max_length + 1, graph.context_tokens)
+        numbers: Sequence[int] = range(len(rows))
+        if graph.rules.seeds_by_position:
+            numbers = [self._positions[row] for row in rows]
         sampled = yield from sample_groups(
             fixed.runner,
             prompts,
-            [[_seed(f"{seed} {row} {at}") for at in range(size)] for row in range(len(rows))],
+            [[_seed(f"{seed} {number} {at}") for at in range(size)] for number in numbers],
             temperature=terms.temperature,
             max_tokens=[max(1, min(terms.reply_tokens, longest - len(each))) for each in prompts],
             ends=tokenizer.ends,

@@ -1,15 +1,16 @@
 """A trusted node's outer steps, and the copies of their states on the other trusted nodes.
 
-States have 8 or 12 bytes per value, with the optimizer's. They stay on the disk, and are read one
-VNode at a time. In training version 3 they are not uploaded either: each trusted node that trains
-the network repeats the aggregator's outer step from the mean of the updates, which has one byte.
+States have 8 or 12 bytes per value, with the optimizer's. Large ones stay on the disk, and are read
+one VNode at a time. A small adapter's stay in memory, and are written only for a commit. From
+training version 3 on, they are not uploaded either: each trusted node that trains the network
+repeats the aggregator's outer step from the mean of the updates, which has one byte.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from p2pnet.base import keys
@@ -22,6 +23,7 @@ from p2pnet.features.diloco.community.member.weights import RoundWeights
 from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.features.diloco.host.starting_point import StartingPoint
 from p2pnet.features.diloco.host.worker_updates import HeldUpdates, WorkerUpdates
+from p2pnet.graph.round_needs import state_bytes, trained_values
 from p2pnet.hops.refusals import BUSY, FAILED, clip
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1.common_pb2 import BlobRef
@@ -31,6 +33,8 @@ from p2pnet.vnode.state import StateFile
 logger = logging.getLogger(__name__)
 
 COPIED_AT_ONCE = 8  # states, each of which waits for its copies
+# The states of this many rounds fit into a network's reservation, if each has at most this size.
+IN_MEMORY_MAX, IN_MEMORY_BYTES_MAX = 3, 128 << 20
 
 
 class Aggregator:
@@ -43,8 +47,9 @@ class Aggregator:
         self, trainer: RoundTrainer, weights: RoundWeights, blobs: BlobService, tasks: TaskSet
     ) -> None:
         self._trainer, self._weights, self._blobs = trainer, weights, blobs
-        self._updates = WorkerUpdates(blobs, tasks)
+        self._updates = WorkerUpdates(blobs, tasks, is_verified=True)
         self._made: dict[bytes, StartingPoint] = {}  # by digest, the last one last
+        self._in_memory: dict[bytes, Mapping[str, bytes]] = {}  # the states of those not stored
         self._unfinished: dict[str, BlobRef] = {}  # the states of the outer step in progress
 
     def follow(self, listed: Sequence[RoundStart]) -> None:
@@ -53,6 +58,7 @@ class Aggregator:
         for digest in list(self._made)[:-1]:
             if digest not in needed:
                 del self._made[digest]
+                self._in_memory.pop(digest, None)
 
     def digests(self) -> Iterator[bytes]:
         """The states that were made here, and may still be needed."""
@@ -90,6 +96,7 @@ class Aggregator:
         invalid = sorted(outer.invalid)
         if not base.net.graph.rules.publishes_weights:
             return RoundReply(states=await self._upload(made, request), invalid=invalid)
+        made = made.at(step, made.digest, self._in_memory.get(made.digest, {}))
         start = await self._weights.publish(made, base.digest, outer)
         tokens = await self._trainer.sample_lengths(base, request.upcoming)
         return RoundReply(start=start, invalid=invalid, upcoming_tokens=tokens)
@@ -98,13 +105,53 @@ class Aggregator:
         """Has the states of a round stored here, and on the trusted nodes that a request names."""
         if request.commit not in self._made:
             await self._catch_up(job, request.commit)
-        made = replace(self._made[request.commit], net=job.net)
+        made = await self._store(replace(self._made[request.commit], net=job.net))
         return RoundReply(states=await self._upload(made, request))
 
     async def _make(
         self, base: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
     ) -> StartingPoint:
-        """Reads the state of each VNode, changes it by `apply`, and stores the result."""
+        """Changes the state of each VNode by `apply`."""
+        graph = base.net.graph
+        is_small = state_bytes(graph) * trained_values(graph) <= IN_MEMORY_BYTES_MAX
+        if graph.has_gradient_rounds and is_small:
+            made = await self._make_in_memory(base, step, apply)
+        else:
+            made = await self._make_on_disk(base, step, apply)
+        self._made.pop(made.digest, None)
+        self._made[made.digest] = made
+        return made
+
+    async def _make_in_memory(
+        self, base: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
+    ) -> StartingPoint:
+        old = self._in_memory.get(base.digest)
+        old = old or (await self._trainer.with_states(base)).start.states
+        if len(self._in_memory) >= IN_MEMORY_MAX:
+            await self._store(self._made[next(iter(self._in_memory))])
+        made = await asyncio.to_thread(
+            lambda: base.next_base(step, {vnode: apply(vnode, old[vnode]) for vnode in old})
+        )
+        self._in_memory[made.digest] = made.start.states
+        return made.at(step, made.digest, {})
+
+    async def _store(self, made: StartingPoint) -> StartingPoint:
+        """Moves a result's states to the disk, if they are in memory."""
+        net, states = made.net, self._in_memory.get(made.digest, {})
+        stored: dict[bytes, BlobRef] = {}  # by digest, since VNodes without tensors share a state
+        for vnode, state in states.items():
+            if (digest := made.refs[vnode].digest) not in stored:
+                stored[digest] = await self._blobs.store(
+                    state, net.network_id, (), net.state_url, net.guard
+                )
+        made = made.with_refs(made.start.step, {v: stored[made.refs[v].digest] for v in states})
+        if self._in_memory.pop(made.digest, None) is not None:
+            self._made[made.digest] = made
+        return made
+
+    async def _make_on_disk(
+        self, base: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
+    ) -> StartingPoint:
         net, blobs = base.net, self._blobs
         refs = self._unfinished = {}
         empty: dict[bytes, BlobRef] = {}  # VNodes without tensors, as residual sums, share a state
@@ -117,10 +164,7 @@ class Aggregator:
             refs[vnode] = await blobs.store(state, net.network_id, (), net.state_url, net.guard)
             if not net.graph.node(vnode).state_bytes:
                 empty[ref.digest] = refs[vnode]
-        made = base.with_refs(step, refs)
-        self._made.pop(made.digest, None)
-        self._made[made.digest] = made
-        return made
+        return base.with_refs(step, refs)
 
     async def _catch_up(self, job: StartingPoint, digest: bytes) -> None:
         """Repeats the outer steps from states on this disk, or else from the last commit."""

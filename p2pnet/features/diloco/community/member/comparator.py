@@ -91,13 +91,13 @@ class UpdateComparator:
         async with self._reading:
             theirs = await self._read(ref, base)
             try:
+                if reference is None and asked.sketch:  # decoding it for that checks it too
+                    changes = outer_step.parameter_changes(graph, states, theirs)
+                    sketch = await asyncio.to_thread(sketch_of, changes)
+                    return pnode_pb2.Inspected(held=True, sketch=sketch)
                 await asyncio.to_thread(outer_step.check_update, graph, states, theirs)
             except P2PNetError as error:
                 return _undelivered(asked.unit, error)
-            if reference is None and asked.sketch:
-                changes = outer_step.parameter_changes(graph, states, theirs)
-                sketch = await asyncio.to_thread(sketch_of, changes)
-                return pnode_pb2.Inspected(held=True, sketch=sketch)
             if reference is None:
                 return pnode_pb2.Inspected(held=True)
             ours = await self._read(reference, base)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from functools import cache
 
 import numpy as np
 
@@ -22,17 +23,24 @@ def sketch_of(tensors: Iterable[Array]) -> UpdateSketch:
     """The norm and the SimHash of all these values, as one vector."""
     # All sketches need the same projections. A secret seed would gain little, since a careful
     # attacker passes exact screens too.
-    rng = np.random.default_rng(0)
-    folded, squares = np.zeros(SKETCH_BITS), 0.0
+    rng, (random_signs, order) = np.random.default_rng(0), _projections()
+    folded, squares = np.zeros(2 * SKETCH_BITS), 0.0
     for tensor in tensors:
         values = tensor.reshape(-1)
         for start in range(0, len(values), SKETCH_BITS):
             chunk = values[start : start + SKETCH_BITS].astype(np.float64)
-            squares += float(np.square(chunk).sum())
-            chunk *= 2 * rng.integers(2, size=len(chunk), dtype=np.int8) - 1
+            squares += float(np.einsum("i,i", chunk, chunk))
             # Without an offset, small tensors would all collide at the beginning.
-            positions = (rng.integers(SKETCH_BITS) + np.arange(len(chunk))) % SKETCH_BITS
-            folded[positions] += chunk
-    spectrum = np.fft.fft(rng.permutation(folded))
+            first_sign, offset = rng.integers(SKETCH_BITS, size=2)
+            chunk *= random_signs[first_sign : first_sign + len(chunk)]
+            folded[offset : offset + len(chunk)] += chunk
+    spectrum = np.fft.fft((folded[:SKETCH_BITS] + folded[SKETCH_BITS:])[order])
     signs = np.packbits(spectrum.real > spectrum.imag)
     return UpdateSketch(norm=math.sqrt(squares), signs=signs.tobytes())
+
+
+@cache
+def _projections() -> tuple[Array, Array]:
+    """Random signs, of which each chunk takes a window, and a permutation of the folded vector."""
+    rng = np.random.default_rng(1)
+    return rng.choice((-1.0, 1.0), 2 * SKETCH_BITS), rng.permutation(SKETCH_BITS)

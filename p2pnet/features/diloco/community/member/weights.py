@@ -86,15 +86,18 @@ class RoundWeights:
         return start
 
     async def _groups(self, base: StartingPoint) -> AsyncIterator[dict[str, Array]]:
-        """Reads the weights of some VNodes at a time from their states."""
+        """Reads the weights of some VNodes at a time from their states, in memory or stored."""
         net, group, size_bytes = base.net, dict[str, Array](), 0
         for vnode in sorted(outer_step.trained(net.graph)):
             if not net.graph.node(vnode).state_bytes:
                 continue
-            state = await self._blobs.fetch(
-                base.refs[vnode], net.network_id, net.state_url, net.guard
-            )
-            own = await asyncio.to_thread(_copied_weights, vnode, state)
+            if vnode in base.start.states:
+                own = outer_step.weights_in(vnode, base.start.states[vnode])
+            else:
+                state = await self._blobs.fetch(
+                    base.refs[vnode], net.network_id, net.state_url, net.guard
+                )
+                own = await asyncio.to_thread(_copied_weights, vnode, state)
             own_bytes = sum(array.nbytes for array in own.values())
             if group and size_bytes + own_bytes > GROUP_BYTES:
                 yield group

@@ -16,11 +16,13 @@ from p2pnet.features.diloco.community.orchestrator.pending_round import PendingR
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
+from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.features.diloco.orchestrator.round_status import report_end
+from p2pnet.features.diloco.orchestrator.round_strategy import INCOMPLETE
 from p2pnet.features.diloco.planning.round_times import RoundTimes
 from p2pnet.hops.refusals import clip
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest
+from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
 
 DISCARDED = "it has built on a result that was not committed"
 
@@ -32,6 +34,7 @@ class Aggregation:
     Args:
         _commit: appends a round's commit, with the states in the aggregator's reply.
         _report: announces that a round has ended without a result, and why.
+        _must_repeat: says whether a round with only these units is `INCOMPLETE`.
 
     Attributes:
         waits_for: why the aggregator cannot go on, according to its last reply; may be empty.
@@ -44,6 +47,7 @@ class Aggregation:
     _times: RoundTimes
     _commit: Callable[[PendingRound, RoundReply], None]
     _report: Callable[[PendingRound, str], None]
+    _must_repeat: Callable[[RoundLedger, Sequence[Unit]], bool]
     waits_for: str = ""
 
     # Who aggregates
@@ -54,7 +58,9 @@ class Aggregation:
         ready = self._roster.ready((self._network.key.peer_id, *self._roster.trust.aggregators))
         if old not in ready:
             self._aggregator_failed(old)
-        holds_updates = bool(chain.rounds) or not self._verification.queue.is_empty
+        holds_updates = (
+            bool(chain.rounds or chain.deferred) or not self._verification.queue.is_empty
+        )
         if old not in ready or not holds_updates:
             chain.aggregator = next(iter(ready), "")
         if chain.aggregator != old:
@@ -92,7 +98,11 @@ class Aggregation:
 
         if current.phase is Phase.VERIFYING:
             may_overlap = overlaps and current.may_be_provisional
-            if current.has_required_rulings or may_overlap:
+            if not (current.has_required_rulings or may_overlap):
+                return
+            if self._must_repeat(current.ledger, [each.unit for each in current.valid_updates]):
+                self._give_up(current, INCOMPLETE)
+            else:
                 current.request_outer_step(authors)
 
     def _give_up(self, current: PendingRound, why: str) -> None:
@@ -101,14 +111,14 @@ class Aggregation:
         self._report(current, why)
         self._chain.remove_from(current)
 
-    def discard(self, last_rounds: Sequence[PendingRound]) -> None:
+    def discard(self, last_rounds: Sequence[PendingRound], why: str = DISCARDED) -> None:
         """Drops the chain's last rounds without blame. Their samples are assigned again.
 
         Their updates are still verified, so that a cheater does not escape with its round.
         """
         for each in last_rounds:
             if each.phase is not Phase.COMMITTING:  # a committing round has reported its end
-                report_end(self._network, each.trainers, each.after, DISCARDED)
+                report_end(self._network, each.trainers, each.after, why)
         if last_rounds:
             self._chain.remove_from(last_rounds[0])
 

@@ -26,14 +26,14 @@ from p2pnet.features.diloco.community.orchestrator.polls import Polls
 from p2pnet.features.diloco.community.orchestrator.requests import Requests, has_work
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
-from p2pnet.features.diloco.community.orchestrator.scheduler import Scheduler
+from p2pnet.features.diloco.community.orchestrator.scheduler import GROWTH_MIN, Scheduler
 from p2pnet.features.diloco.community.orchestrator.transfer_slack import TransferSlack
 from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.trust import TrustRecords
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
 from p2pnet.features.diloco.orchestrator.participants import Participant
 from p2pnet.features.diloco.orchestrator.round_status import round_detail, round_status
-from p2pnet.features.diloco.orchestrator.round_strategy import GATHER_S, RoundStrategy
+from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy
 from p2pnet.features.diloco.planning.round_plan import Wait
 from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
 from p2pnet.graph.round_needs import UNCOMMITTED_MAX
@@ -51,6 +51,9 @@ UNBATCHED_MAX = 12
 BATCH_EVERY_S = 0.25
 SCANNED_PER_S = 500
 WITHOUT_RESERVE_MAX = 64  # with more members, the idle ones are polled less often
+# For this long after a job could begin, its rounds are short while many members are getting ready.
+EXPECTED_S = 60.0
+OUTGROWN = "more machines have become ready, and will finish it sooner"
 
 
 class CommunityTraining(RoundStrategy):
@@ -88,6 +91,7 @@ class CommunityTraining(RoundStrategy):
             self._times,
             self._commit,
             self._report,
+            self._must_repeat,
         )
         self._wait: Wait | None = None  # why the planner has not begun the next round
         self._trials = Trials(self._network, self._roster, self._verification.queue, self._rng)
@@ -234,8 +238,12 @@ class CommunityTraining(RoundStrategy):
         if chain.committing is not None and not self.commits.busy:
             self._aggregation.discard(chain.rounds)  # a new term has dropped that commit
         self._aggregation.choose_aggregator()
+        if chain.deferred and chain.lacks_start:  # their result is lost, or has outdated terms
+            chain.deferred.clear()
+            chain.ledger = self._new_ledger()
 
         # 2. Collect the updates of the newest round, and then draw their verifiers.
+        self._make_room_for_arrivals()
         for each in chain.rounds:
             if each.phase is Phase.COLLECTING:
                 stragglers = each.collect()
@@ -251,6 +259,7 @@ class CommunityTraining(RoundStrategy):
         for each in list(chain.rounds):
             if each in chain.rounds and each.phase not in (Phase.COLLECTING, Phase.COMMITTING):
                 self._aggregation.choose_updates(each, overlaps=self._scheduler.overlaps)
+        self._defer_commits()
 
         # 5. Begin new work.
         self._advance_trials()
@@ -303,9 +312,9 @@ class CommunityTraining(RoundStrategy):
             return
         links = [network.hosts.members.get(chain.aggregator)]
         job = chain.ledger.view(int(start.step), self._times.conditions(links, has_aggregator=True))
-        is_early = network.now < (self._gather_until or 0.0)
-        if is_early and not self._is_brief and self._is_anybody_coming():
-            job = replace(job, expects_peers=True)
+        if network.now < (self._gather_until or 0.0) + EXPECTED_S:
+            coming, members = sum(map(self._is_coming, roster.by_peer)), len(roster.by_peer)
+            job = replace(job, expects_peers=members >= GROWTH_MIN * (members - coming))
         roster.round += 1  # backoffs are counted in rounds
         plan = self._scheduler.plan(job, chain)
         if isinstance(plan, Wait):
@@ -320,6 +329,20 @@ class CommunityTraining(RoundStrategy):
         self._verification.queue.allow_trials(begun.usual_load)
         self._begun(plan)
 
+    def _make_room_for_arrivals(self) -> None:
+        """Cuts a round short if many machines have become ready, and would wait for its end."""
+        current = self._chain.rounds[-1] if self._chain.rounds else None
+        if current is None or not current.trainers.working:
+            return
+        plan = current.ledger.plan
+        if not (plan.is_gradient or self._network.graph.plans_steps):
+            return
+        speedup = self._scheduler.speedup_by_arrivals(plan, self._chain)
+        if not plan.is_gradient and speedup >= GROWTH_MIN:
+            self._wrap_up(current.wrap_up(), current.after)
+        elif plan.is_gradient and speedup * (1 - current.done_share) >= GROWTH_MIN:
+            self._aggregation.discard([current], OUTGROWN)  # a gradient cannot end early
+
     def _advance_trials(self) -> None:
         chain = self._chain
         takes_s = mode_of(self._network.graph).slow_step_s()
@@ -333,21 +356,8 @@ class CommunityTraining(RoundStrategy):
         return self._slack.seconds(self._chain.aggregator, self._scheduler.prefetching)
 
     def _should_wait_for_peers(self) -> bool:
-        """Whether the job's first round should wait for peers that are still getting ready.
-
-        It need not if the planner sizes the rounds, since that keeps the first ones short.
-        """
-        if self._network.graph.plans_steps and not self._is_brief:
-            return False
-        return self._chain.last_begun is None and self._is_anybody_coming()
-
-    @property
-    def _is_brief(self) -> bool:
-        """Whether the job could be over before any volunteer is ready."""
-        return self._chain.ledger.usual_alone_s < GATHER_S
-
-    def _is_anybody_coming(self) -> bool:
-        return any(map(self._is_coming, self._roster.by_peer))
+        """Whether the job's first round should wait for peers that are still getting ready."""
+        return self._chain.last_begun is None and any(map(self._is_coming, self._roster.by_peer))
 
     def _is_coming(self, peer: str) -> bool:
         """Whether a peer cannot train yet, but probably soon."""
@@ -363,19 +373,27 @@ class CommunityTraining(RoundStrategy):
 
     # The end of a round
 
+    def _defer_commits(self) -> None:
+        """Makes the verified rounds final that can wait for a later round's commit."""
+        chain, now = self._chain, self._network.now
+        while self._may_commit and chain.may_defer(self._feeder.last_step or 0, now):
+            if self._requests.repeating(chain.rounds[0]):
+                return
+            self._report(chain.rounds[0])
+            chain.defer_first()
+
     def _commit(self, current: PendingRound, reply: RoundReply) -> None:
         """Appends the commit of a verified round, whose states the aggregator has stored."""
         self._report(current)
         current.begin_commit()
-        states = {**self._network.states, **reply.states}
-        credits = self._verification.take_credits(current.counted_updates)
-        self._commit_round(
+        final = [*self._chain.deferred, current]
+        updates = [update for each in final for update in each.counted_updates]
+        self._commit_rounds(
             current.ledger,
-            current.new_step,
-            states,
-            current.units,
-            credits,
-            current.unverified_authors,
+            {each.new_step: each.units for each in final},
+            {**self._network.states, **reply.states},
+            self._verification.take_credits(updates),
+            [author for each in final for author in each.unverified_authors],
         )
 
     def _report(self, current: PendingRound, why: str = "") -> None:

@@ -139,7 +139,7 @@ class Penalties:
         if self._record.are_doubted:
             self._roster.interrupted(result.group)
             return
-        had_standing = self._trust.has_standing(result)
+        had_standing = self._trust.has_stake(result)
         if result in ruling.faulty:
             self._quarantine(result, ruling)
         else:
@@ -167,7 +167,7 @@ class Penalties:
         group = result.group
         self._trust.reputation.doubt(result.peer)
         deserves_probation = result is task.update or group in self._warned
-        if deserves_probation and self._trust.has_standing(result):
+        if deserves_probation and self._trust.has_stake(result):
             self._standings.put_on_probation(result.peer, group)
         else:
             self._roster.missed(group)  # since it has taken a referee's time

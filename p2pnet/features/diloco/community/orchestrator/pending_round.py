@@ -31,6 +31,7 @@ from p2pnet.features.diloco.community.orchestrator.verification import Community
 from p2pnet.features.diloco.community.orchestrator.verification_task import Ruling
 from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.features.diloco.orchestrator.round_strategy import opened
+from p2pnet.graph.draft import SOME
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import clip
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -49,7 +50,7 @@ class Phase(Enum):
     VERIFYING = auto()  # all updates are held, but some need a ruling before the outer step
     OUTER_STEP = auto()  # the aggregator combines the updates
     PROVISIONAL = auto()  # later rounds may start from its result, while verifiers finish
-    COMMITTING = auto()  # its states are stored, and its commit is being appended to the log
+    COMMITTING = auto()  # it is final, and waits for its own commit or for that of a later round
 
 
 _TRANSITIONS = {
@@ -107,6 +108,8 @@ class PendingRound:
         self._asked_at: dict[str, float] = {}  # when each trainer was told of its inner loop
         self._updates: dict[str, Result] = {}  # by author
         self._is_screened = roster.trust.samples_registered  # even if the charter changes meanwhile
+        is_sampled = roster.trust.check_mode == SOME
+        self._needs_sketches = self._is_screened or (is_sampled and ledger.plan.is_gradient)
         self._sketches: dict[str, Sketch] = {}  # by author
         self._verified: list[str] = []  # the authors whose updates a ruling has accepted
         self._failed: list[str] = []  # see `failed_on_provisional_weights`
@@ -161,8 +164,10 @@ class PendingRound:
         """For its commit: the volunteers whose updates count although nobody has replayed them."""
         if not self._is_screened:
             return []  # members may then have versions that cannot read such a commit
-        sound = (*self._verified, *self._roster.trust.exempt)
-        return [peer for peer in self.trainers.counted if peer not in sound]
+        return [peer for peer in self.trainers.counted if not self._is_sound(peer)]
+
+    def _is_sound(self, author: str) -> bool:
+        return author in self._verified or author in self._roster.trust.exempt
 
     @property
     def result_digest(self) -> bytes:
@@ -174,7 +179,7 @@ class PendingRound:
         """For `p2pnet status`: whether a reported update waits for its download or its ruling."""
         if self._phase is Phase.COLLECTING:
             return bool(self.trainers.unfetched)
-        return self._verification.queue.is_awaiting_ruling(self._remaining_updates())
+        return self._verification.queue.is_awaiting_ruling(self.valid_updates)
 
     @property
     def needed_more_slack(self) -> bool:
@@ -206,7 +211,12 @@ class PendingRound:
     def _start_clock(self, slack_s: float) -> tuple[RoundClock, UpdateCollector]:
         """Estimates the round's length from the speeds that earlier rounds have shown."""
         graph, roster, speeds = self._network.graph, self._roster, self._roster.assumed_speeds
-        times = [load / speeds[peer] for peer, load in self._loads.items() if peer in speeds]
+        delays_s = self.ledger.plan.delays_s
+        times = [
+            delays_s.get(peer, 0.0) + load / speeds[peer]
+            for peer, load in self._loads.items()
+            if peer in speeds
+        ]
         clock = RoundClock(self._network.now, statistics.median_low(times or [0.0]), slack_s)
         are_most_speeds_known = 2 * len(times) > len(self.assignments)
         if graph.rules.publishes_weights and len(self.assignments) > 1 and are_most_speeds_known:
@@ -262,7 +272,7 @@ class PendingRound:
     def fetches(self) -> list[Inspection]:
         """The updates that the aggregator should fetch."""
         return [
-            Inspection(unit=self._updates[peer].signed, sketch=self._is_screened)
+            Inspection(unit=self._updates[peer].signed, sketch=self._needs_sketches)
             for peer in self.trainers.unfetched
         ]
 
@@ -282,7 +292,9 @@ class PendingRound:
                 continue
             self.trainers.fetched(peer)
             if found.sketch.signs:  # an earlier version sends none, and then no update passes
-                self._sketches[peer] = Sketch.of(found.sketch, self._updates[peer].load)
+                self._sketches[peer] = Sketch.of(
+                    found.sketch, self._updates[peer].load, is_gradient=self.ledger.plan.is_gradient
+                )
             if self._network.graph.rules.publishes_weights and peer in self._roster.by_peer:
                 # This includes the upload, so that a peer with a slow uplink gets a smaller share.
                 self._measure_speed(peer)
@@ -293,13 +305,13 @@ class PendingRound:
         Returns the stragglers that should end their inner loops now.
         """
         self._leave_out_absent_and_late()
-        stragglers = self._wrap_up() if self._network.now >= self._wrap_up_at else []
+        stragglers = self.wrap_up() if self._network.now >= self._wrap_up_at else []
         if self.trainers.is_complete:
             self._enter(Phase.VERIFYING)
             self._fetching_s = self._network.now - self._last_report_at
             # Verifiers are drawn only now, when no author can change or withdraw its update.
             self._verification.begin(
-                self._remaining_updates(),
+                self.valid_updates,
                 self.after,
                 self.clock.replay_s,
                 is_last=self.ledger.plan.is_last,
@@ -329,7 +341,14 @@ class PendingRound:
             return math.inf
         return self.trainers.wrap_up_at
 
-    def _wrap_up(self) -> list[str]:
+    @property
+    def done_share(self) -> float:
+        """About how much of its inner loops is done."""
+        done = (part.steps + part.step_share for part in self.trainers.parts.values())
+        return min(1.0, sum(done) / sum(each.steps for each in self.assignments.values()))
+
+    def wrap_up(self) -> list[str]:
+        """Returns the trainers that should end their inner loops now."""
         for peer in self.trainers.working:
             if not self.was_asked(peer):
                 self.trainers.leave_out(peer, "was still verifying")
@@ -367,9 +386,11 @@ class PendingRound:
     @property
     def valid_authors(self) -> tuple[str, ...]:
         """The trainers whose updates count, as far as is known."""
-        return tuple(sorted(update.peer for update in self._remaining_updates()))
+        return tuple(sorted(update.peer for update in self.valid_updates))
 
-    def _remaining_updates(self) -> list[Result]:
+    @property
+    def valid_updates(self) -> list[Result]:
+        """The updates of the `valid_authors`."""
         return [each for each in self._updates.values() if not self.trainers.is_left_out(each.peer)]
 
     @property
@@ -380,7 +401,7 @@ class PendingRound:
     @property
     def may_be_provisional(self) -> bool:
         """Whether later rounds may build on it: all authors have standing, and none is disputed."""
-        return all(map(self._verification.may_build_on, self._remaining_updates()))
+        return all(map(self._verification.may_build_on, self.valid_updates))
 
     def request_outer_step(self, authors: tuple[str, ...]) -> None:
         """Fixes the updates for the outer step. The aggregator's next poll asks for it."""
@@ -412,9 +433,12 @@ class PendingRound:
     # The end
 
     def begin_commit(self) -> None:
-        """Makes its updates final, once their outer step is stored."""
+        """Makes its updates final."""
         self._enter(Phase.COMMITTING)
         self._verification.committed(self.counted_updates, self.after, self.clock.replay_s)
+        if not self.has_rejection:  # a false update distorts the scores of the others
+            honest = (each for peer, each in self._sketches.items() if self._is_sound(peer))
+            self._verification.screens.were_honest(honest)
         for peer in self._failed:
             self._roster.missed(self._roster.trust.group_of(peer))
 

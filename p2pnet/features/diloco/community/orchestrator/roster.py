@@ -37,7 +37,9 @@ class Roster(Participants):
 
     def __init__(self, network: ControllerState, records: TrustRecords) -> None:
         super().__init__(network)
-        self.trust = Trust(network.trusted, self.by_peer, records)
+        # The next round waits for a first update's replay, which only a packed network keeps short.
+        by_seat = network.graph.is_packed and network.graph.rules.has_trials
+        self.trust = Trust(network.trusted, self.by_peer, records, admits_by_seat=by_seat)
         self.builds = Compatibility(network.graph)
         self.rejected: dict[str, str] = {}
         self.round = 0

@@ -2,6 +2,8 @@
 
 Half of the machines train a round while the others verify the last one. So the chain usually has
 two rounds, and only its first can be committed. In training version 1 it has at most one.
+
+A commit costs more than a round of gradients, so those are committed by time, several at once.
 """
 
 from __future__ import annotations
@@ -16,6 +18,9 @@ from p2pnet.graph.training_rules import TrainingRules
 from p2pnet.log.jobs import Job
 from p2pnet.v1.pnode_pb2 import RoundStart
 
+DEFERRED_S_MAX = 50.0  # so that a crash loses at most a minute
+DEFERRED_MAX = 32  # rounds, whose units must all fit into a journal
+
 
 class RoundChain:
     """The pending rounds, and their starting weights for as long as members may need them.
@@ -23,6 +28,7 @@ class RoundChain:
     Attributes:
         aggregator: the trusted node that holds their updates; "" if none is ready.
         rounds: the earliest first.
+        deferred: the final rounds before those, which the next commit will include.
         ledger: what the next round is planned from.
         last_begun: the last round that has begun, even if it is over.
         committed: the step and the digest of the last commit.
@@ -32,6 +38,7 @@ class RoundChain:
     def __init__(self, rules: TrainingRules) -> None:
         self.aggregator = ""
         self.rounds: list[PendingRound] = []
+        self.deferred: list[PendingRound] = []
         self.ledger: RoundLedger  # set when a job begins
         self.last_begun: PendingRound | None = None
         self.committed = RoundStart()
@@ -89,6 +96,28 @@ class RoundChain:
             and current.has_required_rulings
         )
 
+    def may_defer(self, awaited_step: int, now: float) -> bool:
+        """Whether the first round is verified, and the next one's commit will be soon enough.
+
+        Args:
+            awaited_step: of the next validation, or of the job's end.
+        """
+        if not (self._rules.defers_commits and self.rounds and self.awaits_copies(self.rounds[0])):
+            return False
+        first = self.rounds[0]
+        age_s = now - (self.deferred or self.rounds)[0].clock.began
+        return (
+            first.ledger.plan.is_gradient
+            and first.after + 1 == first.new_step < awaited_step
+            and age_s + first.clock.round_s < DEFERRED_S_MAX
+            and len(self.deferred) < DEFERRED_MAX
+        )
+
+    def defer_first(self) -> None:
+        """Makes the first round final, without a commit of its own."""
+        self.rounds[0].begin_commit()
+        self.deferred.append(self.rounds.pop(0))
+
     @property
     def committing(self) -> PendingRound | None:
         """The round whose commit is being appended to the log, if any."""
@@ -106,6 +135,7 @@ class RoundChain:
     def remove_committed(self) -> None:
         """Removes the first round, now that the log has its commit."""
         del self.rounds[0]
+        self.deferred.clear()
 
     def remove_from(self, first: PendingRound) -> None:
         """Removes a round and all later ones. Their samples will be assigned again."""

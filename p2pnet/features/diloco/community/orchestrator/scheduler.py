@@ -15,6 +15,7 @@ from p2pnet.features.diloco.community.orchestrator.verification import Community
 from p2pnet.features.diloco.planning.community_planner import (
     Decision,
     plan_community_round,
+    speedup_over,
     why_unable,
 )
 from p2pnet.features.diloco.planning.community_view import CommunityView, Machine
@@ -27,6 +28,7 @@ from p2pnet.orchestrator.controller_state import ControllerState
 # a moving average with this weight.
 REJECTED_SHARE_MAX = 0.15
 REJECTED_WEIGHT = 0.1
+GROWTH_MIN = 1.25  # of the machines that can train, before a round is cut short for them
 
 
 class Scheduler:
@@ -54,6 +56,7 @@ class Scheduler:
         self._prefetching_max = 2 * TRAINERS_MAX
         self._rejected_share = 0.0
         self._too_slow: frozenset[str] = frozenset()
+        self._ready_max = 0  # the most machines that a plan of this job could choose from
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -93,7 +96,25 @@ class Scheduler:
         community = self._view(chain)
         decision = plan_community_round(job, community, self._rng)
         self._remember(decision, community)
+        self._ready_max = max(self._ready_count, self._ready_max if chain.last_begun else 0)
         return decision.outcome
+
+    def speedup_by_arrivals(self, current: RoundPlan, chain: RoundChain) -> float:
+        """How much faster a round would be with the machines that have become ready since it began.
+
+        They count only if they are more than this job has ever had. So nobody can interrupt round
+        after round by leaving and returning.
+        """
+        if (count := self._ready_count) < GROWTH_MIN * self._ready_max:
+            return 1.0
+        self._ready_max = count
+        outcome = plan_community_round(current.job, self._view(chain), self._rng).outcome
+        return speedup_over(current, outcome)
+
+    @property
+    def _ready_count(self) -> int:
+        held, referees = self._roster.weights_held, self._trust.referees
+        return sum(peer in referees or bool(held.get(peer)) for peer in self.prefetching)
 
     # The planner's input
 
@@ -138,9 +159,12 @@ class Scheduler:
         roster, is_trusted = self._roster, peer in self._trust.exempt
         if not roster.is_ready(peer):
             return Machine(is_trusted=is_trusted, is_ready=False)
+        is_newcomer = self._trust.status(peer) is Status.NEWCOMER
+        is_stranger = is_newcomer and not self._trust.is_admitted_by_seat(peer)
         return Machine(
             is_trusted=is_trusted,
-            is_newcomer=self._trust.status(peer) is Status.NEWCOMER,
+            is_newcomer=is_newcomer,
+            needs_trial=is_stranger and self._rules.has_trials,
             is_backed_off=roster.backoff(peer) is not None,
             has_untested_build=not roster.builds.is_admitted(peer),
             has_other_rounding=self._has_other_rounding(peer),
@@ -149,7 +173,6 @@ class Scheduler:
     def _can_train(self, peer: str) -> bool:
         return not why_unable(
             self._eligibility(peer),
-            has_trials=self._rules.has_trials,
             is_unstable=self._verification.penalties.is_unstable,
         )
 

@@ -1,4 +1,4 @@
-"""Trials: short inner loops by which newcomers gain standing, from training version 2. Sans-I/O.
+"""Trials: short inner loops by which strangers gain standing, from training version 2. Sans-I/O.
 
 A trusted node replays a trial, and its update never counts. So no round waits for a newcomer, or
 builds on its work. In all versions, a trial also admits a build that no trusted node has.
@@ -22,7 +22,8 @@ from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, pnode_pb2
 
-TRIAL_STEPS = 2  # of one sample each
+# Of one sample each. Only a second step shows whether another build's optimizer agrees.
+TRIAL_STEPS, BUILD_TRIAL_STEPS = 1, 2
 # No round waits for a trial, so its download may take this many times what a round allows.
 FETCH_PATIENCE = 8
 TRIAL_STARTS_MAX = 2
@@ -104,7 +105,8 @@ class Trials:
             peer = self._rng.choice(list(self._waiting))
             del self._waiting[peer]
             if self._is_due(peer):
-                assignment = ledger.trial(min(TRIAL_STEPS, self._network.graph.rounds), self._rng)
+                steps = TRIAL_STEPS if roster.builds.is_admitted(peer) else BUILD_TRIAL_STEPS
+                assignment = ledger.trial(min(steps, self._network.graph.rounds), self._rng)
                 due = now + FETCH_PATIENCE * patience_s
                 self.running[peer] = Trial(self._start_for_new(start), assignment, patience_s, due)
                 self._begun += 1
@@ -171,6 +173,7 @@ class Trials:
                 self._network.graph.rules.has_trials
                 and trust.status(peer) is Status.NEWCOMER
                 and trust.penalty(peer) is None
+                and not trust.is_admitted_by_seat(peer)
             )
         else:
             needs_trial = not roster.builds.has_failed(peer)

@@ -36,7 +36,7 @@ class Status(StrEnum):
 
     TRUSTED = "trusted"  # the charter names it
     STANDING = "standing"  # it holds its group's right to train
-    NEWCOMER = "newcomer"  # it may earn that right, with a result that a referee reproduces
+    NEWCOMER = "newcomer"  # it may earn that right, with a result that is reproduced
     QUARANTINED = "quarantined"  # it has returned a false result
     SUSPENDED = "suspended"  # another machine of its group has done so, or it is banned
     NO_STANDING = "none"  # its group is not known yet, or another machine represents it
@@ -72,6 +72,7 @@ class Trust:
     Args:
         trusted: the network's trusted nodes.
         members: the live members, which the `Roster` keeps up to date.
+        admits_by_seat: see `is_admitted_by_seat`.
 
     Attributes:
         exempt: the peers that need no standing, and whose updates count without a replay.
@@ -82,7 +83,12 @@ class Trust:
     """
 
     def __init__(
-        self, trusted: tuple[str, ...], members: Mapping[str, Participant], records: TrustRecords
+        self,
+        trusted: tuple[str, ...],
+        members: Mapping[str, Participant],
+        records: TrustRecords,
+        *,
+        admits_by_seat: bool = False,
     ) -> None:
         self.exempt = trusted
         self.referees = trusted
@@ -94,6 +100,7 @@ class Trust:
         self._policy = records.policy
         self._seats = records.seats
         self._members = members
+        self._admits_by_seat = admits_by_seat
         self._groups: dict[str, str] = {}  # by volunteer
         self._candidates: dict[str, str] = {}  # by group: the newcomer that may earn its standing
 
@@ -144,7 +151,15 @@ class Trust:
 
     def may_verify(self, peer: str) -> bool:
         """Whether a live peer's replay can confirm another's update."""
-        return self.status(peer) in (Status.TRUSTED, Status.STANDING)
+        status = self.status(peer)
+        if status is Status.NEWCOMER:
+            return self.is_admitted_by_seat(peer)
+        return status in (Status.TRUSTED, Status.STANDING)
+
+    def is_admitted_by_seat(self, peer: str) -> bool:
+        """Whether a volunteer may work without a trial, since it already has a seat to lose."""
+        has_seat = self._admits_by_seat and bool(self._seats.seat_of(peer))
+        return has_seat and not self.standings.has_strikes(peer)
 
     def status(self, peer: str) -> Status:
         """A live peer's status. Until it is identified, that is the one that it had last."""
@@ -234,9 +249,13 @@ class Trust:
         """Whether the author of a result has standing in the group from which it was sent."""
         return self.standings.has_standing(result.peer, result.group)
 
+    def has_stake(self, result: Result) -> bool:
+        """Whether the author of a result has standing or a seat, which a wrong result costs it."""
+        return self.has_standing(result) or self.is_admitted_by_seat(result.peer)
+
     def must_be_refereed(self, update: Result) -> bool:
         """Whether only a referee's replay can make a volunteer's update count.
 
         While the referees are doubted nobody is penalized, so a false update would cost nothing.
         """
-        return not self.has_standing(update) or self.referee_record.are_doubted
+        return not self.has_stake(update) or self.referee_record.are_doubted

@@ -9,11 +9,12 @@ from __future__ import annotations
 import math
 import random
 import statistics
+from collections import deque
 from collections.abc import Container, Sequence
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.algorithm.assignments import assignment_of
+from p2pnet.features.diloco.algorithm.assignments import TRAINERS_MAX, assignment_of
 from p2pnet.features.diloco.community.orchestrator.penalties import Penalties
 from p2pnet.features.diloco.community.orchestrator.results import Result, result_of
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
@@ -30,6 +31,7 @@ from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Task,
 )
 from p2pnet.graph.attestations import may_compare
+from p2pnet.graph.round_needs import UNCOMMITTED_MAX
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import log_pb2, pnode_pb2
@@ -68,7 +70,9 @@ class CommunityVerification:
         self.trained_samples = 0
         self.verified_samples = 0
         self._replays: dict[str, int] = {}  # by peer: its right replays since the last commit
-        self._refereed: list[Result] = []  # the round's updates that a referee has reproduced
+        # Of the rounds that may be pending: their times, and the updates that a referee reproduced.
+        self._rounds_s = deque[float](maxlen=UNCOMMITTED_MAX)
+        self._refereed = deque[Result](maxlen=UNCOMMITTED_MAX * TRAINERS_MAX)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -79,6 +83,8 @@ class CommunityVerification:
         """Forgets the tasks of the last job, and what they have shown about it."""
         self.queue.clear()
         self.penalties.job_begins()
+        self.screens.job_begins()
+        self._rounds_s.clear()
 
     # Which updates are verified, and by whom
 
@@ -106,8 +112,9 @@ class CommunityVerification:
             round_s: the usual time for its inner loops.
             passed_screens: the authors whose updates have passed the `screens`.
         """
-        trust, limit_s = self._trust, self._limit_s(round_s)
-        self._refereed = []
+        if self._network.graph.plans_steps:  # verifiers may still be busy with a longer round
+            self._rounds_s.append(round_s)
+        trust, limit_s = self._trust, self._limit_s(max((round_s, *self._rounds_s)))
         tasks = []
         for update in updates:
             if update.peer in trust.exempt:
@@ -115,11 +122,17 @@ class CommunityVerification:
             if trust.must_be_refereed(update):
                 self.queue.open(Task(update, after, patience_s, Kind.REQUIRED, limit_s))
                 continue
+            if not trust.has_standing(update):
+                tasks.append(Task(update, after, patience_s, Kind.REQUIRED, limit_s, is_first=True))
+                continue
             rate = trust.verification_rate(update.peer)
             is_picked = self._rng.random() < rate
             if trust.is_screened(update.peer):
                 if is_picked or update.peer not in passed_screens:
                     tasks.append(Task(update, after, patience_s, Kind.REQUIRED, limit_s))
+            elif update.unit.assignment.is_gradient and update.peer not in passed_screens:
+                # The outer step does not limit gradients, so no unusual one counts unverified.
+                tasks.append(Task(update, after, patience_s, Kind.REQUIRED, limit_s))
             elif is_picked:
                 kind = self._kind(rate, is_last=is_last)
                 tasks.append(Task(update, after, patience_s, kind, limit_s))
@@ -199,7 +212,7 @@ class CommunityVerification:
         if peer in self._trust.exempt:
             return 0.0
         rate = self._trust.verification_rate(peer)
-        if self._trust.is_screened(peer):  # in some jobs, most honest updates fail
+        if self._trust.is_screened(peer):
             rate += (1 - rate) * self.screens.failed_share
         return rate
 
@@ -332,10 +345,11 @@ class CommunityVerification:
             return
         self._trust.reputation.valid(update.peer)
         self.penalties.was_right(update)
-        if ruling.reference is not None:  # only a referee's replay can grant standing
+        if is_refereed := ruling.reference is not None:
             self._refereed.append(update)
-            if self._trust.standings.grant(update.peer, update.group):
-                self._network.emit("standing_gained", peer=update.peer, step=task.after)
+        has_earned_it = is_refereed or task.is_first
+        if has_earned_it and self._trust.standings.grant(update.peer, update.group):
+            self._network.emit("standing_gained", peer=update.peer, step=task.after)
 
     def committed(self, updates: Sequence[Result], after: int, patience_s: float) -> None:
         """Takes the updates of a commit. Each faulty trusted node replays one, as a spot check."""
@@ -357,8 +371,8 @@ class CommunityVerification:
         self._replays = {}
         for update in updates:
             credit = credits.setdefault(update.peer, log_pb2.Credit(peer_id=update.peer))
-            credit.updates = 1
-            credit.steps = update.unit.steps
-            credit.samples = update.samples
+            credit.updates += 1
+            credit.steps += update.unit.steps
+            credit.samples += update.samples
             self.trained_samples += update.samples
         return [credits[peer] for peer in sorted(credits)]

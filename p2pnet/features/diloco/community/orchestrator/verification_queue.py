@@ -16,7 +16,7 @@ import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 
 from p2pnet.features.diloco.community.orchestrator.results import Result
@@ -261,7 +261,7 @@ class VerificationQueue:
         def order(task: Task) -> tuple[bool, bool, bool]:
             has_begun = peer in task.due
             # A machine is idle until its trial or its spot check is decided.
-            is_urgent = task.kind in (Kind.TRIAL, Kind.SPOT_CHECK)
+            is_urgent = task.kind in (Kind.TRIAL, Kind.SPOT_CHECK) or task.is_first
             return not has_begun, self._is_deferred(task, peer), not is_urgent
 
         task = min((task for task in self._tasks if task.awaits(peer)), key=order, default=None)
@@ -455,10 +455,11 @@ class VerificationQueue:
                 return None
             return Ruling(task)  # accepted: all verifiers have reproduced the update
         if now >= task.due.get(task.referee, math.inf):
-            return Ruling(task, UNDECIDED)
-        if task.referee not in ready:  # none has been appointed yet, or it has left
+            task.dropped[task.referee] = None
+        if task.referee not in ready or task.referee in task.dropped:  # or there is none yet
             task.due.pop(task.referee, None)
-            task.referee = self._pick_referee(task, task.update, ready, now)
+            others = {peer: ready[peer] for peer in ready if peer not in task.dropped}
+            task.referee = self._pick_referee(task, task.update, others, now)
         return None if task.referee else Ruling(task, UNDECIDED)
 
     def _decide_by_referee(self, task: Task, ready: Mapping[str, str], now: float) -> Ruling | None:
@@ -486,7 +487,9 @@ class VerificationQueue:
         if ruling.outvoted:
             first, second = task.referee_results
             may_be_rounding |= not first.is_computed_like(second)
-        if may_be_rounding and task.stability is Stability.UNTESTED and not is_late:
+        if is_testing:  # the referee has not finished that test, so rounding remains an excuse
+            return replace(ruling, unproven=(), outvoted="")
+        if may_be_rounding and task.stability is Stability.UNTESTED:
             task.stability = Stability.TESTING
             self._restart_deadline(task, task.referee, now)
             return None

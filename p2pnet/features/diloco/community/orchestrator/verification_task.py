@@ -55,6 +55,7 @@ class Task:
         after: the step that the update's round starts from.
         patience_s: the time for a replay, and again for comparing its result.
         limit_s: a verifier is too slow if it would need longer, including its earlier replays.
+        is_first: its author has no standing yet, so the next round waits for the ruling.
         verifiers: the peers that were drawn; empty if a referee verifies alone.
         unable: those of them that were too slow, or not ready, when they were drawn.
         referee: the trusted node whose replay decides, if one is needed.
@@ -73,6 +74,7 @@ class Task:
     patience_s: float
     kind: Kind = Kind.REQUIRED
     limit_s: float = math.inf
+    is_first: bool = False
 
     verifiers: tuple[str, ...] = ()
     unable: tuple[str, ...] = ()
