@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections import defaultdict
 from collections.abc import Iterable
 from itertools import takewhile
 
@@ -23,6 +22,7 @@ from p2pnet.features.language.data.records import (
     parse_record,
     record_fields,
 )
+from p2pnet.features.language.text.suffix_array import SuffixArray
 from p2pnet.features.language.text.words import folded, spaced_words
 
 # A shorter question, such as "Why?", may occur anywhere, so its answer must match too.
@@ -57,7 +57,7 @@ def duplicate_key(turns: Fields) -> bytes:
 
 
 class ValidationIndex:
-    """An inverted index of the texts of validation samples.
+    """An index of the texts of validation samples.
 
     Attributes:
         is_complete: all samples were within the limit.
@@ -65,27 +65,33 @@ class ValidationIndex:
 
     def __init__(self, samples: Iterable[str]) -> None:
         self.is_complete = True
-        self._by_word = defaultdict[str, list[str]](list)
-        chars = 0
+        texts, chars = [], 0
         for sample in samples:
             chars += len(sample)
             if chars > INDEXED_VALIDATION_CHARS_MAX:
                 self.is_complete = False
                 break
-            words = spaced_words(sample)
-            for word in dict.fromkeys(words.split()):
-                self._by_word[word].append(words)
+            texts.append(spaced_words(sample))
+        self._texts, self._phrases = texts, SuffixArray(texts)
+        self._has_pair: dict[tuple[str, str], bool] = {}  # many records repeat one greeting
 
     def overlaps(self, turns: Fields) -> bool:
         """Whether a sample has one of a record's questions, or its plain text."""
         for at, (label, text) in enumerate(turns):
             if label not in ("user", "prompt", "text"):
                 continue
-            wanted = [spaced_words(text)]
-            if len(wanted[0].strip()) < DISTINCTIVE_QUESTION_CHARS:
-                wanted += [spaced_words(answer) for _, answer in turns[at + 1 : at + 2]]
-            postings = (self._by_word.get(word, []) for word in "".join(wanted).split())
-            for sample in min(postings, key=len, default=[]):
-                if all(phrase in sample for phrase in wanted):
+            question = spaced_words(text)
+            if len(question.strip()) < DISTINCTIVE_QUESTION_CHARS and at + 1 < len(turns):
+                if self._has_both(question, spaced_words(turns[at + 1][1])):
                     return True
+            elif len(self._phrases.find(question)):
+                return True
         return False
+
+    def _has_both(self, question: str, answer: str) -> bool:
+        if (question, answer) not in self._has_pair:
+            rarer = min(self._phrases.find(question), self._phrases.find(answer), key=len)
+            texts = (self._texts[number] for number in set(rarer.tolist()))
+            is_found = any(question in text and answer in text for text in texts)
+            self._has_pair[question, answer] = is_found
+        return self._has_pair[question, answer]
