@@ -54,6 +54,11 @@ from p2pnet.platforms.terminal import command_line
 # sun_path of a Unix socket holds 108 bytes on Linux and 104 on macOS and the BSDs.
 SOCKET_PATH_BYTES_MAX = 100
 _PORTS_BYTES_MAX = 4096
+# Over a network file system, another machine's node holds the lock, but its socket does not answer.
+SHARED_DIRECTORY_ADVICE = (
+    "if machines share a home directory, give each a data dir on its own disk, with "
+    "$P2PNET_DATA_DIR or --data-dir"
+)
 
 
 def default_data_dir() -> Path:
@@ -137,7 +142,7 @@ class DataDir:
             here = command_line(str(self.path))
             raise DataDirInUseError(
                 f"another node is running in {self.path}: stop it with `p2pnet leave --data-dir "
-                f"{here}`, or choose another data dir with --data-dir"
+                f"{here}`, or choose another data dir; {SHARED_DIRECTORY_ADVICE}"
             ) from None
         self._lock = lock
 

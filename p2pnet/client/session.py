@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO
 
 from p2pnet.base.core import keep_latest
+from p2pnet.base.datadir import SHARED_DIRECTORY_ADVICE
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.base.waits import waiting
 from p2pnet.client import network_lookup, network_peers, releases
@@ -113,6 +114,7 @@ class Session(Transfers):
     ) -> None:
         """`keys` and `tickets` identify the user to peers, for networks' access checks."""
         self._control = control_channel(socket)
+        self._has_node_answered = False
         self._dialer = TcpDialer(KeyPair.from_seed(os.urandom(32)), also=keys, tickets=tickets)
         self._hops = Hops(self._dialer)
         self._contacts: dict[str, PeerContact] = {}
@@ -137,9 +139,14 @@ class Session(Transfers):
         method, reply_type = method_of(request)
         try:
             with waiting(f"the local node to {_purpose_of(method)}"):
-                return await self._control.call(method, request, reply_type, timeout_s=timeout_s)
+                reply = await self._control.call(method, request, reply_type, timeout_s=timeout_s)
         except UnreachableError as error:
-            raise LocalNodeError(f"the local node does not answer: {error}") from None
+            why = f"the local node does not answer: {error}"
+            if not self._has_node_answered:
+                why += f"; if it has stopped, run `p2pnet join`; {SHARED_DIRECTORY_ADVICE}"
+            raise LocalNodeError(why) from None
+        self._has_node_answered = True
+        return reply
 
     async def info(self) -> control_pb2.InfoReply:
         """Returns the local node's identity and health."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-from p2pnet.base.datadir import DataDir, DataDirInUseError
+from p2pnet.base.datadir import SHARED_DIRECTORY_ADVICE, DataDir, DataDirInUseError
 from p2pnet.bootstrap.link import Link
+from p2pnet.cli.options import query
+from p2pnet.errors import UsageError
 from p2pnet.net import identity
 from p2pnet.node.community.seat_claim import save_claim
 
@@ -15,7 +17,7 @@ def accept_invitation(data_dir: Path, link: Link, *, may_be_running: bool) -> bo
     """Saves the node's claim to a seat. Returns whether the node is running.
 
     Raises:
-        ResourceError: the data dir cannot be used, or the node is running but must not be.
+        ResourceError: the data dir cannot be used, or its node must not run or does not answer.
     """
     with closing(DataDir(data_dir)) as data:
         is_running = False
@@ -24,6 +26,19 @@ def accept_invitation(data_dir: Path, link: Link, *, may_be_running: bool) -> bo
         except DataDirInUseError:
             if not may_be_running:
                 raise
+            _check_node_answers(data.path)
             is_running = True
         save_claim(data.path, link, identity.load_or_create(data.path / "identity").peer_id)
     return is_running
+
+
+def _check_node_answers(data_dir: Path) -> None:
+    """Raises DataDirInUseError unless the lock's holder is a node on this machine."""
+    try:
+        with query(data_dir) as client:
+            client.run(client.session.info())
+    except UsageError:
+        raise DataDirInUseError(
+            f"{data_dir} is locked by a node that does not answer on this machine: if it is just "
+            f"starting or stopping, try again; {SHARED_DIRECTORY_ADVICE}"
+        ) from None
