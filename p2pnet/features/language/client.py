@@ -88,6 +88,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         stop: Sequence[str] = (),
         seed: int = 0,
         tools: Sequence[Mapping[str, Any]] = (),
+        on_finish: Callable[[str], object] | None = None,
     ) -> AsyncGenerator[str, None]:
         """Yields the model's reply in a conversation as it is generated.
 
@@ -100,6 +101,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
             stop: strings that end the reply.
             seed: the random seed for sampling.
             tools: functions that the model may call, in the format of OpenAI's API.
+            on_finish: gets the finish reason: "stop", or "length" if the reply was cut off.
 
         Raises:
             UsageError: the network has no chat template, or the conversation is too long.
@@ -116,9 +118,12 @@ class LanguageModel(NetworkInference, NetworkWeights):
         given: dict[str, Any] = {key: value for key, value in wanted.items() if value is not None}
         settings = {"temperature": 0.7, **writer.tokenizer.advice, **given}
         sampling = Sampling(tokens=tokens, **settings, stops=tuple(stop), seed=seed)
-        async with aclosing(writer.text(prompt, sampling, begins=True)) as pieces:
+        async with aclosing(writer.write(prompt, sampling, begins=True)) as pieces:
             async for piece in pieces:
-                yield piece
+                if piece.text:
+                    yield piece.text
+                if piece.end and on_finish is not None:
+                    on_finish(piece.end)
 
     async def compare(self, against: str) -> dict[str, Any]:
         """Compares this model's replies with another's, as `p2pnet evaluate --against --json`.

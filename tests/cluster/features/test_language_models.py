@@ -141,6 +141,9 @@ def test_chat_keeps_and_corrects_replies(lm: HostedModel) -> None:
     answer = lm.chat("And now?", "--continue")
     assert answer == lm.answer("Hello", "Hi", "And now?")
     assert lm.swarm.cli(*given, "--keep", "--json").json["example"]
+    one_token = ("--message", "Hello", "--tokens", "1", "--temperature", "0", "--json")
+    assert lm.swarm.cli("chat", "lm", *one_token, node=node).json["cut_off"]
+    assert "was cut off" in lm.swarm.cli(*given, "--keep").sentence()
     assert saved() == ["Hi", answer]
     assert lm.swarm.cli(*given, "--keep", "--message", "Hello").rc == 2
 

@@ -48,7 +48,7 @@ function offerFeedback(line, prompt, message) {
   line.after(panel);
   showButtons();
 
-  function showButtons(note = "", isError = false) {
+  function showButtons(note = message.isCutOff ? "This reply was cut off." : "", isError = false) {
     line.hidden = false;
     setStatus(status, note, isError);
     panel.replaceChildren(box("row",
@@ -64,12 +64,17 @@ function offerFeedback(line, prompt, message) {
 
   /** Saves an example, and continues the conversation from its reply. */
   async function store(reply, rejected) {
+    if (message.isCutOff && reply.trim() == message.content.trim()) {
+      return setStatus(status, "Not saved: the model would learn to stop where this reply was cut off. " +
+        "Complete it with Edit, or ask again.", true);
+    }
     try {
-      await askAsOwner("POST", "examples", {prompt, reply, rejected});
+      await askAsOwner("POST", "examples", {prompt, reply, rejected, original: message.content});
     } catch (error) {
       return setStatus(status, `Not saved: ${error.message}.`, true);
     }
     write(line, message.content = reply);
+    message.isCutOff = false;
     save();
     showButtons("Saved on your machine.");
   }
@@ -91,11 +96,16 @@ function offerFeedback(line, prompt, message) {
       box("candidates", ...[0, 1].map(at => box("card", lines[at], choices[at]))),
       button("Cancel", () => { controller.abort(); showButtons(); }));
     try {
+      let isCutOff = true;
       for await (const chunks of generate(prompt, controller.signal, {temperature: COMPARE_TEMPERATURE})) {
         write(lines[1], texts[1] += textOf(chunks));
+        if (hasEnd(chunks)) isCutOff = false;
       }
-      if (texts[1].trim() && texts[1] != texts[0]) choices.forEach(choice => choice.disabled = false);
-      else showButtons("The model gave no different reply.");
+      if (texts[1].trim() && texts[1] != texts[0]) {
+        choices[0].disabled = !!message.isCutOff;
+        choices[1].disabled = isCutOff;
+        if (message.isCutOff || isCutOff) setStatus(status, "A reply that was cut off cannot be the better one.");
+      } else showButtons("The model gave no different reply.");
     } catch (error) {
       if (error.name == "AbortError") showButtons();
       else showButtons(error.message, true);

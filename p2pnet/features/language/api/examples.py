@@ -32,6 +32,7 @@ class _SaveRequest(BaseModel):
     prompt: list[_Turn]
     reply: str
     rejected: str | None = None
+    original: str | None = None  # see `SavedExamples.save`
 
 
 class _ContributeRequest(BaseModel):
@@ -68,7 +69,8 @@ class ExampleRoutes:
         given = _SaveRequest.model_validate_json(await request.read())
         prompt = [turn.model_dump() for turn in given.prompt]
         example = new_example(prompt, given.reply, given.rejected)
-        return web.json_response({"id": await asyncio.to_thread(self._saved.save, example)})
+        name = await asyncio.to_thread(self._saved.save, example, given.original)
+        return web.json_response({"id": name})
 
     async def delete(self, request: web.Request) -> web.Response:
         """DELETE /examples/{id}."""

@@ -6,8 +6,9 @@ import json
 import math
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +37,14 @@ if TYPE_CHECKING:
 
 _History = list[Mapping[str, str]]
 _HISTORY_BYTES_MAX = 64 << 20
+
+
+@dataclass(slots=True)
+class _Conversation:
+    """A conversation as it is saved. `cut_off` says that the model did not end its last reply."""
+
+    messages: _History = field(default_factory=list)
+    cut_off: bool = False
 
 
 class _Steps(Integer):
@@ -304,7 +313,7 @@ def chat(
     Each line is a message. Ctrl-C stops a reply or clears the line, and Ctrl-D ends the
     conversation. When it exceeds the model's context, the oldest messages are dropped. The last
     conversation with each model is saved in the data dir, for --continue. JSON: {"message",
-    "answer"}.
+    "answer", "cut_off"}. A reply that was cut off or stopped can be corrected, but not kept.
 
     In a terminal, the lines `/keep` and `/correct TEXT` do what those flags do, and the
     conversation goes on. Review and contribute the examples in the chat page of `p2pnet api`.
@@ -327,18 +336,19 @@ def chat(
         model_id = network.info.charter if follows else network.info.network_id
         kept = common.data_dir.expanduser() / "chats" / f"{model_id}.json"
         if only_saves:
-            _save_example(_load(kept, name) if kept.exists() else [], correction, kept, common)
+            conversation = _load(kept, name) if kept.exists() else _Conversation()
+            _save_example(conversation, correction, kept, common)
             return
-        history = _load(kept, name) if resume else []
+        conversation = _load(kept, name) if resume else _Conversation()
         if system:  # replaces an earlier system prompt
-            history = [earlier for earlier in history if earlier["role"] != "system"]
-            history.insert(0, {"role": "system", "content": system})
+            turns = [earlier for earlier in conversation.messages if earlier["role"] != "system"]
+            conversation.messages = [{"role": "system", "content": system}, *turns]
         if where:
             click.echo(where, err=True)
         if terminal:
             click.echo(f"Chatting with {name}. Ctrl-D ends the conversation.", err=True)
             click.echo("/keep or /correct TEXT saves a reply as a training example.", err=True)
-            for previous in history[-2:] if resume else ():
+            for previous in conversation.messages[-2:] if resume else ():
                 mark = "> " if previous["role"] == "user" else ""
                 print_generated(f"{mark}{previous['content']}\n")
         while True:
@@ -353,32 +363,36 @@ def chat(
                 return
             if not text.strip():
                 continue
-            if terminal and _run_chat_command(text, history, kept, common):
+            if terminal and _run_chat_command(text, conversation, kept, common):
                 continue
-            history.append({"role": "user", "content": text})
+            history = [*conversation.messages, {"role": "user", "content": text}]
             try:
                 if follows and message is None:
                     network = _latest_release(client, name, network)
                 history = _recent(network, history)
                 # Vary the seed, so that a repeated question gets a new reply.
                 draw = seed + sum(earlier["role"] == "user" for earlier in history) - 1
-                reply = network.chat(history, tokens=tokens, temperature=temperature, seed=draw)
-                answer = _stream_reply(reply, shown=not common.as_json)
+                sampling = {"tokens": tokens, "temperature": temperature, "seed": draw}
+                answer, cut_off = _stream_reply(
+                    network, history, sampling, shown=not common.as_json
+                )
             except (KeyboardInterrupt, TooLongError) as error:
                 if not terminal:
                     raise
                 click.echo(f"\n{error}" if str(error) else "", err=True)
-                history.pop()  # take the message back
                 continue
             history.append({"role": "assistant", "content": answer})
-            _save(kept, history)
+            conversation = _Conversation(history, cut_off)
+            _save(kept, conversation)
             if common.as_json:
-                print_json({"message": text, "answer": answer})
+                print_json({"message": text, "answer": answer, "cut_off": cut_off})
             if message is not None:
                 return
 
 
-def _run_chat_command(line: str, history: _History, path: Path, common: CommonOptions) -> bool:
+def _run_chat_command(
+    line: str, conversation: _Conversation, path: Path, common: CommonOptions
+) -> bool:
     """Does `/keep` or `/correct TEXT`. Returns False if the line is a message instead."""
     command, _, text = line.strip().partition(" ")
     if command not in ("/keep", "/correct"):
@@ -386,25 +400,33 @@ def _run_chat_command(line: str, history: _History, path: Path, common: CommonOp
     try:
         if command == "/keep" and text:
             raise UsageError("/keep takes no text: to change the reply, use /correct TEXT")
-        _save_example(history, text if command == "/correct" else None, path, common)
+        _save_example(conversation, text if command == "/correct" else None, path, common)
     except (UsageError, ResourceError) as error:
         click.echo(f"(Not saved: {error}.)", err=True)
     return True
 
 
 def _save_example(
-    history: _History, correction: str | None, path: Path, common: CommonOptions
+    conversation: _Conversation, correction: str | None, path: Path, common: CommonOptions
 ) -> None:
-    """Saves the last reply as a training example. A correction also replaces it in `history`."""
+    """Saves the last reply as a training example. A correction also replaces it in the chat."""
     from p2pnet.features.language.feedback.saved_examples import SavedExamples, new_example
 
+    history = conversation.messages
     if not history or history[-1]["role"] != "assistant":
         raise UsageError("there is no reply yet: send a message first")
-    reply = history[-1]["content"] if correction is None else correction.strip()
+    if conversation.cut_off and correction is None:
+        raise UsageError(
+            "this reply was cut off, and the model would learn to stop there: correct it, or ask "
+            "again with enough --tokens"
+        )
+    original = history[-1]["content"]
+    reply = original if correction is None else correction.strip()
     saved = SavedExamples(common.data_dir)
-    name = saved.save(new_example(history[:-1], reply))
+    name = saved.save(new_example(history[:-1], reply), original)
     history[-1] = {"role": "assistant", "content": reply}
-    _save(path, history)
+    conversation.cut_off = False
+    _save(path, conversation)
     common.print(
         {"example": name, "folder": str(saved.folder)},
         f"Saved in {saved.folder}. Review and contribute it in the chat page of `p2pnet api`.",
@@ -423,24 +445,25 @@ def _latest_release(client: Client, name: str, network: Network) -> Network:
     return found
 
 
-def _load(path: Path, name: str) -> _History:
+def _load(path: Path, name: str) -> _Conversation:
     """The last conversation with a model. Raises UsageError if there is none."""
     try:
         data = read_whole(path, _HISTORY_BYTES_MAX)
-        history: _History = json.loads(data)["messages"] if data else []
+        saved = json.loads(data) if data else {"messages": []}
+        conversation = _Conversation(saved["messages"], bool(saved.get("cut_off")))
     except (KeyError, TypeError, ValueError):
         raise UsageError(f"{path} is damaged: start over without --continue") from None
-    if not history:
+    if not conversation.messages:
         raise UsageError(f"there was no conversation with {name} yet: leave out --continue")
-    return history
+    return conversation
 
 
-def _save(path: Path, history: _History) -> None:
+def _save(path: Path, conversation: _Conversation) -> None:
     """Saves a conversation; a failure only prints a warning."""
     try:
         for folder in (path.parent.parent, path.parent):
             folder.mkdir(mode=0o700, exist_ok=True)
-        write_whole(path, json.dumps({"messages": history}, ensure_ascii=False).encode())
+        write_whole(path, json.dumps(asdict(conversation), ensure_ascii=False).encode())
     except (OSError, ResourceError) as error:
         click.echo(f"(this conversation could not be saved for --continue: {error})", err=True)
 
@@ -477,11 +500,16 @@ def _recent(network: Network, history: _History) -> _History:
     return kept
 
 
-def _stream_reply(reply: Iterable[str], *, shown: bool) -> str:
-    """Prints a reply as it arrives, and returns it; after Ctrl-C, the part that has arrived."""
+def _stream_reply(
+    network: Network, history: _History, sampling: Mapping[str, Any], *, shown: bool
+) -> tuple[str, bool]:
+    """Prints a reply as it arrives. Returns it, and whether a limit or Ctrl-C has cut it off."""
+    from p2pnet.features.language.generation.generator import LENGTH, STOP
+
     pieces: list[str] = []
+    finish_reasons: list[str] = []
     try:
-        for piece in reply:
+        for piece in network.chat(history, **sampling, on_finish=finish_reasons.append):
             pieces.append(piece)
             if shown:
                 print_generated(piece)
@@ -490,4 +518,6 @@ def _stream_reply(reply: Iterable[str], *, shown: bool) -> str:
             raise
     if shown:
         click.echo()
-    return "".join(pieces)
+        if LENGTH in finish_reasons:
+            click.echo("(The reply was cut off by --tokens or the model's context.)", err=True)
+    return "".join(pieces), STOP not in finish_reasons

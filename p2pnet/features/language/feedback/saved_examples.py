@@ -66,6 +66,10 @@ def _contradict(one: Example, other: Example) -> bool:
     return "rejected" in both and both["rejected"] == both.get("completion")
 
 
+def _taught_reply(example: Example) -> str:
+    return str(example["chosen" if "chosen" in example else "completion"][0]["content"])
+
+
 def _half_id(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:_HALF_ID]
 
@@ -76,10 +80,14 @@ class SavedExamples:
     def __init__(self, data_dir: Path) -> None:
         self.folder = data_dir.expanduser() / "examples"
 
-    def save(self, example: Example) -> str:
+    def save(self, example: Example, original: str | None = None) -> str:
         """Saves an example in place of any of its kind for the same prompt. Returns its id.
 
         It also replaces one of the other kind that judges the same reply the opposite way.
+
+        Args:
+            original: the reply that the user was shown. If the example has another one in its
+                place, no earlier example may still teach it.
 
         Raises:
             UsageError: it is too long, or too many are saved.
@@ -90,7 +98,7 @@ class SavedExamples:
             limit = format_size(SAVED_EXAMPLE_BYTES_MAX)
             raise UsageError(f"an example has up to {limit}: ask again in a new chat")
         example, sizes = json.loads(line), self._sizes()
-        name, replaced = example_id(example), set(_replaced_by(example, sizes))
+        name, replaced = example_id(example), set(_replaced_by(example, original, sizes))
         others = [size for path, size in sizes.items() if path not in replaced]
         if len(others) >= SAVED_EXAMPLES_MAX or sum(others) + len(line) > SAVED_EXAMPLES_BYTES_MAX:
             raise UsageError(
@@ -142,15 +150,18 @@ class SavedExamples:
         return {path: size for _, path, size in sorted(found)}
 
 
-def _replaced_by(example: Example, files: Iterable[Path]) -> Iterator[Path]:
+def _replaced_by(example: Example, original: str | None, files: Iterable[Path]) -> Iterator[Path]:
     same_kind = _id_prefix(example, example["prompt"])
     same_prompt = tuple(_id_prefix(keys, example["prompt"]) for keys in _KINDS)
     for path in files:
         if path.name.startswith(same_kind):
             yield path
         elif path.name.startswith(same_prompt):
-            data = read_whole(path, SAVED_EXAMPLE_BYTES_MAX)
-            if data is not None and _contradict(example, _parse(path, data)):
+            if (data := read_whole(path, SAVED_EXAMPLE_BYTES_MAX)) is None:
+                continue
+            earlier = _parse(path, data)
+            is_corrected = _taught_reply(earlier) == original != _taught_reply(example)
+            if is_corrected or _contradict(example, earlier):
                 yield path
 
 

@@ -104,6 +104,14 @@ def test_a_reply_is_never_both_kept_and_rejected(
     assert set(saved.read()) == set(names[-count:])
 
 
+@pytest.mark.parametrize(("reply", "count"), [("chosen", 2), ("corrected", 1)])
+def test_correcting_a_chosen_reply_removes_its_pair(tmp_path: Path, reply: str, count: int) -> None:
+    saved = SavedExamples(tmp_path)
+    saved.save(new_example(HI, "chosen", "rejected"))
+    saved.save(new_example(HI, reply), original="chosen")
+    assert len(saved.read()) == count
+
+
 def test_the_api_key_and_an_allowed_origin_are_not_enough(
     tmp_path: Path, uploaded: list[Any]
 ) -> None:
@@ -244,3 +252,47 @@ def test_conversation_and_system_prompt_survive_a_reload_and_are_saved(tmp_path:
     asyncio.run(use())
     # The example has the system prompt of its reply, although that was cleared since.
     assert list(SavedExamples(tmp_path).read().values()) == [new_example(prompt, ANSWERS["Hi"])]
+
+
+@pytest.mark.more
+def test_the_page_teaches_no_reply_that_was_cut_off_or_corrected(tmp_path: Path) -> None:
+    saved = SavedExamples(tmp_path)
+
+    async def use() -> None:
+        async with opened() as (page, _), served(tmp_path, Access()) as url:
+
+            async def cut_next_reply_at(tokens: int) -> None:
+                async def limit(route: Any) -> None:
+                    body = route.request.post_data_json | {"max_tokens": tokens}
+                    await route.continue_(post_data=json.dumps(body))
+
+                await page.route("**/chat/completions", limit, times=1)
+
+            async def press(name: str, then_shows: str) -> None:
+                await page.get_by_role("button", name=name, exact=True, disabled=False).click()
+                await page.get_by_text(then_shows).wait_for()
+
+            await page.goto(owner_url(url, tmp_path))
+            await cut_next_reply_at(2)
+            await send_message(page, "Hi")
+            await page.get_by_text("This reply was cut off.").wait_for()
+            await page.reload()
+            await press("Keep", "Not saved")
+            await press("Edit", "Cancel")
+            await press("Save", "Not saved")
+            await press("Cancel", "This reply was cut off.")
+            await cut_next_reply_at(3)
+            await press("Compare", "cannot be the better one")
+            await api.expect(page.locator(".candidates button:disabled")).to_have_count(2)
+            await press("Cancel", "This reply was cut off.")
+            assert not saved.read()
+
+            await press("Compare", "cannot be the better one")
+            await press("This is better", "Saved on your machine")
+            assert [*saved.read().values()] == [new_example(HI, ANSWERS["Hi"], ANSWERS["Hi"][:2])]
+            await press("Edit", "Cancel")
+            await page.get_by_label("The right reply").fill("Good day")
+            await press("Save", "Saved on your machine")
+
+    asyncio.run(use())
+    assert list(saved.read().values()) == [new_example(HI, "Good day")]
