@@ -34,6 +34,7 @@ def data() -> None:
     digest: equal for equal samples
     tokens, trained_tokens, tokenizer: only if it is tokenized
     records: their number, only if it holds conversations or texts for any model
+    documents: their number, only for a text, whose `samples` are bytes
     community, by_governor, in_mix, weight, expires_at_ms: only in a community
     """
 
@@ -86,11 +87,7 @@ def register(
         row = client.register_data(name, found, model, license=license)
     # A file or folder of that name would take precedence.
     stored = f"{MEM_SCHEME}{row['dataset_id']}" if os.path.exists(name) else shlex.quote(name)
-    text = (
-        f"{_count(row)} ({format_size(row['size_bytes'])}) are on "
-        f"{counted(len(row['keepers']), 'peer')}. Train with them: `p2pnet train NETWORK --data "
-        f"{stored}`."
-    )
+    text = f"{_stored_on(row, 'peer')} Train with them: `p2pnet train NETWORK --data {stored}`."
     if "community" in row:
         common.print(row, _contribution_lines(row))
     else:
@@ -99,9 +96,8 @@ def register(
 
 def _contribution_lines(row: dict[str, Any]) -> Iterator[str]:
     yield (
-        f"{_count(row)} ({format_size(row['size_bytes'])}) are on "
-        f"{counted(len(row['keepers']), 'trusted node')}. They are public: anyone in "
-        f"{row['community']} can read them."
+        f"{_stored_on(row, 'trusted node')} They are public: anyone in {row['community']} can "
+        "read them."
     )
     command = f"`p2pnet propose --add-data {row['dataset_id']}`"
     if row["by_governor"]:
@@ -136,7 +132,7 @@ def show(name: str, common: CommonOptions) -> None:
             client.run(found.locate(client.session))
             row = found.about() or client.dataset(name)
     lines = [_line(row), f"digest {row['digest']}"]
-    if "records" in row:
+    if "records" in row or "documents" in row:
         lines.append("conversations or texts, for any language model: see `p2pnet data preview`")
     else:
         lines += [f"{column}: {row[column]['dtype']}{row[column]['shape']}" for column in "xy"]
@@ -223,6 +219,7 @@ def preview(
     JSON: samples, tokens, trained_tokens, max_length, records, skipped, shortened
     lengths: {"min", "median", "p95", "max"}, in tokens that the model reads
     windows: whether samples are cut into windows, as for a network without max_length
+    objective: dpo (the last segment is the rejected reply), grpo or null
     remarks: [{"kind", "reason", "count", "lines": {FILE: [...]}}]; messages: as text
     unused_keys: the keys of records that are not read
     shown: [{"file", "line", "tokens", "mask", "segments": [{"trained", "text"}]}];
@@ -274,6 +271,8 @@ def _preview_lines(found: dict[str, Any], *, has_reward: bool) -> Iterator[str]:
         yield Styled(f"{origin}{tokens}{learned}", bold=True)
         for segment in sample["segments"]:
             label, color = ("learns", "green") if segment["trained"] else ("reads ", None)
+            if found["objective"] == "dpo" and segment is sample["segments"][-1]:
+                label, color = "avoids", "red"
             for line in filter(None, re.split(r"(?<=\n)", segment["text"])):
                 yield Styled(f"  {label} | {_escaped(line)}", fg=color)
         for parsed in sample.get("parsed", ()):
@@ -332,7 +331,16 @@ def _dropped_lines(row: dict[str, Any]) -> Iterator[str]:
 
 
 def _count(row: dict[str, Any]) -> str:
-    return f"{row['samples']} {'records' if 'records' in row else 'samples'}"
+    from p2pnet.client.inspection.dataset_json import count_of
+
+    count, unit = count_of(row)
+    return f"{count} {unit}{'' if count == 1 else 's'}"
+
+
+def _stored_on(row: dict[str, Any], holder: str) -> str:
+    count, holders = _count(row), counted(len(row["keepers"]), holder)
+    verb = "is" if count.startswith("1 ") else "are"
+    return f"{count} ({format_size(row['size_bytes'])}) {verb} on {holders}."
 
 
 def _line(row: dict[str, Any]) -> str:

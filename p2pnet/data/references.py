@@ -30,9 +30,9 @@ _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
 _KEYS = "sha256|label|columns|config|split"
 _WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*[#&]?)+)", re.DOTALL)
-# A dataset's `source`: the format of stored records, or "text:"; a place; and a selection.
+# A dataset's `source`: its stored format, and "text:"; a place; and a selection.
 _SOURCE = re.compile(
-    r"(records/\d+ count=\d+ |text:|)(.*?)"
+    r"(records/\d+ count=\d+ |(?:documents/\d+ count=\d+ )?(?:text:)?)(.*?)"
     rf"((?:#(?:(?:{_KEYS}|weight)=[^#&/]*&?)+)*(?:\[[\d.%]*:[\d.%]*\])?)",
     re.DOTALL,
 )

@@ -18,8 +18,8 @@ from p2pnet.errors import UsageError
 log = logging.getLogger(__name__)
 
 
-def corpus_bytes(corpus: Corpus) -> Samples:
-    """Like `text_samples`, for any corpus. Each of several documents ends with a line break."""
+def corpus_bytes(corpus: Corpus, separator: bytes = b"") -> Samples:
+    """Like `text_samples`, for any corpus. Documents end with `separator`, or else a line break."""
     if corpus.is_one_text:
         if plain_suffix(name_in(corpus.place)) in JSON_SUFFIXES:
             log.warning(
@@ -36,7 +36,7 @@ def corpus_bytes(corpus: Corpus) -> Samples:
                     f"{corpus.place} has over {TEXT_BYTES_MAX >> 30} GiB, which only a network "
                     "with a max_length takes: to register it, name one with --model"
                 )
-        text += b"" if text.endswith(b"\n") else b"\n"
+        text += separator or (b"" if text.endswith(b"\n") else b"\n")
     for line in corpus.skipped():
         log.warning("%s", line)
     tokens = np.frombuffer(text, np.uint8)

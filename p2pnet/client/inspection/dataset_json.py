@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from p2pnet.base.keys import peer_id_of, sha256
+from p2pnet.data.fitting import holds_text
+from p2pnet.data.stored_documents import documents_info
 from p2pnet.data.stored_records import holds_records, records_info
 from p2pnet.data.token_shards import TokenInfo, holds_tokens, token_info
 from p2pnet.errors import NewerError
@@ -46,8 +48,17 @@ def descriptor_json(about: records_pb2.Dataset) -> dict[str, Any]:
         with suppress(NewerError):
             count, source = records_info(about)
             found |= {"samples": count, "records": count, "source": source}
+    elif holds_text(about.columns[0].dtype, tuple(about.columns[0].shape)):
+        found["documents"], found["source"] = documents_info(about) or (1, about.source)
     found["source"], found["license"] = split_license(str(found["source"]))
     return found
+
+
+def count_of(row: Mapping[str, Any]) -> tuple[int, str]:
+    """How many of which unit a described dataset has. A text's `samples` are only its bytes."""
+    if "documents" in row:
+        return row["documents"], "document"
+    return row["samples"], "record" if "records" in row else "sample"
 
 
 def _tokens_json(info: TokenInfo) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from p2pnet.data.datasets import sample_order
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.data.labels import Names
 from p2pnet.data.mixtures import MIXED_MAX, weighted_rows
+from p2pnet.data.stored_documents import documents_info
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import UnreachableError, UsageError
@@ -76,7 +77,8 @@ async def check_sources(
             )
         _check_kind(dataset, graph)
         is_whole = part is data and not data.is_sliced
-        is_ready = is_whole and (not graph.tokenizer or holds_tokens(dataset.about))
+        is_converted = graph.tokenizer or documents_info(dataset.about)
+        is_ready = is_whole and (not is_converted or holds_tokens(dataset.about))
     if not is_ready and user.peer_id not in community.governors:
         advice = "ask one"
         if any(part.stored_name is None for part, _ in data.parts):

@@ -50,6 +50,7 @@ from p2pnet.data.mixtures import NoSamplesError, mix, split_weight
 from p2pnet.data.record_files import plain_suffix
 from p2pnet.data.references import Reference, parse_reference, rows_of, share_of, with_choice
 from p2pnet.data.split_files import with_files
+from p2pnet.data.stored_documents import StoredDocuments, documents_info, stored_corpus
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.text_bytes import corpus_bytes, text_samples
 from p2pnet.data.token_samples import samples_of
@@ -211,7 +212,8 @@ class TrainingData:
         if isinstance(self._raw, ImageFolder):
             self._use(self._raw.samples())
         elif isinstance(self._raw, Corpus):
-            self._use(corpus_bytes(self._raw))
+            self._check_whole()
+            return datasets.content_json(*stored_corpus(self._raw, self.ref))
         elif isinstance(self._raw, Records):
             self._check_whole()
             return datasets.content_json(*self._raw.stored())
@@ -281,12 +283,15 @@ class TrainingData:
         return x, y
 
     async def _fetch_records(self, session: Session) -> None:
-        """Downloads the dataset, if the reference names stored conversations."""
+        """Downloads the dataset, if the reference names stored conversations or documents."""
         if self.arrays is None and self._raw is None and self.unread is None:
             dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
             self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
             if holds_records(dataset.about):
                 self._raw = await LANGUAGE_DATA.load().fetch_records(session, dataset, holders)
+            elif documents_info(dataset.about):
+                text = await datasets.download(session, dataset, holders)
+                self._raw = StoredDocuments(dataset.about.name or self.ref, text)
 
     async def _stored(
         self, session: Session, graph: CompiledGraph
@@ -456,10 +461,13 @@ class TrainingData:
             return await store(x, y, self.ref, tokenizer=tokenizer)
         if self.max_length:
             raise UsageError("--max-length counts the tokens of a model: name it with --model")
-        if isinstance(self._raw, Records):
+        if isinstance(self._raw, Records | Corpus):
             self._check_no_share()
             self._check_whole()
-            (x, y, _), source = await asyncio.to_thread(self._raw.stored)
+            if isinstance(self._raw, Corpus):
+                (x, y, _), source = await cancellable(stored_corpus, self._raw, self.ref)
+            else:
+                (x, y, _), source = await asyncio.to_thread(self._raw.stored)
             return await store(x, y, source)
         if self.arrays is not None or self._raw is not None or self.unread is not None:
             await self._convert_raw(session, None)

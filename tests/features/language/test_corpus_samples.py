@@ -11,7 +11,7 @@ import pytest
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets
-from p2pnet.client.inspection.dataset_json import dataset_json
+from p2pnet.client.inspection.dataset_json import count_of, dataset_json
 from p2pnet.client.training.data_sources import TrainingData, opened
 from p2pnet.data import token_shards
 from p2pnet.data.arrays import Samples
@@ -141,6 +141,22 @@ def test_stored_tokens_are_refused_where_they_mean_something_else(session):
 def test_a_stored_text_is_tokenized_like_its_file(session):
     asyncio.run(TrainingData("text:corpus/a").register(session, OWNER, "bytes"))
     assert samples(session, "bytes") == samples(session, "text:corpus/a")
+
+
+@pytest.mark.parametrize("graph", [PACKED, WINDOWED], ids=["packed", "windows"])
+def test_a_stored_folder_keeps_its_documents(session, tmp_path, graph):
+    Path("corpus/f").write_bytes("\nüber\r\n\n".encode())
+    Path("corpus/g").write_bytes(b"one\n<|endoftext|>\ntwo\n")
+    folder = TrainingData(f"text:{tmp_path / 'corpus'}")
+    dataset = asyncio.run(folder.register(session, OWNER, "mine", license="mit"))
+    row = dataset_json(dataset, [])
+    assert (row["source"], row["license"]) == ("text:corpus", "mit")
+    assert (count_of(row), row["digest"]) == ((7, "document"), folder.about()["digest"])
+    asyncio.run(datasets.register_copy(session, OWNER, "copy", dataset, ["holder"]))
+    of_job, _ = asyncio.run(TrainingData("mine").upload(session, OWNER, graph))
+    for name in ("mine", "copy", of_job):
+        assert samples(session, name, graph) == samples(session, "text:corpus", graph)
+    assert samples(session, "mine[2:9]", graph) == samples(session, "text:corpus[2:9]", graph)
 
 
 def test_arrays_of_any_width_are_taken_up_to_the_longest_sample(session):

@@ -19,14 +19,16 @@ from p2pnet.data import hub as dataset_hub
 from p2pnet.data.arrays import Array
 from p2pnet.data.column_selection import ALL_COLUMNS
 from p2pnet.data.corpora import TEXT_PREFIX, is_text
-from p2pnet.data.corpus_files import Corpus, corpus_of, names_text_column, open_corpus
+from p2pnet.data.corpus_files import Corpus, TextInMemory, corpus_of, names_text_column, open_corpus
 from p2pnet.data.datasets import is_local
-from p2pnet.data.fitting import sample_limit, sequence_length
+from p2pnet.data.fitting import holds_text, sample_limit, sequence_length
 from p2pnet.data.mixtures import split_weight
 from p2pnet.data.references import parse_reference, rows_of, share_of
 from p2pnet.data.split_files import with_files
+from p2pnet.data.stored_documents import StoredDocuments, documents_info
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.token_samples import IGNORED, TokenSamples, samples_of, write_samples
+from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints import hub
 from p2pnet.features.language.checkpoints.gguf import GgufFile
@@ -141,7 +143,15 @@ async def _open(session: Session | None, ref: str) -> RecordSource | Corpus | No
     if dataset_hub.is_name(rows_of(ref)[0]) and not (await datasets.look_up(session, name))[0]:
         return await cancellable(_open_files, ref)
     dataset, holders = await datasets.existing(session, name)
-    return await fetch_records(session, dataset, holders) if holds_records(dataset.about) else None
+    about, column = dataset.about, dataset.about.columns[0]
+    if holds_records(about):
+        return await fetch_records(session, dataset, holders)
+    if holds_tokens(about) or not holds_text(column.dtype, tuple(column.shape)):
+        return None
+    text = await datasets.download(session, dataset, holders)
+    if documents_info(about):
+        return StoredDocuments(name, text)
+    return TextInMemory(name, text.x, text.y[-1:])
 
 
 def _open_files(ref: str) -> RecordSource | Corpus | None:
@@ -208,6 +218,7 @@ async def _describe(
             **_totals(samples),
             "max_length": rules.length,
             "windows": rules.windows,
+            "objective": rules.objective or None,
             **found.report,
             "messages": found.remarks,
             "shown": [_sample_json(rules, *sample) for sample in shown],

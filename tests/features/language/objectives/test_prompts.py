@@ -109,7 +109,7 @@ def test_preview_reads_a_row_for_the_objective(tmp_path):
         return CliRunner().invoke(preview, [*words, *flags], catch_exceptions=False).output
 
     assert "noon" not in output()
-    assert "learns | noon" in output("--objective", "dpo")
+    assert "avoids | noon" in output("--objective", "dpo")
     with pytest.raises(UsageError, match="grpo needs --reward"):
         output("--objective", "grpo")
     with pytest.raises(UsageError, match="--reward needs --objective grpo"):
