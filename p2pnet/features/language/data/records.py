@@ -393,7 +393,7 @@ def _take_answer(row: dict[str, Any]) -> Any:
             settings = decoded(answer)
             answer = settings.get("ground_truth") if isinstance(settings, dict) else None
         if answer is not None:
-            return answer
+            return messages_in(key, answer, is_reply=True)
     return None
 
 
