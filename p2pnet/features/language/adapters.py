@@ -30,7 +30,11 @@ from p2pnet.client.training_version import with_usual_version
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints.lora_config import LoraConfig
 from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
-from p2pnet.features.language.export.base_model import base_model_of
+from p2pnet.features.language.export.base_model import (
+    base_model_of,
+    name_for_peft,
+    warn_of_other_base,
+)
 from p2pnet.features.language.export.staging import staged
 from p2pnet.features.language.export.text_files import adapter_files
 from p2pnet.features.language.import_export import check_imported, has_states
@@ -254,7 +258,7 @@ def write_adapter(
     settings: dict[str, Any] = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM" if any(prefixes) else "FEATURE_EXTRACTION",
-        "base_model_name_or_path": base,
+        "base_model_name_or_path": name_for_peft(base, revision),
         **({"revision": revision} if revision else {}),
         "r": rank * parts,
         "lora_alpha": alpha * parts,
@@ -289,6 +293,7 @@ class AdapterFile:
     def __init__(self, directory: Path) -> None:
         settings, tensors = _read(directory)
         config = LoraConfig(settings)
+        self._trained_on = str(settings.get("base_model_name_or_path"))
         self._pairs: dict[str, tuple[Array, Array, float]] = {}
         unused = 0
         for layer, (down, up) in _paired(tensors).items():
@@ -309,7 +314,9 @@ class AdapterFile:
         Raises:
             SpecError: the adapter belongs to another model.
         """
-        layers, made = _layers(graph, parse_object(CONFIG, files[CONFIG])), {}
+        config = parse_object(CONFIG, files[CONFIG])
+        warn_of_other_base(self._trained_on, config)
+        layers, made = _layers(graph, config), {}
         random = np.random.default_rng(0)
         for place in chain.from_iterable(layers.values()):
             # Layers without an update are initialized like a new adapter, so they can be trained.

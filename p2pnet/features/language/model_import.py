@@ -141,7 +141,7 @@ class ModelImporter(Connected):
         else:
             found = await cancellable(checkpoint_path, Path(path))
             checkpoint = await asyncio.to_thread(open_checkpoint, found)
-            provenance = await asyncio.to_thread(Provenance.of_checkpoint, found, checkpoint.files)
+            provenance = await asyncio.to_thread(Provenance.of_checkpoint, found)
         taken = await with_timeout(session.look_up(name))
         theirs = None if taken is None else from_json((await session.status(taken)).graph)
         optimizer = dict(optimizer or {})
@@ -176,7 +176,7 @@ class ModelImporter(Connected):
         states = import_export.States(graph, checkpoint, plan)
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
         # Once it is trained, its adapters no longer fit the model that it came from.
-        origin = (name, "") if train else base_model.name_of_checkpoint(found, files)
+        origin = (name, "") if train else base_model.name_of_checkpoint(found)
         files = base_model.without_paths(with_draft_model(files, draft_model))
         files = base_model.named(provenance.added_to(files), *origin)
         parsed = await asyncio.to_thread(PretrainedTokenizer, files)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import json
+import shutil
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from exports import hub_snapshot
 from huggingface_hub import ModelCard
 from job_swarm import FedSwarm
 from objective_jobs import write_model
@@ -30,8 +31,7 @@ ROWS = [{"prompt": "?", "completion": "aaaa"}] * 4
 
 def publish(path: Path) -> Path:
     """Makes a checkpoint look like the download of ann/tiny."""
-    config = json.loads((path / "config.json").read_text())
-    (path / "config.json").write_text(json.dumps(config | {"_name_or_path": "ann/tiny"}))
+    path = shutil.copytree(path, hub_snapshot(path.parent), dirs_exist_ok=True)
     (path / "README.md").write_text("---\nlicense: apache-2.0\n---\n")
     return path
 
@@ -107,7 +107,7 @@ async def test_published_files_still_verify(
         await release.export(gguf := tmp_path / "new.gguf")
         with gguf.open("rb") as file:
             assert read_header(file.read, "").values["general.base_model.0.name"] == "ann/tiny"
-        assert Provenance.of_checkpoint(gguf, {"config.json": "{}"}).license == "apache-2.0"
+        assert Provenance.of_checkpoint(gguf).license == "apache-2.0"
         with mock.patch.object(Provenance, "gguf_values", return_value={}):
             await release.export(tmp_path / "earlier.gguf")
         await club.eve.verify_release(tmp_path / "earlier.gguf", club.charter)

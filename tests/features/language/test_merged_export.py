@@ -24,6 +24,7 @@ from tokenizer_files import KINDS as TOKENIZERS
 from tokenizer_files import files as tokenizer_files
 
 from p2pnet.errors import ForgedError, ResourceError, UsageError
+from p2pnet.features.language.adapters import AdapterFile
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.export import base_model, directory
 from p2pnet.features.language.export.checkpoint_writer import write_checkpoint
@@ -213,15 +214,16 @@ def test_merged_bits_never_change() -> None:
     ("path", "given", "wanted"),
     [
         (f"/cache/models--ann--my-lm/snapshots/{'a' * 40}", "other/lm", ("ann/my-lm", "a" * 40)),
-        ("/home/ann/lm", "ann/my-lm", ("ann/my-lm", "")),
+        ("/home/ann/lm", "ann/my-lm", ("lm", "")),
+        ("/home/ann/lm", f"/cache/models--ann--secret/snapshots/{'a' * 40}", ("lm", "")),
         ("/home/ann/lm", "/home/bob/secret", ("lm", "")),
         ("/home/ann/lm/sub/..", "../secret", ("lm", "")),
         ("/home/ann/lm.gguf", None, ("lm", "")),
     ],
 )
-def test_base_model_is_never_named_by_a_path(path: str, given: Any, wanted: Any) -> None:
+def test_base_model_is_never_a_path_or_an_ancestor(path: str, given: Any, wanted: Any) -> None:
     files = {"config.json": json.dumps({"_name_or_path": given})}
-    name = base_model.name_of_checkpoint(Path(path), files)
+    name = base_model.name_of_checkpoint(Path(path))
     assert name == wanted
     assert "secret" not in base_model.named(files, *name)["config.json"]
 
@@ -237,3 +239,25 @@ def test_peft_finds_the_base_model(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")  # or PEFT asks the Hub for a tokenizer
     model = peft.AutoPeftModelForCausalLM.from_pretrained("adapter")
     np.testing.assert_allclose(logits(model), tuned.logits(), atol=1e-4)
+
+
+def test_no_other_base_model_is_taken_silently(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    saved(tmp_path / "base", *MODELS["llama"])
+    tuned = tuned_at(tmp_path / "base")
+
+    def exported(folder: str, *origin: str) -> str:
+        tuned.checkpoint.files = base_model.named(tuned.checkpoint.files, *origin)
+        tuned.write(tmp_path / folder)
+        config = json.loads((tmp_path / folder / "adapter_config.json").read_text())
+        return config["base_model_name_or_path"]
+
+    assert exported("local", "gpt2") == "./gpt2"
+    assert exported("downloaded", "ann/lm", "a" * 40) == "ann/lm"
+    AdapterFile(tmp_path / "downloaded").states(tuned.graph, tuned.checkpoint.files)
+    assert "ann/lm" not in caplog.text
+    exported("earlier", "ann/parent")
+    assert "ann/parent, which a version before 0.5.0 took" in caplog.text
+    AdapterFile(tmp_path / "downloaded").states(tuned.graph, tuned.checkpoint.files)
+    assert "was trained on ann/lm, but --base-model is ann/parent" in caplog.text

@@ -26,3 +26,10 @@ def export(
 ) -> Exported:
     """Writes a directory or a GGUF file, with the adapters merged."""
     return asyncio.run(write_checkpoint(path, graph, stream_of(states), files, weights))
+
+
+def hub_snapshot(cache: Path) -> Path:
+    """Creates the directory into which ann/tiny would be downloaded."""
+    path = cache / "models--ann--tiny" / "snapshots" / ("a" * 40)
+    path.mkdir(parents=True)
+    return path

@@ -6,6 +6,7 @@ It is kept in the network's config.json, since earlier versions refuse further f
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 from collections.abc import Mapping
@@ -15,22 +16,27 @@ from typing import Any
 from p2pnet.base.redaction import public_name
 from p2pnet.features.language.models.config_json import CONFIG, SETTINGS, parse_object
 
+logger = logging.getLogger(__name__)
+
 _NAME, _REVISION = "_name_or_path", "p2pnet_revision"
 ADAPTER_KEY = "p2pnet_adapter"  # see `released_adapter`
 _HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
+# The Hub still serves its oldest models by names without an owner.
+_OWNERLESS_HUB_ID = re.compile(r"(distil)?gpt2.*|(distil|xlm-)?(bert|roberta)-(base|large).*", re.I)
 _CACHED = re.compile(r".*/models--([\w.-]+?)--([\w.-]+)/snapshots/([0-9a-f]{40})/?", re.ASCII)
 _PLACE_KEY = re.compile(r".*(name_or_path|_file|_path|_dir)")
 _LOCAL_PATH = re.compile(r"(~?/|[A-Z]:\\)\w[^\n]*[/\\][^\n]*")
 
 
-def name_of_checkpoint(path: Path, files: Mapping[str, str]) -> tuple[str, str]:
-    """A checkpoint's id and revision on the Hugging Face Hub, or else the last part of its path."""
+def name_of_checkpoint(path: Path) -> tuple[str, str]:
+    """A checkpoint's id and revision on the Hugging Face Hub, or else the last part of its path.
+
+    Its own `_name_or_path`, like a GGUF file's `general.base_model`, names the model that its
+    training started from, which has other weights.
+    """
     path = Path(os.path.abspath(path.expanduser()))  # links in the Hub's cache lead to hashes
-    given = str(parse_object(CONFIG, files[CONFIG]).get(_NAME))
-    if cached := _CACHED.fullmatch(path.as_posix()) or _CACHED.fullmatch(given):
+    if cached := _CACHED.fullmatch(path.as_posix()):
         return f"{cached[1]}/{cached[2]}", cached[3]
-    if _HUB_ID.fullmatch(given):
-        return given, ""
     return public_name(str(path)).removesuffix(".gguf"), ""
 
 
@@ -81,6 +87,28 @@ def base_model_of(adapter: str, config: Mapping[str, Any]) -> tuple[str, str | N
     if not isinstance(name, str) or not name or Path(name).is_absolute():
         return re.sub(r"-adapter(-\d+)?$", "", adapter), None
     return name, config.get(_REVISION)
+
+
+def name_for_peft(name: str, revision: str | None) -> str:
+    """Spells a base model's name so that PEFT loads no other model; warns if it still may."""
+    if is_hub_id(name) and not revision:
+        logger.warning(
+            "the adapter names the base model %s, which a version before 0.5.0 took from an "
+            "imported directory's config.json: if that directory was a fine-tune of it, load the "
+            "directory yourself, and pass it to `PeftModel.from_pretrained`", name,
+        )  # fmt: skip
+    is_ambiguous = not is_hub_id(name) and _OWNERLESS_HUB_ID.fullmatch(name)
+    return f"./{name}" if is_ambiguous else name
+
+
+def warn_of_other_base(trained_on: str, config: Mapping[str, Any]) -> None:
+    """Warns if an imported adapter names another model on the Hub than its new base's config."""
+    base = str(config.get(_NAME))
+    if is_hub_id(trained_on) and is_hub_id(base) and trained_on.lower() != base.lower():
+        logger.warning(
+            "this adapter was trained on %s, but --base-model is %s: unless both have the same "
+            "weights, import the former and name that", trained_on, base,
+        )  # fmt: skip
 
 
 def is_hub_id(name: str) -> bool:

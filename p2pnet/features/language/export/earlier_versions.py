@@ -28,6 +28,7 @@ from p2pnet.features.language.export.text_files import completed_config
 from p2pnet.features.language.models.config_json import CONFIG, GENERATION, parse_object
 
 _LORA = "adapter_model.safetensors"
+_BASE = "base_model_name_or_path"
 _SCALING = ("r", "lora_alpha", "rank_pattern", "alpha_pattern")
 _TOKENS, _TYPES, _ENDS, _EOT, _EOM = (
     f"tokenizer.ggml.{key}"
@@ -84,10 +85,10 @@ def _is_same_token(old: str, old_type: int, new: str, new_type: int) -> bool:
 
 
 def _is_same_adapter(given: Path, fresh: Path) -> bool:
-    """The base model had no name, and layers were not padded to the rank of fused ones."""
+    """The base model had no name or no `./`, and layers were not padded to fused ones' rank."""
     theirs, ours = _json(given / ADAPTER_CONFIG), _json(fresh / ADAPTER_CONFIG)
-    if theirs.get("base_model_name_or_path") is None:
-        ours["base_model_name_or_path"] = None
+    if theirs.get(_BASE) in (None, ours[_BASE].removeprefix("./")):
+        ours[_BASE] = theirs.get(_BASE)
     if theirs != ours | {key: theirs.get(key) for key in _SCALING}:
         return False
     try:

@@ -64,9 +64,9 @@ class Provenance:
         return cls._parse(recorded)
 
     @classmethod
-    def of_checkpoint(cls, path: Path, files: Mapping[str, str]) -> Self:
+    def of_checkpoint(cls, path: Path) -> Self:
         """Reads it from a directory's model card, or from a GGUF file's header."""
-        name, _ = name_of_checkpoint(path, files)
+        name, _ = name_of_checkpoint(path)
         metadata = _card_metadata(path / CARD) if path.is_dir() else _gguf_license(path)
         return cls._parse({**metadata, "base_model": name})
 

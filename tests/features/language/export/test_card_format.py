@@ -14,6 +14,7 @@ from typing import Any
 
 import huggingface_hub
 import pytest
+from exports import hub_snapshot
 from markdown_it import MarkdownIt
 
 from p2pnet.features.language.export.model_card import ModelCard, TrainingSummary
@@ -45,8 +46,9 @@ def card_with(text: str, provenance: Provenance) -> str:
     ],
 )
 def test_the_base_model_s_licence(tmp_path: Path, card: bytes, expected: list[Any]) -> None:
-    (tmp_path / "README.md").write_bytes(card)
-    stored = Provenance.of_checkpoint(tmp_path, FILES).added_to(FILES)
+    path = hub_snapshot(tmp_path)
+    (path / "README.md").write_bytes(card)
+    stored = Provenance.of_checkpoint(path).added_to(FILES)
     data = huggingface_hub.ModelCard(card_with("atlas", Provenance.of(stored))).data
     assert [data.license, data.license_name, data.license_link] == expected
     assert (data.base_model, data.datasets) == ("ann/tiny", ["ann/facts"])
