@@ -72,7 +72,8 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             session, charter_id = self._client.session, self.info.charter.partition("@")[0]
             signer = await with_timeout(RELEASE_SIGNER.load()(session, charter_id, Path(sign)))
         suffix = path.suffix.lower()
-        is_checkpoint = (await self.graph()).tokenizer and suffix not in FILE_SUFFIXES
+        has_tokenizer = bool((await self.graph()).tokenizer)
+        is_checkpoint = has_tokenizer and suffix not in FILE_SUFFIXES
         if is_checkpoint or suffix == GGUF or await asyncio.to_thread(path.is_dir):
             written = await LanguageModel._export_checkpoint(
                 self, path, step, merge, weights, progress
@@ -84,6 +85,8 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             )
         else:
             written = await self._export_file(path, step)
+            if has_tokenizer and wiring.is_installed("language"):
+                await LanguageModel._export_license(self, path)
         if signer is not None:
             await asyncio.to_thread(signer, path)
         return written

@@ -35,6 +35,7 @@ from p2pnet.features.language.export.base_model import (
     name_for_peft,
     warn_of_other_base,
 )
+from p2pnet.features.language.export.provenance import Provenance
 from p2pnet.features.language.export.staging import staged
 from p2pnet.features.language.export.text_files import adapter_files
 from p2pnet.features.language.import_export import check_imported, has_states
@@ -271,6 +272,7 @@ def write_adapter(
         "inference_mode": True,
     }
     texts = {**adapter_files(files), ADAPTER_CONFIG: json.dumps(settings, indent=2)}
+    texts.update(Provenance.of(files).license_files)
     with staged(directory) as temporary:
         temporary.mkdir()
         (temporary / _WEIGHTS).write_bytes(save(tensors, {"format": "pt"}))

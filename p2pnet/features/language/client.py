@@ -20,7 +20,7 @@ from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.release_checks import check_digest, signed_digest
 from p2pnet.client.weights import GGUF, Exported, NetworkWeights
-from p2pnet.errors import UsageError
+from p2pnet.errors import NotFoundError, RemoteError, UsageError
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 
@@ -204,6 +204,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.features.language.adapters import write_adapter
         from p2pnet.features.language.export.card_writer import write_card
         from p2pnet.features.language.export.checkpoint_writer import write_checkpoint
+        from p2pnet.features.language.export.provenance import Provenance
         from p2pnet.features.language.export.released_adapter import ReleasedAdapter
         from p2pnet.features.language.export.staging import check_unused
         from p2pnet.features.language.export.weight_stream import WeightStream
@@ -232,7 +233,22 @@ class LanguageModel(NetworkInference, NetworkWeights):
             written = await write_checkpoint(path, graph, stream, files, weights, verify, progress)
         if not is_file:
             await write_card(path, network.session, network.info, step, files, written.model_digest)
+        Provenance.of(files).report_conditions()
         return written
+
+    async def _export_license(self, path: Path) -> None:
+        """Writes an imported model's licence beside a file that has only its weights."""
+        from p2pnet.features.language.export.provenance import Provenance
+
+        try:
+            provenance = Provenance.of(await self._checkpoint_files())
+        except (RemoteError, NotFoundError) as error:
+            logger.warning("%s is written without the model's licence: %s", path, error)
+        except UsageError:
+            return  # it has only the tokenizer of an imported model
+        else:
+            await asyncio.to_thread(provenance.write_license_beside, path)
+            provenance.report_conditions()
 
     async def merge(
         self,

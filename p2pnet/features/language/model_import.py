@@ -212,6 +212,7 @@ class ModelImporter(Connected):
         )
         if is_preset:
             presets.report_rounds(policy, graph, "--rounds 0")
+        provenance.report_conditions()
         return AsyncNetwork(self, info, parsed)
 
     def _owns(self, network: NetworkInfo) -> bool:

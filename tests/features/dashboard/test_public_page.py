@@ -45,7 +45,7 @@ def view_of(text: str, *, running: bool = True, released: bool = True) -> dict[s
     sizes = {f"{kind}_bytes": 300 << 20 for kind in ("download", "round", "disk", "memory")}
     return {
         "invitation": {"link": "p2pnet://" + "x" * 300, "flags": [], "scope": "public"},
-        "provenance": Provenance(text),
+        "provenance": Provenance(text, "llama3.2"),
         "events": [{"text": PRIVATE}],
         "community": {
             "id": NET, "name": text, "name_in_commands": NET, "members": 12, "threshold": 1,
@@ -107,7 +107,8 @@ def test_it_shows_the_job_the_releases_and_how_to_join() -> None:
         "Training loss 1.15, from 3.93",  # without the steps of the network's earlier job
         "Validation loss 1.50, from 2.50",
         "The current release is v1, of 2027-01-15",  # after a rollback
-        "It builds on atlas, whose licence is unknown.",
+        "It builds on atlas, whose licence is llama3.2.",
+        "Built with Llama.",
         "v2 atlas an unknown date",
         f"p2pnet chat {NET}",
         "8 samples · verified 2 updates · trusted node",

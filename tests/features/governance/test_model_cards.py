@@ -33,6 +33,7 @@ def publish(path: Path) -> Path:
     """Makes a checkpoint look like the download of ann/tiny."""
     path = shutil.copytree(path, hub_snapshot(path.parent), dirs_exist_ok=True)
     (path / "README.md").write_text("---\nlicense: apache-2.0\n---\n")
+    (path / "LICENSE").write_text("Share it.")
     return path
 
 
@@ -58,6 +59,7 @@ async def test_a_community_s_release_has_a_card_and_is_served_alone(tmp_path: Pa
         for relation in ("adapter", "finetune"):
             path = tmp_path / relation
             await release.export(path, merge=relation == "finetune")
+            assert (path / "LICENSE").read_text() == "Share it."
             card = ModelCard.load(path / "README.md")
             assert (card.data.base_model, card.data.license) == ("ann/tiny", "apache-2.0")
             assert card.data["base_model_relation"] == relation
@@ -74,7 +76,9 @@ async def test_a_community_s_release_has_a_card_and_is_served_alone(tmp_path: Pa
             ):
                 assert expected in card.text
         assert "p2pnet" not in (path / "config.json").read_text()
-        assert await _provenance(club.bob.session) == Provenance("ann/tiny", "apache-2.0")
+        assert await _provenance(club.bob.session) == Provenance(
+            "ann/tiny", "apache-2.0", license_files={"LICENSE": "Share it."}
+        )
 
         api = Api(club.bob, Access(), releases_only=True)
         (served,) = await api._models()
@@ -90,6 +94,9 @@ async def test_published_files_still_verify(
     async with founded(tmp_path) as club:
         adapter = await trained(club, publish(model))
         await adapter.export(tmp_path / "unreleased")
+        await adapter.export(tmp_path / "weights.npz")
+        assert (tmp_path / "weights.npz.LICENSE").read_text() == "Share it."
+        assert caplog.text.count("ann/tiny has the licence apache-2.0 (see LICENSE)") == 3
         assert "The training was not verified." in (tmp_path / "unreleased/README.md").read_text()
         await club.decide(release=STEP, of=adapter.name)
         release = await club.eve.network(club.charter)

@@ -16,6 +16,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints import model_files
 from p2pnet.features.language.checkpoints.gguf import check_headers, names_of_parts
 from p2pnet.features.language.checkpoints.gguf_header import Header, read_header
+from p2pnet.features.language.checkpoints.license_files import LICENSE_FILES_MAX, license_file_names
 from p2pnet.features.language.models.config_json import CONFIG
 
 logger = logging.getLogger(__name__)
@@ -50,12 +51,12 @@ def download(name: str, on_progress: OnProgress | None = None) -> Path:
     else:
         path = _download_text_files(repo, listing)
         weights = _weight_files(repo, listing, path)
-        _download_card(repo, listing)
     if missing := [part for part in weights if part not in listing.sizes]:
         raise UsageError(
             f"{repo.name} lacks {missing[0]}: if you are offline, connect to download it, and "
             "otherwise use another model"
         )
+    _download_license(repo, listing)
     hub.download(repo, listing, weights, on_progress)
     repo.remember(revision, listing.commit)
     return path
@@ -97,13 +98,13 @@ def _download_text_files(repo: Repository, listing: Listing) -> Path:
     return repo.path(listing.commit)
 
 
-def _download_card(repo: Repository, listing: Listing) -> None:
-    """The card names the licence. A model that was cached without it stays usable offline."""
-    if CARD in listing.sizes:
-        try:
-            hub.download(repo, listing, [CARD])
-        except UsageError:
-            logger.warning("%s's %s cannot be downloaded: its licence is unknown", repo.name, CARD)
+def _download_license(repo: Repository, listing: Listing) -> None:
+    """Also the card, which names it. A model that was cached without them stays usable offline."""
+    texts = license_file_names(listing.sizes)[: LICENSE_FILES_MAX + 1]  # reading warns of the last
+    try:
+        hub.download(repo, listing, [name for name in (CARD, *texts) if name in listing.sizes])
+    except UsageError as error:
+        logger.warning("%s may be imported without its licence: %s", repo.name, error)
 
 
 def _weight_files(repo: Repository, listing: Listing, path: Path) -> list[str]:

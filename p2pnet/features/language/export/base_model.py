@@ -40,6 +40,12 @@ def name_of_checkpoint(path: Path) -> tuple[str, str]:
     return public_name(str(path)).removesuffix(".gguf"), ""
 
 
+def hub_snapshot_of(file: Path) -> Path | None:
+    """The directory in the Hub's cache that has a file's repository, if the file is there."""
+    folders = Path(os.path.abspath(file)).parents
+    return next((folder for folder in folders if _CACHED.fullmatch(folder.as_posix())), None)
+
+
 def named(files: Mapping[str, str], name: str, revision: str = "") -> dict[str, str]:
     """A checkpoint's text files with this name, or with none for ""."""
     if CONFIG not in files:

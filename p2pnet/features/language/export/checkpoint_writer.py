@@ -14,6 +14,7 @@ from p2pnet.features.language.export.directory import DirectoryWriter
 from p2pnet.features.language.export.gguf_writer import GgufWriter
 from p2pnet.features.language.export.lora_merge import MergedWeight, merged_format, merged_weights
 from p2pnet.features.language.export.modelfile import write_modelfile
+from p2pnet.features.language.export.provenance import Provenance
 from p2pnet.features.language.export.staging import staged
 from p2pnet.features.language.export.tensor_layout import Tensor
 from p2pnet.features.language.export.weight_stream import WeightStream
@@ -55,7 +56,7 @@ async def write_checkpoint(
     verify: Callable[[str], object] = lambda digest: None,
     progress: Callable[[int, int], object] = lambda done, total: None,
 ) -> Exported:
-    """Writes a GGUF file and its Modelfile for a .gguf path, and otherwise a directory.
+    """Writes a GGUF file with its Modelfile and licence for a .gguf path, or else a directory.
 
     Args:
         files: the network's text files.
@@ -89,6 +90,7 @@ async def write_checkpoint(
         verify(digest := await stream.digest())
     exported = Exported(writer.mapped(path), len(writer.tensors), digest)
     if is_file:
+        await asyncio.to_thread(Provenance.of(files).write_license_beside, path)
         exported.modelfile = await asyncio.to_thread(write_modelfile, path, files)
     return exported
 

@@ -11,6 +11,7 @@ import numpy as np
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.export.lora_merge import MergedWeight
+from p2pnet.features.language.export.provenance import Provenance
 from p2pnet.features.language.export.sentencepiece_model import (
     SENTENCEPIECE_MODEL,
     sentencepiece_model,
@@ -57,6 +58,7 @@ class DirectoryWriter:
             tokenizer = PretrainedTokenizer(files)
             self._texts = with_end_tokens(self._texts, tokenizer)
             self._sentencepiece = sentencepiece_model(files, tokenizer, config)
+        self._texts.update(Provenance.of(files).license_files)
         self._label, self._dtype = _DTYPES[self._kind]
         self._places: dict[str, tuple[str, int]] = {}  # each tensor's file and offset
         self.size_bytes = sum(map(self._size, self.tensors))

@@ -18,11 +18,17 @@ from safetensors.numpy import load_file
 
 from p2pnet.errors import SpecError
 from p2pnet.features.language.checkpoints.gguf_header import read_header
+from p2pnet.features.language.checkpoints.license_files import license_file_names
 from p2pnet.features.language.checkpoints.lora_config import LoraConfig
 from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
 from p2pnet.features.language.export.base_model import without_name
 from p2pnet.features.language.export.gguf_vocabulary import VISIBLE_TOKENS
-from p2pnet.features.language.export.provenance import GGUF_PROVENANCE_PREFIXES, without_provenance
+from p2pnet.features.language.export.provenance import (
+    GGUF_LICENSE_LINK,
+    GGUF_PROVENANCE_PREFIXES,
+    Provenance,
+    without_provenance,
+)
 from p2pnet.features.language.export.sentencepiece_model import SENTENCEPIECE_MODEL
 from p2pnet.features.language.export.text_files import completed_config
 from p2pnet.features.language.models.config_json import CONFIG, GENERATION, parse_object
@@ -38,10 +44,12 @@ _TOKENS, _TYPES, _ENDS, _EOT, _EOM = (
 
 def later_files(found: Set[str], expected: Set[str], stored: Mapping[str, str]) -> Set[str]:
     """The files of a fresh export that the given directory is too old to have."""
+    licenses = set(license_file_names(expected))
+    later = set() if licenses & found else licenses
     if ADAPTER_CONFIG not in expected:
-        return {SENTENCEPIECE_MODEL, GENERATION} - {*found, *stored}
-    texts = expected - {ADAPTER_CONFIG, _LORA}
-    return set() if texts & found else texts
+        return later | ({SENTENCEPIECE_MODEL, GENERATION} - {*found, *stored})
+    texts = expected - {ADAPTER_CONFIG, _LORA, *licenses}
+    return later if texts & found else later | texts
 
 
 def is_earlier_file(given: Path, fresh: Path, stored: Mapping[str, str]) -> bool:
@@ -58,6 +66,8 @@ def is_earlier_gguf(given: Path, fresh: Path, name: str) -> bool:
     (theirs, their_tensors), (ours, our_tensors) = _read_gguf(given), _read_gguf(fresh)
     if their_tensors != our_tensors:
         return False
+    if _with_url(theirs) == ours:  # as version 0.4.0 wrote it
+        return True
     ours = {key: ours[key] for key in ours if not key.startswith(GGUF_PROVENANCE_PREFIXES)}
     if theirs == ours:  # as version 0.3.0 wrote it
         return True
@@ -72,6 +82,15 @@ def is_earlier_gguf(given: Path, fresh: Path, name: str) -> bool:
     except (KeyError, TypeError, ValueError):
         return False
     return theirs == ours | {key: theirs[key] for key in (_TOKENS, _TYPES)}
+
+
+def _with_url(values: Mapping[str, Any]) -> dict[str, Any]:
+    """The link to the licence was that of the model's card, which may be a file's name."""
+    found = dict(values)
+    base, link = found.get("general.base_model.0.name"), found.pop(GGUF_LICENSE_LINK, "")
+    if url := Provenance(str(base), license_link=str(link)).license_url:
+        found[GGUF_LICENSE_LINK] = url
+    return found
 
 
 def _is_same_token(old: str, old_type: int, new: str, new_type: int) -> bool:

@@ -16,10 +16,10 @@ import yaml
 from p2pnet.base.keys import short
 from p2pnet.base.text import counted, printable
 from p2pnet.features.language.export.base_model import is_hub_id
+from p2pnet.features.language.export.licenses import HUB_LICENSES
 from p2pnet.features.language.export.provenance import Provenance
 
 CARD_CONTRIBUTORS_MAX = 200
-_HUB_LICENSE = re.compile(r"[a-z0-9][a-z0-9.+-]*")
 _HUB_DATASET = re.compile(r"hf://datasets/([\w.-]+/[\w.-]+)", re.ASCII)
 
 Row = Mapping[str, Any]
@@ -71,6 +71,8 @@ class ModelCard:
     def text(self) -> str:
         """The contents of README.md."""
         blocks = [f"# {_code(self.name)}", *self._introduction()]
+        if self.provenance.conditions:
+            blocks += self._license_section()
         if self.training is None:
             blocks += ["## Training", "No record of any training was found for this network."]
         else:
@@ -105,6 +107,8 @@ class ModelCard:
         return metadata
 
     def _introduction(self) -> Iterator[str]:
+        if (terms := self.provenance.terms) and terms.attribution:
+            yield f"**{terms.attribution}**"
         what = f"a LoRA adapter for {_code(self.adapter_of)}" if self.adapter_of else "a model"
         yield f"This is {what}, exported from p2pnet, which trains models on volunteers' machines."
         base = self.provenance.base_model
@@ -113,6 +117,15 @@ class ModelCard:
             f"- Licence{' of the base model' if base else ''}: "
             f"{_code(self.provenance.license_shown)}"
         )
+
+    def _license_section(self) -> Iterator[str]:
+        terms, files = self.provenance.terms, self.provenance.license_files
+        yield "## Licence"
+        yield "These files are modified from the base model's, by conversion and by any training."
+        if terms:
+            yield f"Whoever shares them must {terms.duties}."
+        if files:
+            yield f"The base model's conditions are in {', '.join(map(_code, files))}."
 
     def _digests(self) -> Iterator[str]:
         yield f"The SHA-256 of the weights, before any conversion, is `{self.model_digest}`."
@@ -125,18 +138,16 @@ class ModelCard:
 
 
 def _license_metadata(provenance: Provenance) -> dict[str, str]:
-    """The Hub refuses a card whose licence is not in the form that it expects."""
+    """The Hub refuses a card whose licence is not in its list, or whose name has another form."""
     identifier, name = provenance.license.lower() or "unknown", provenance.license_name
-    if not _HUB_LICENSE.fullmatch(identifier):
+    if identifier not in HUB_LICENSES:
         identifier, name = "other", name or identifier
     metadata = {"license": identifier}
     if name := re.sub(r"[^a-z0-9.]+", "-", name.lower()).strip("-"):
         metadata["license_name"] = name
-    link, base = provenance.license_link, provenance.base_model
-    if link.startswith("https://"):
-        metadata["license_link"] = link
-    elif re.fullmatch(r"[\w.-]+", link) and is_hub_id(base):  # a file in its repository
-        metadata["license_link"] = f"https://huggingface.co/{base}/blob/main/{link}"
+    if identifier == "other" or provenance.license_link:
+        link = provenance.license_url or provenance.license_file
+        metadata |= {"license_link": link} if link else {}
     return metadata
 
 

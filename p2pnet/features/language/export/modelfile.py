@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from p2pnet.errors import UsageError
+from p2pnet.features.language.export.provenance import Provenance
+from p2pnet.features.language.export.staging import write_beside
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 
 logger = logging.getLogger(__name__)
@@ -39,21 +41,25 @@ _TEMPLATE = """\
 
 def write_modelfile(model: Path, files: Mapping[str, str]) -> Path | None:
     """Writes MODEL.Modelfile beside a chat model's GGUF file; warns if that is impossible."""
-    tokenizer, path = PretrainedTokenizer(files), model.with_name(f"{model.name}.Modelfile")
+    tokenizer = PretrainedTokenizer(files)
     if not tokenizer.converses:
         return None
     try:
         lines = [f'FROM "./{model.name}"', f'TEMPLATE """{_go_template(tokenizer)}"""']
         lines += [f"PARAMETER {_PARAMETERS[key]} {to:g}" for key, to in tokenizer.advice.items()]
-        content = "\n".join([*lines, ""]).encode()
-        if not path.exists():
-            path.write_bytes(content)
-        elif path.read_bytes() != content:
-            raise UsageError("another file has that name; delete both files, and export again")
+        if text := Provenance.of(files).license_text:
+            lines.append(f'LICENSE """{_quotable(text)}"""')
+        return write_beside(model, "Modelfile", "\n".join([*lines, ""]))
     except (UsageError, OSError) as error:
-        logger.warning("%s is not written, so Ollama may use other prompts: %s", path, error)
+        logger.warning(
+            "%s.Modelfile is not written, so Ollama may use other prompts: %s", model, error
+        )
         return None
-    return path
+
+
+def _quotable(text: str) -> str:
+    """A Modelfile has no escapes, so a text's quotation marks could end it and begin a command."""
+    return text.replace('"', "'")
 
 
 def _go_template(tokenizer: Tokenizer) -> str:

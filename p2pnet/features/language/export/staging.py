@@ -54,6 +54,16 @@ def staged(path: Path, size_bytes: int = 0, *, is_file: bool = False) -> Iterato
         files.sync_folder(folder)
 
 
+def write_beside(model: Path, suffix: str, text: str) -> Path:
+    """Writes MODEL.SUFFIX. Raises OSError, or UsageError if it exists with another text."""
+    path = model.with_name(f"{model.name}.{suffix}")
+    if not path.exists():
+        path.write_bytes(text.encode())
+    elif path.read_bytes() != text.encode():
+        raise UsageError("another file has that name; delete both files, and export again")
+    return path
+
+
 def _move_into(directory: Path, made: Path) -> None:
     names = sorted(entry.name for entry in made.iterdir())
     for name in names:

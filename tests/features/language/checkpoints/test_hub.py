@@ -51,6 +51,12 @@ def test_only_the_models_own_weights_are_downloaded(get: Get) -> None:
     assert came == sorted([*tokenizer_files(), "config.json", "model.safetensors", "README.md"])
 
 
+def test_the_licence_is_downloaded(get: Get) -> None:
+    texts = dict.fromkeys(["LICENSE.txt", "Notice", "USE_POLICY.md"], "text")
+    _, came = get(CHECKPOINT | texts | {"license.py": ""}, "owner/name")
+    assert {*came} - {*CHECKPOINT} == {*texts}
+
+
 def test_the_cache_is_shared_with_other_programs_also_offline(
     mock_hub: MockHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,6 +39,7 @@ def card_with(text: str, provenance: Provenance) -> str:
             b"---\nlicense: other\nlicense_name: qwen\nlicense_link: LICENSE\n---\n",
             ["other", "qwen", "https://huggingface.co/ann/tiny/blob/main/LICENSE"],
         ),
+        (b"---\nlicense: GPL-3.0-or-later\n---", ["other", "gpl-3.0-or-later", None]),
         (b"---\nlicense: [\n---\n", ["unknown", None, None]),
         (b"---\nlicense: {a: 1}\n---\n", ["unknown", None, None]),
         (b"---\ntext\n---\n", ["unknown", None, None]),
