@@ -8,6 +8,9 @@
 # make core      the core's tests, with every feature package deleted
 # make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
 # make trl       compares the gradients of DPO and GRPO with TRL's
+# make ollama    runs exported models in Ollama, from conda-forge (micromamba)
+# make triton    the Triton kernel, in Triton's interpreter
+# make lowest-versions  the main job, with the lowest versions that pyproject.toml admits
 # make windows   the portable tests, and communities with Windows nodes, under Wine (Debian, as root)
 # make pythons   `make test` with every supported Python, from conda-forge (micromamba)
 # make bar       every test at full size, including docs/reliability.md: hours; ARGS='-k r18'
@@ -28,6 +31,7 @@ SPHINX := $(VENV)/.sphinx
 PROGRAMS := build/programs
 ARM64 := build/arm64
 S3 := build/s3
+OLLAMA := build/ollama
 TRL := build/trl
 WINDOWS := build/windows
 DIAGRAMS := $(VENV)/diagrams/node_modules
@@ -58,9 +62,10 @@ S3_TESTS = tests/net/test_object_store.py tests/log/test_network_log.py \
 WINDOWS_NODES = tests/cluster/windows
 
 # The targets that `make release-check` runs.
-PARTS = arm64 trl s3 core other-cpus release-versions release-bar release-others release-alone \
-  windows bench-smoke
+PARTS = arm64 trl triton ollama s3 core lowest-versions other-cpus release-versions release-bar \
+  release-others release-alone windows bench-smoke
 
+.PHONY: ollama triton lowest-versions
 .PHONY: arm64 release-versions release-bar release-others release-alone bench-smoke
 .PHONY: demo test more coverage release-check core other-cpus s3 trl windows pythons lint bar soak bench programs \
   gpu dist docs clean setup
@@ -131,6 +136,17 @@ s3: $(READY)
 
 trl: $(TRL)/.ready
 	PYTHONPATH=$(TRL) $(BIN)/pytest tests/features/language/objectives/test_objective_gradients.py
+
+ollama: $(READY)
+	test -x $(OLLAMA)/bin/ollama || micromamba create --yes --quiet --prefix $(CURDIR)/$(OLLAMA) \
+	  --channel conda-forge 'ollama=0.24=cpu*'
+	$(BIN)/pytest tests/features/language/export/test_ollama.py
+
+triton: $(READY)
+	sh tools/test-triton.sh $(VENV)
+
+lowest-versions: $(READY)
+	sh tools/test-lowest.sh $(VENV)
 
 windows: $(WINDOWS)/.ready
 	tools/wine.sh python -m pytest -q @tests/platforms/portable.txt

@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 #: The parts of `make release-check` that repeat tests in another environment.
-REPETITIONS = ("other-cpus", "s3", "trl")
+REPETITIONS = ("ollama", "other-cpus", "s3", "trl")
 
 
 def recipe(*targets: str) -> str:

@@ -17,7 +17,7 @@ from test_exported_text_files import merged, tuned_with
 from tokenizer_files import KINDS
 
 from p2pnet.features.governance.release_files import difference
-from p2pnet.features.language.export import gguf_writer
+from p2pnet.features.language.export import gguf_metadata, gguf_writer
 from p2pnet.features.language.export.gguf_vocabulary import vocabulary_of
 
 
@@ -101,3 +101,12 @@ def test_a_gguf_file_with_less_metadata(
     assert (compared(tuned, old, fresh) == "") == is_same
     old.write_bytes(old.read_bytes()[:-4] + b"1234")
     assert compared(tuned, old, fresh) == "its contents differ"
+
+
+def test_a_gguf_file_without_ollama_s_keys(tmp_path: Path) -> None:
+    tuned = tuned_with(tmp_path / "model", "ministral3", KINDS["GPT-2"]())
+    fresh = merged(tuned, tmp_path / "fresh.gguf")
+    assert b"mistral3.rope.scaling.mscale_all_dim" in fresh.read_bytes()
+    with mock.patch.object(gguf_metadata, "ollama_values", return_value={}):
+        old = merged(tuned, tmp_path / "old.gguf")
+    assert compared(tuned, old, fresh) == ""

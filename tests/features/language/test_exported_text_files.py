@@ -117,6 +117,7 @@ def test_modelfile_has_the_default_system_prompt_and_sampling(tmp_path: Path) ->
     assert written.modelfile == tmp_path / "a.gguf.Modelfile"
     lines = written.modelfile.read_text().splitlines()
     assert (lines[0], lines[-1]) == ('FROM "./a.gguf"', "PARAMETER temperature 0.25")
+    assert "PARAMETER repeat_penalty 1" in lines
     assert lines[2] == r'{{- else }}{{ "<u>system\nBe \"kind\".</a><u>user\n" }}'  # without <s>
 
 
@@ -133,6 +134,35 @@ def test_a_template_that_cannot_be_translated_is_reported(
     assert not write_modelfile(tmp_path / "a.gguf", files(KINDS["GPT-2"](), chat_template=template))
     assert "Ollama may use other prompts: the chat template" in caplog.text
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("date", "is_current"),
+    [
+        ("strftime_now('%d %b %Y')", True),
+        ("strftime_now('%A, %H:%M')", False),
+        ("strftime_now('%Y') | int - 1", False),
+    ],
+)
+def test_the_date_stays_current_or_is_reported(
+    date: str, is_current: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    given = files(KINDS["GPT-2"](), chat_template=CHATML.replace("kind", "{{ " + date + " }}"))
+    path = write_modelfile(tmp_path / "a.gguf", given)
+    assert path
+    assert "p2pnetdate" not in path.read_text()
+    assert ("currentDate" in path.read_text()) == is_current
+    assert ("cannot write the date" in caplog.text) != is_current
+
+
+def test_prompts_that_ollama_changes_are_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    given = files(KINDS["GPT-2"](), chat_template=TEMPLATE.removeprefix("{{ bos_token }}"))
+    write_modelfile(tmp_path / "a.gguf", given)
+    assert "Ollama begins prompts with a BOS token" in caplog.text
+    write_modelfile(tmp_path / "b.gguf", given | {"config.json": '{"model_type": "gemma4_text"}'})
+    assert "Ollama uses Gemma 4's own chat template" in caplog.text
 
 
 def test_an_edited_modelfile_is_kept(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

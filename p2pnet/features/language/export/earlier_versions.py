@@ -23,6 +23,7 @@ from p2pnet.features.language.checkpoints.lora_config import LoraConfig
 from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
 from p2pnet.features.language.export.base_model import without_name
 from p2pnet.features.language.export.gguf_vocabulary import VISIBLE_TOKENS
+from p2pnet.features.language.export.ollama_engine import OLLAMA_KEYS
 from p2pnet.features.language.export.provenance import (
     GGUF_LICENSE_LINK,
     GGUF_PROVENANCE_PREFIXES,
@@ -66,6 +67,7 @@ def is_earlier_gguf(given: Path, fresh: Path, name: str) -> bool:
     (theirs, their_tensors), (ours, our_tensors) = _read_gguf(given), _read_gguf(fresh)
     if their_tensors != our_tensors:
         return False
+    ours = {key: ours[key] for key in ours if key not in OLLAMA_KEYS}
     if _with_url(theirs) == ours:  # as version 0.4.0 wrote it
         return True
     ours = {key: ours[key] for key in ours if not key.startswith(GGUF_PROVENANCE_PREFIXES)}

@@ -24,6 +24,7 @@ from p2pnet.features.language.checkpoints.gguf_config import (
     llama3_divisors,
 )
 from p2pnet.features.language.checkpoints.gguf_header import Tensor
+from p2pnet.features.language.export.ollama_engine import ignored_setting, ollama_values
 from p2pnet.features.language.models.config_json import ENCODERS, Config
 from p2pnet.features.language.models.families import design
 from p2pnet.features.language.models.positions import longrope_length
@@ -108,6 +109,12 @@ def describe(given: Mapping[str, Any]) -> Model:
         )
     if model.architecture == "gemma4":
         model.values.update(_gemma4(config, nodes, layers))
+    model.values.update(ollama_values(model.architecture, model.values))
+    if setting := ignored_setting(model.architecture, model.values):
+        logger.warning(
+            "Ollama before 0.30 ignores %s of this model, and gives other replies: run the file "
+            "with a later version, or with llama.cpp", setting,
+        )  # fmt: skip
     return model
 
 
