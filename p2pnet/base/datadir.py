@@ -14,6 +14,7 @@ records        the DHT's records, tombstones of expired ones, and provider hints
 blobs/         states of VNodes, by digest
 blob_owners    which networks and datasets these belong to
 release        the manifest of the community's release that this node keeps for its user
+licenses/      the licence and notice files of the community's base models
 events.jsonl   events; older ones are in events.jsonl.1
 keeper/        this node's log replicas: votes and entries of networks' logs
 datasets/      training data that this node holds for others; its shards are blobs

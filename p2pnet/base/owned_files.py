@@ -32,6 +32,7 @@ _OURS = re.compile(
     r"|blobs/\.?[0-9a-f]{64}(\.dropped|-[0-9a-f]{64}-\d+\.delta(\.\d+)?)"
     rf"|chats/\.?{_ID}\.json(\.\d+)?"
     rf"|examples/\.?{_ID}\.jsonl(\.\d+)?"
+    r"|licenses/\.?[0-9a-f]{16}\.txt(\.\d+)?"
     r"|tokens/\.?[0-9a-f]{64}"
     r"|guards/([0-9a-f]{64}|\.[0-9a-f]{64}\.\d+)"
     r"|tickets/([0-9a-f]{16}|\.[0-9a-f]{16}\.\d+)"
@@ -42,7 +43,7 @@ _OURS = re.compile(
 )
 _FOLDERS = (
     "tls", "blobs", "guards", "hosting", "datasets", "promised", "services", "tickets", "runs",
-    "keeper", "gateway", "tokens", "downloads", "chats", "examples",
+    "keeper", "gateway", "tokens", "downloads", "chats", "examples", "licenses",
 )  # fmt: skip
 _KEYS, _KEY_BYTES = ("identity", "owner", "governor", "authority"), 32
 _IN_TEMPORARY = re.compile(r"p2pnet-\d+-[0-9a-f]{16}")

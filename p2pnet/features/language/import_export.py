@@ -310,6 +310,17 @@ async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
     return parse_files(await download_bytes(session, graph.tokenizer, FILES_BYTES_MAX, what), what)
 
 
+async def config_file_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
+    """Like `files_of`, but may return only config.json, which is stored before the tokenizer."""
+    first_shard, _ = await datasets.fetch_rows(session, graph.tokenizer, slice(1))
+    start = np.asarray(first_shard.x, np.uint8).tobytes().decode(errors="replace")
+    try:
+        text, _ = json.JSONDecoder().raw_decode('"' + start.partition(f'"{CONFIG}": "')[2])
+    except ValueError:  # it ends in a later shard
+        return await files_of(session, graph)
+    return {CONFIG: text}
+
+
 def parse_files(content: bytes, what: str) -> dict[str, str]:
     """Parses the stored text files of a checkpoint. Raises ForgedError."""
     try:

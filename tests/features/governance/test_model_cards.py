@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -16,6 +17,7 @@ from test_merged_releases import model as model
 from test_merged_releases import trained
 from test_migration import Club
 
+from p2pnet.client.session import Session
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError
 from p2pnet.features.dashboard.page.snapshot import _provenance
 from p2pnet.features.governance import training_summary
@@ -23,6 +25,8 @@ from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.server import Api
 from p2pnet.features.language.checkpoints.gguf_header import read_header
 from p2pnet.features.language.export.provenance import Provenance
+from p2pnet.features.language.license_report import LicenseReport
+from p2pnet.v1.control_pb2 import FiguresReply, FiguresRequest
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 
@@ -37,11 +41,25 @@ def publish(path: Path) -> Path:
     return path
 
 
-async def test_a_community_s_release_has_a_card_and_is_served_alone(tmp_path: Path) -> None:
+async def update(report: LicenseReport, session: Session) -> None:
+    """A simulated node has no figures."""
+    ask_node = session.ask_node
+
+    async def answer(request: Any) -> Any:
+        return FiguresReply() if isinstance(request, FiguresRequest) else await ask_node(request)
+
+    with mock.patch.object(session, "ask_node", answer):
+        await report.update(session)
+
+
+async def test_a_community_s_release_has_a_card_and_is_served_alone(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async with FedSwarm(tmp_path / "swarm", "az") as swarm:
         club = Club(swarm, "a")
         ann = club.founder
         base = await ann.import_model(publish(write_model(tmp_path / "model")), name="tiny")
+        await update(report := LicenseReport(tmp_path), club.bob.session)
         with pytest.raises(UsageError, match="is not a licence's identifier"):
             await ann.register_data("facts", ROWS, license="CC BY")
         facts = await ann.register_data("facts", ROWS, license="cc-by-4.0")
@@ -79,6 +97,12 @@ async def test_a_community_s_release_has_a_card_and_is_served_alone(tmp_path: Pa
         assert await _provenance(club.bob.session) == Provenance(
             "ann/tiny", "apache-2.0", license_files={"LICENSE": "Share it."}
         )
+
+        for each, lines in ((report, 1), (LicenseReport(tmp_path), 2)):  # the latter joins now
+            await update(each, club.bob.session)
+            assert caplog.text.count("the community's base model ann/tiny has") == lines
+        (saved,) = (tmp_path / "licenses").iterdir()
+        assert saved.read_text() == "LICENSE:\n\nShare it."
 
         api = Api(club.bob, Access(), releases_only=True)
         (served,) = await api._models()
