@@ -14,7 +14,7 @@ from p2pnet.base.driver import loop_time
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Roles
 from p2pnet.platforms.power import is_on_battery
-from p2pnet.platforms.sleep import SleepInhibitor
+from p2pnet.platforms.sleep import SleepInhibitor, find_gnome_session
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class KeepAwake:
             while True:
                 try:
                     if self.is_needed(loop_time()) and not await asyncio.to_thread(is_on_battery):
-                        inhibitor.hold()
+                        inhibitor.hold(await asyncio.to_thread(find_gnome_session))
                     else:
                         inhibitor.release()
                 except OSError as error:

@@ -83,10 +83,12 @@ def test_battery_ends_the_request_and_refusals_are_reported_once(
     on_battery = Mock(side_effect=[False, True, False, False, EOFError])  # the last ends the test
     monkeypatch.setattr(keep_awake, "SleepInhibitor", lambda: inhibitor)
     monkeypatch.setattr(keep_awake, "is_on_battery", on_battery)
+    monkeypatch.setattr(keep_awake, "find_gnome_session", Mock(side_effect=["", "", "a login"]))
     monkeypatch.setattr(keep_awake, "AWAKE_POLL_S", 0.0)
     monkeypatch.setattr(keep_awake, "REFUSED_RETRY_S", 0.0)
     with pytest.raises(EOFError):
         asyncio.run(Machine(dedicated=True).awake.run())
     calls = [name for name, _, _ in inhibitor.method_calls]
     assert calls == ["hold", "release", "hold", "hold", "release"]
+    inhibitor.hold.assert_called_with("a login")
     assert caplog.text.count("cannot keep this machine awake (denied)") == 1

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pnet.platforms import sleep, system
-from p2pnet.platforms.sleep import SleepInhibitor, can_prevent_sleep
+from p2pnet.platforms.sleep import SleepInhibitor, can_prevent_sleep, find_gnome_session
 
 unix_only = pytest.mark.skipif(sys.platform == "win32", reason="Windows needs no program")
 
@@ -56,6 +56,22 @@ def test_one_program_runs_until_its_input_is_closed(
     arguments, end = (tmp_path / f"{program}.log").read_text().splitlines()
     assert flag in arguments
     assert end == "ended"
+
+
+@unix_only
+def test_a_service_that_starts_before_gnome_asks_each_of_its_sessions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sleep, "_SESSION_BUS_S", 60.0)
+    systemd, gnome, log = "systemd-inhibit", "gnome-session-inhibit", tmp_path / "log"
+    for program in (systemd, gnome):
+        write_program(tmp_path / program, f'cat; echo {program} >>"{log}"')
+    inhibitor = SleepInhibitor()
+    for reply in ("exit 1", "echo s :1.7", "echo s :1.7", "echo s :1.90", "exit 1"):
+        write_program(tmp_path / "busctl", reply)
+        inhibitor.hold(find_gnome_session())
+    inhibitor.release()
+    assert log.read_text().split() == [systemd, gnome, gnome, systemd]
 
 
 @unix_only

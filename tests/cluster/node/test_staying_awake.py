@@ -20,6 +20,7 @@ def test_the_request_to_stay_awake_ends_with_a_killed_node(tmp_path: Path) -> No
             **swarm.env,
             "PATH": f"{tmp_path}:{os.environ['PATH']}",
             "XDG_CURRENT_DESKTOP": "GNOME",
+            "DBUS_SESSION_BUS_ADDRESS": f"unix:path={tmp_path}/no-bus",
             "P2PNET_ALLOW_SLEEP": "0",
         }
         node = swarm.join("--dedicated", "--memory", "0")
