@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import psutil
 
@@ -14,6 +15,7 @@ from p2pnet.net import multiaddr
 from p2pnet.net.interfaces import is_our_host
 from p2pnet.node.contribution import MachineState
 from p2pnet.platforms import system
+from p2pnet.platforms.gpu_counters import GpuCounters
 from p2pnet.platforms.power import MeteredCheck, is_on_battery
 from p2pnet.platforms.processes import output_of
 
@@ -42,7 +44,9 @@ class MachineMonitor:
     """
 
     def __init__(self, members: Callable[[], Sequence[Member]], device: str = CPU) -> None:
-        self._device = device
+        self._gpu_load: Callable[[], float] = partial(_gpu_load, device)
+        if system.NAME == "Windows" and device != CPU:  # NVIDIA supports `pmon` only on Linux
+            self._gpu_load = GpuCounters().other_programs_load
         self._members = members
         self._connection = MeteredCheck()
         self._before = _cpu_s()
@@ -56,7 +60,7 @@ class MachineMonitor:
         return MachineState(
             on_battery=is_on_battery(),
             busy=min(1.0, max(0.0, others) / passed) if passed > 0 else 0.0,
-            gpu_busy=_gpu_load(self._device),
+            gpu_busy=self._gpu_load(),
             minute=60 * at.tm_hour + at.tm_min,
             metered=self._connection.is_metered(),
             others=any(map(_hosts_elsewhere, self._members())),
