@@ -29,7 +29,9 @@ from p2pnet.node.hardware import CACHE_NAME, measure_matmul_gflops
 from p2pnet.v1 import control_pb2
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
-COMMAND = (sys.executable, "-m", "p2pnet")
+# Nodes and commands may run in another environment than the tests; see tools/test-lowest.sh.
+PYTHON = os.environ.get("P2PNET_TEST_PYTHON", sys.executable)
+COMMAND = (PYTHON, "-m", "p2pnet")
 START_S = 60.0  # deadlines that are only reached if something hangs, even under load
 STOP_S = 30.0
 CLI_S = 90.0
@@ -69,6 +71,7 @@ def preloaded_fork_server() -> ForkServer:
             "p2pnet.vnode.layers.components",
         ),
         "torch._dynamo",  # imported by the first optimizer, which takes over a second
+        python=PYTHON,
     )
 
 
