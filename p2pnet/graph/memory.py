@@ -54,15 +54,19 @@ def _vnode_bytes(graph: CompiledGraph, vnode: str) -> int:
     return mode.training_bytes(vnode) + reduced + VNODE_OVERHEAD_BYTES
 
 
-def ram_beside_gpu_bytes(graph: CompiledGraph, vnodes: Collection[str]) -> int:
-    """Estimates the part of `host_bytes` that is in the main memory even if a GPU computes."""
+def ram_beside_gpu_bytes(graph: CompiledGraph, vnodes: Collection[str], *, infers: bool) -> int:
+    """Estimates the part of `host_bytes` that is in the main memory even if a GPU computes.
+
+    Args:
+        infers: the VNodes may be used for inference, not only for training.
+    """
     total = 0
     for vnode in vnodes:
         node = graph.node(vnode)
         if not graph.is_frozen(vnode):
             # The states before and after a round, and the outer step; or else a snapshot.
             total += 6 * node.param_bytes if graph.rounds else node.state_bytes
-        elif graph.weights == "int4" and not graph.trainable:
+        elif graph.weights == "int4" and infers and mode_of(graph).keeps_quantized:
             total += graph.weight_bytes(vnode)  # the GPU has them only in its kernel's layout
     return min(total, host_bytes(graph, vnodes))
 

@@ -33,7 +33,7 @@ def devices_with_room(
         return list(devices)
     usage = {device: memory.usage_if_placed(device, use, network_id) for device in devices}
     fitting = [device for device in devices if usage[device][device] <= memory.limit_on(device)]
-    if ram_beside_gpu_bytes(graph, vnodes) > memory.limit_on(CPU):
+    if ram_beside_gpu_bytes(graph, vnodes, infers=use is not Use.ROUNDS) > memory.limit_on(CPU):
         fitting = [device for device in fitting if device == CPU]
     if not fitting:
         raise RefusedError(

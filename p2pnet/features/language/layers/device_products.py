@@ -34,10 +34,13 @@ def fused_product(parts: Mapping[str, Tensor], device: torch.device) -> Product:
         weight, scales = parts[INT8].to(device), parts[SCALES].to(device)
         return lambda x: torch._weight_int8pack_mm(x, weight, scales)
     # The kernel has the high nibble first, and computes (value - 8) * scale + zero.
-    pairs, (scale, low) = parts[INT4].to(device), parts[SCALES].float().unbind(-1)
+    pairs = parts[INT4].to(device)
+    pairs = (pairs << 4).bitwise_or_(pairs >> 4)
     tiles = next(count for count in (8, 4, 2) if pairs.shape[1] % (8 * count) == 0)
-    weight = torch._convert_weight_to_int4pack(pairs << 4 | pairs >> 4, tiles)
-    scales = torch.stack([scale.T, (low + 8 * scale).T], -1).bfloat16().to(device)
+    weight = torch._convert_weight_to_int4pack(pairs, tiles)
+    del pairs  # the GPU may be full but for its scratch memory
+    scale, low = parts[SCALES].to(device).float().unbind(-1)
+    scales = torch.stack([scale.T, (low + 8 * scale).T], -1).bfloat16()
     return lambda x: torch._weight_int4pack_mm(x.bfloat16(), weight, GROUP, scales).float()
 
 

@@ -54,11 +54,11 @@ def load_quantized(
         layer: nn.Module
         bias = rest.pop(f"{name.removesuffix(last)}bias", None)
         if isinstance(module.get_submodule(path), Embedding):
-            layer = KernelEmbedding(parts) if kernels else QuantizedEmbedding(parts, device, exact)
+            layer = KernelEmbedding(parts) if kernels else QuantizedEmbedding(parts, device)
         elif kernels:  # only a top-level Linear can be the LM head
             layer = KernelLinear(parts, bias, scores=not path, exact=exact)
         else:
-            layer = QuantizedLinear(parts, bias, device, exact)
+            layer = QuantizedLinear(parts, bias, device)
         if path:
             module.set_submodule(path, layer)
         else:

@@ -14,8 +14,9 @@ import torch
 from torch import Tensor
 
 from p2pnet.base.installation import install_command
+from p2pnet.features.language.layers.dequantize import dequantized
 from p2pnet.features.language.layers.projections import FrozenMatrix
-from p2pnet.features.language.layers.quantized import dequantized, selected
+from p2pnet.features.language.layers.quantized import selected
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.devices import copied
 from p2pnet.vnode.quantization import dequantize

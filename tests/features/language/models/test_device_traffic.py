@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 from collections.abc import Iterator
 from functools import cache
@@ -21,10 +22,11 @@ from p2pnet.features.language.import_export import States, network_of
 from p2pnet.features.language.layers import attention, projections
 from p2pnet.features.language.layers.device_products import has_fused_product
 from p2pnet.features.language.layers.kv_cache import KVCacheBatch
+from p2pnet.features.language.layers.quantized import QuantizedEmbedding
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.layers import head_loss
-from p2pnet.vnode.quantization import KINDS
+from p2pnet.vnode.quantization import KINDS, dequantize, quantize
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -139,9 +141,10 @@ def test_a_gradient_that_overflows_on_the_device_is_named() -> None:
             trainer.step(packs(graph, 5))
 
 
-def decode(layers: int, weights: str, device: str) -> Any:
+def decode(layers: int, weights: str, device: str, has_adapter: bool) -> Any:
     """The logits of a second decode step, which is all that `COUNTS` then has."""
     graph, states = model(layers, weights)
+    graph = with_adapters(graph, Adaptation(4)) if has_adapter else graph
     runner, nodes = StageRunner(graph, graph.vnodes(), device), [node.id for node in graph.nodes]
     runner.kernels = False
     for vnode in graph.vnodes():
@@ -156,19 +159,43 @@ def decode(layers: int, weights: str, device: str) -> Any:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("weights", KINDS)
-def test_decoding_neither_copies_nor_expands_per_layer(weights: str) -> None:
+@pytest.mark.parametrize(
+    ("weights", "has_adapter"), [*((kind, False) for kind in KINDS), ("int4", True)]
+)
+def test_decoding_neither_copies_nor_expands_per_layer(weights: str, has_adapter: bool) -> None:
     counts = []
     for layers in (1, 2):
         attention._angles.cache_clear()
         with other_device():
-            found = decode(layers, weights, DEVICE)
+            found = decode(layers, weights, DEVICE, has_adapter)
         counts.append(COUNTS.copy())
-    wanted = decode(2, weights, "cpu")
+    wanted = decode(2, weights, "cpu", has_adapter)
     assert np.linalg.norm(found - wanted) < 0.01 * np.linalg.norm(wanted)
     assert counts[0]["copies"] == counts[1]["copies"] <= 6
     layer_values = 64 * (3 * 256 + 3 * 64)
-    assert (counts[1] - counts[0])["written bytes"] < layer_values / 2
+    bytes_per_weight = 1.0 if has_adapter else 0.5  # LoRA's matrices are large in so small a layer
+    assert (counts[1] - counts[0])["written bytes"] < bytes_per_weight * layer_values
+
+
+@pytest.mark.medium
+def test_training_and_decoding_alternate_with_one_copy_of_the_weights_on_the_device() -> None:
+    def device_bytes() -> int:
+        tensors = (each.held for each in gc.get_objects() if type(each) is stand_in.OnDevice)
+        return sum({tensor.data_ptr(): tensor.nbytes for tensor in tensors}.values())
+
+    parts = quantize(np.random.default_rng(0).standard_normal((64, 128), np.float32), "int4")
+    weight, logits = torch.from_numpy(dequantize(parts)), []
+    gc.collect()
+    reserved = device_bytes() + sum(part.nbytes for part in parts.values())
+    with other_device():
+        layer = QuantizedEmbedding(parts, torch.device(DEVICE))
+        for _ in range(2):
+            logits.append(layer.infer(layer(torch.tensor([3], device=DEVICE))).cpu())
+            assert torch.equal(layer(torch.tensor([5], device=DEVICE)).cpu(), weight[5:6])
+            assert device_bytes() == reserved
+            assert torch.equal(layer.rows(slice(None)).cpu(), weight)
+            assert device_bytes() == reserved
+    assert torch.equal(*logits)
 
 
 @pytest.mark.parametrize("failure", ["missing", "wrong"])
