@@ -6,11 +6,12 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain, groupby
 
 from p2pnet import wiring
+from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import STEP
 from p2pnet.base.units import CPU, format_size
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError
@@ -42,6 +43,7 @@ logger = logging.getLogger(__name__)
 
 REPORT_TIMEOUT_S = 5.0
 TIMED_BLOCKS = 2  # of a model, to choose its device
+_TIMED_NETWORKS_MAX = 64  # whose faster device is remembered
 _TRIMMED_BYTES_MIN = 1 << 20  # a state's size, above which loading leaves garbage in the heap
 
 REMOTE_LAYERS: wiring.Hook[
@@ -51,7 +53,12 @@ REMOTE_LAYERS: wiring.Hook[
 
 @dataclass(frozen=True, slots=True)
 class HostContext:
-    """What all networks on a host share."""
+    """What all networks on a host share.
+
+    Attributes:
+        is_cpu_faster: by network id, whether the CPU decodes faster than the GPU. An adapter is
+            loaded again after each commit, and its base model should then stay where it is.
+    """
 
     swarm: Peers
     compute: ComputePool
@@ -61,6 +68,7 @@ class HostContext:
     state_of: StateOf
     memory: Reservations
     neighbours: Gateways | None = None
+    is_cpu_faster: dict[str, bool] = field(default_factory=dict)
 
 
 class LoadedVNodes:
@@ -144,20 +152,27 @@ class LoadedVNodes:
             return devices_with_room(devices, memory, use, net.network_id, net.graph, self.vnodes)
 
         devices = with_room(compute.devices)
-        if CPU in devices[1:]:
-            gpu = devices[0]
-            memory.place(gpu, use, net.network_id)  # the comparison loads some layers there
-            if await self._is_cpu_faster(gpu):
+        if CPU in devices[1:] and self._only_decodes():
+            gpu, known = devices[0], self._context.is_cpu_faster
+            if net.network_id not in known:
+                memory.place(gpu, use, net.network_id)  # the comparison loads some layers there
+                is_faster = await self._is_cpu_faster(gpu)
+                keep_latest(known, net.network_id, is_faster, _TIMED_NETWORKS_MAX)
+            if known[net.network_id]:
                 devices = with_room((CPU, gpu))  # other networks may have loaded meanwhile
         memory.place(devices[0], use, net.network_id)
         self._hosted.device = devices[0]
         self._hosted.kernels = reserve_kernels(memory, devices[0], net)
 
+    def _only_decodes(self) -> bool:
+        """Whether these VNodes have sessions, and never train. Rounds load VNodes of their own."""
+        graph = self.net.graph
+        trains = graph.trainable and not graph.rounds and self.net.term != SERVED_TERM
+        return graph.is_frozen_sequence_model and self.session_bytes > 0 and not trains
+
     async def _is_cpu_faster(self, gpu: str) -> bool:
         """Whether the CPU kernels decode some middle layers faster than the GPU does."""
         graph, compute = self.net.graph, self._context.compute
-        if graph.trainable or not (graph.context and self.session_bytes):
-            return False
         blocks = [list(block) for _, block in groupby(self.vnodes, graph.block)]
         vnodes = list(chain(*blocks[(len(blocks) - 1) // 2 :][:TIMED_BLOCKS]))
         seconds = []

@@ -160,6 +160,35 @@ async def test_auto_decodes_on_the_faster_device(
         assert {(each.device.type, each.kernels) for each in components} == {(used, used == "cpu")}
 
 
+@pytest.mark.parametrize("faster", ["cpu", DEVICE])
+async def test_an_adapter_trains_on_the_gpu_and_decodes_on_the_faster_device(
+    tmp_path: Path, add_gpu: Any, monkeypatch: pytest.MonkeyPatch, faster: str
+) -> None:
+    def timed(decoder: LanguageDecoder) -> float:
+        if decoder._graph.trainable:
+            assert measure(decoder) > 0
+            timed_on.append(decoder._runner.device)
+        return 1.0 if decoder._runner.device == faster else 2.0
+
+    async def noted(self: InnerLoop, *given: Any) -> Any:
+        trained_on.add(self.device)
+        return await inner_loop(self, *given)
+
+    timed_on: list[str] = []
+    trained_on: set[str] = set()
+    measure, inner_loop = LanguageDecoder.do_time_decode, InnerLoop.train
+    monkeypatch.setattr(LanguageDecoder, "do_time_decode", timed)
+    monkeypatch.setattr(InnerLoop, "train", noted)
+    async with imported(tmp_path, "a", trusted="a") as (swarm, base):
+        add_gpu(node := swarm["a"])
+        adapter = await base.adapter(2, rounds=2)
+        for _ in range(2):
+            await adapter.train([{"text": f"{n} is a number"} for n in range(3)], batch_size=3)
+            (hosted,) = (each for each in node.host._hosted.present() if each.net.graph.trainable)
+            assert (await hosted.ready()).device == faster
+    assert (timed_on, trained_on) == (["cpu", DEVICE], {DEVICE})
+
+
 @pytest.mark.parametrize("gpu", [{"memory_bytes": 1000}, {"is_slow": True}], ids=["small", "slow"])
 async def test_beside_a_weak_gpu_the_cpu_trains_and_signs_as_a_cpu(
     tmp_path: Path, add_gpu: Any, gpu: dict[str, Any], monkeypatch: pytest.MonkeyPatch

@@ -30,7 +30,7 @@ from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.catalogue.shapes import matrices
 from p2pnet.graph.compiled import BY_TOKEN
-from p2pnet.graph.stages import Stage
+from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.inference.batch_runner import Result, run_concatenated
@@ -174,7 +174,7 @@ class LanguageDecoder(Decoder):
         from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 
         total_s = 0.0
-        for stage in self._runner.stages:
+        for stage in inference_stages_of(self._graph, self._runner.vnodes):
             caches = {n: KVCacheBatch([c]) for n, c in self.do_new_caches(stage.nodes).items()}
             specs = {(e.node, e.slot): self._graph.tensor(e.source) for e in stage.inputs}
             inputs = {
