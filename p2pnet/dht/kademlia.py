@@ -279,11 +279,13 @@ class Kademlia:
         assert isinstance(result, ev.Stored | ev.Failed)
         if result.refused > (result.holders if isinstance(result, ev.Stored) else 0):
             self._effects.append(ev.Outdated(record))
-            self._upkeep.keep_failed(record.key, now)
+            self._upkeep.refused(record.key, now)
         elif isinstance(result, ev.Failed):
             self._upkeep.keep_failed(record.key, now)
-        elif self.local.extra.shared([self.local.extra.marked(record)]):
-            self._upkeep.placed(record.key, now)
+        else:
+            self._upkeep.accepted(record.key)
+            if self.local.extra.shared([self.local.extra.marked(record)]):
+                self._upkeep.placed(record.key, now)
         if op_id:
             self._done(op_id, result, now)
 

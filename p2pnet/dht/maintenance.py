@@ -12,6 +12,7 @@ from __future__ import annotations
 import random
 from collections import Counter, deque
 
+from p2pnet.base.backoff import Backoff
 from p2pnet.base.deadlines import Deadlines
 from p2pnet.base.keys import sha256
 from p2pnet.dht.request_handler import REPLICAS, LocalState
@@ -28,6 +29,7 @@ REFRESH_SMALL_S_MAX = 600.0  # while it is small and stays the same
 # know each other yet.
 REFRESH_FIRST_S = 2.0
 RENEW_RETRY_S = 5.0
+_REFUSED_RETRY_S_MAX = 600.0
 _EXPIRE_S = 10.0
 _REPROVIDE_S = 600.0  # frequent because of churn, and because older nodes forget after 30 minutes
 _REPUBLISH_S_MIN = 20.0
@@ -54,6 +56,7 @@ class MaintenanceSchedule:
         self._expire_at: float | None = None
         self._kept: dict[bytes, OpenRecord] = {}
         self._misses: Counter[bytes] = Counter()  # consecutive read-backs that missed a record
+        self._refusals: dict[bytes, Backoff] = {}  # of the records that holders keep refusing
         self._renewals: Deadlines[bytes] = Deadlines()  # of the records in `_kept`
         self._read_backs: Deadlines[bytes] = Deadlines()
         self._announcements: Deadlines[bytes] = Deadlines()  # of keys that we provide
@@ -106,6 +109,7 @@ class MaintenanceSchedule:
 
     def stop_renewing(self, key: bytes) -> None:
         self._kept.pop(key, None)
+        self._refusals.pop(key, None)
         del self._misses[key]
         self._renewals.discard(key)
         self._read_backs.discard(key)
@@ -115,6 +119,17 @@ class MaintenanceSchedule:
         renew_at = self._renewals.get(key)
         if renew_at is not None:
             self._renewals.set(key, min(renew_at, now + RENEW_RETRY_S))
+
+    def refused(self, key: bytes, now: float) -> None:
+        """Schedules a retry with backoff, at the latest for the regular renewal."""
+        renew_at = self._renewals.get(key)
+        if renew_at is not None:
+            backoff = self._refusals.setdefault(key, Backoff(RENEW_RETRY_S, _REFUSED_RETRY_S_MAX))
+            self._renewals.set(key, min(renew_at, now + backoff.failed()))
+
+    def accepted(self, key: bytes) -> None:
+        """Notes that most holders have stored the record."""
+        self._refusals.pop(key, None)
 
     def placed(self, key: bytes, now: float) -> None:
         """Schedules a read-back after the record was stored."""
