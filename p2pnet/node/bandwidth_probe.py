@@ -5,6 +5,9 @@ that size echoed. It probes soon after it meets its first nearby peer and its fi
 and then at most once an hour, as long as probes are a small share of its traffic: so an idle node
 probes about once a week. Competing traffic can only lower a measurement, so the estimate is the
 best of the last few.
+
+A low estimate can leave machines idle in a job's rounds, and then no traffic makes a probe due. So
+it is checked again every few minutes while the node is available for rounds.
 """
 
 from __future__ import annotations
@@ -14,11 +17,12 @@ import logging
 import random
 import time
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 import trio
 
+from p2pnet.base.backoff import Backoff
 from p2pnet.errors import MalformedError, P2PNetError, RefusedError
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net import traffic
@@ -36,6 +40,8 @@ PROBE_CALL_S = 20.0
 AT_FIRST = 3  # initial probes, seconds apart, in case other peers probe at the same time
 PROBE_SOON_S, TARGET_POLL_S, LATER_S = 2.0, 30.0, 3600.0
 TRAFFIC_SHARE_MAX = 0.02
+LOW_BYTES_PER_S = 1e6  # probing a slower link takes less than 1 MB
+REPROBE_S, REPROBE_S_MAX = 60.0, 600.0
 TRIM_AFTER_S = 0.5
 _WINDOW = 4
 
@@ -59,16 +65,27 @@ class BandwidthEstimate:
         self._up_max, self._down_max = up_max, down_max
         self._up, self._down, self._near = (deque[float](maxlen=_WINDOW) for _ in range(3))
 
-    def add(self, found: Measurement) -> None:
+    @property
+    def is_low(self) -> bool:
+        """Whether a direction to distant peers seems slow, and not because of its limit."""
+        return any(
+            samples and max(samples) < min(LOW_BYTES_PER_S, limit)
+            for samples, limit in ((self._up, self._up_max), (self._down, self._down_max))
+        )
+
+    def add(self, found: Measurement, *, may_lower: bool = True) -> None:
+        """Adds a measurement. Without `may_lower`, it counts only where it is the best."""
         sending_s = max(1e-6, found.sent_s - found.empty_s)
         # The downlink is often so much faster that its time is lost in the noise.
         receiving_s = max(sending_s / 16, found.echoed_s - found.sent_s)
         up, down = found.size_bytes / sending_s, found.size_bytes / receiving_s
         if found.empty_s < NEAR_S:
-            self._near.append(min(up, self._up_max, self._down_max))
+            rates = [(self._near, min(up, self._up_max, self._down_max))]
         else:
-            self._up.append(min(up, self._up_max))
-            self._down.append(min(down, self._down_max))
+            rates = [(self._up, min(up, self._up_max)), (self._down, min(down, self._down_max))]
+        for samples, rate in rates:
+            if may_lower or rate > max(samples, default=0):
+                samples.append(rate)
 
     def advertise(self, capabilities: Capabilities) -> Capabilities:
         """Returns `capabilities` with the estimates, rounded so that the member record rarely
@@ -86,10 +103,13 @@ class BandwidthEstimate:
 class BandwidthProbe:
     """Echoes other peers' probes and times this node's own. Runs on the gRPC thread, except for
     `run`.
+
+    Args:
+        is_in_rounds: whether an orchestrator counts on this node for a job's rounds.
     """
 
-    def __init__(self, node: NodeContext) -> None:
-        self._node = node
+    def __init__(self, node: NodeContext, is_in_rounds: Callable[[], bool]) -> None:
+        self._node, self._is_in_rounds = node, is_in_rounds
         self._trimming: asyncio.TimerHandle | None = None
 
     def services(self) -> Mapping[str, Mapping[str, Method]]:
@@ -117,10 +137,14 @@ class BandwidthProbe:
             now = trio.current_time()
             is_due = now >= again_at and sum(traffic.totals()) >= again_at_bytes
             peer_id = targets.peer(round_trips_s, is_due)
+            is_recheck = not peer_id and estimate.is_low and await self._has_rounds()
+            if is_recheck:
+                peer_id = targets.peer_to_recheck(round_trips_s, now)
             pause_s = PROBE_SOON_S if peer_id else TARGET_POLL_S
             if not peer_id:
                 continue
-            again_at = now + rng.uniform(0.5, 1.5) * LATER_S
+            if not is_recheck:
+                again_at = now + rng.uniform(0.5, 1.5) * LATER_S
             try:
                 found = await node.bridge.to_asyncio(
                     self._measure, peer_id, timeout_s=len(SIZES) * PROBE_CALL_S
@@ -128,11 +152,23 @@ class BandwidthProbe:
             except (P2PNetError, TimeoutError) as error:
                 logger.info("the bandwidth to a peer could not be measured: %s", error)
                 continue
-            probe_bytes = 3 * found.size_bytes  # sent, sent again, and echoed
-            again_at_bytes = sum(traffic.totals()) + probe_bytes / TRAFFIC_SHARE_MAX
-            estimate.add(found)
+            if not is_recheck:
+                probe_bytes = 3 * found.size_bytes  # sent, sent again, and echoed
+                again_at_bytes = sum(traffic.totals()) + probe_bytes / TRAFFIC_SHARE_MAX
+            estimate.add(found, may_lower=not is_recheck)  # it may compete with a round's traffic
             if (updated := estimate.advertise(record.capabilities)) != record.capabilities:
                 record.change(updated)
+
+    async def _has_rounds(self) -> bool:
+        """Runs on trio, and asks on the gRPC thread, where the roles run."""
+
+        async def ask() -> bool:
+            return self._is_in_rounds()
+
+        try:
+            return await self._node.bridge.to_asyncio(ask, timeout_s=PROBE_CALL_S)
+        except (P2PNetError, TimeoutError):  # too busy for a useful measurement
+            return False
 
     async def _echo(self, request: line_pb2.EchoRequest, caller: Caller) -> line_pb2.EchoReply:
         if len(request.data) > SIZES[-1]:
@@ -177,6 +213,8 @@ class ProbeTargets:
         self._rng = rng
         # probes so far of near (True), distant (False) and unlocated (None) peers
         self._tried = Counter[bool | None]()
+        self._rechecks = Backoff(REPROBE_S, REPROBE_S_MAX)
+        self._recheck_at = 0.0
 
     def peer(self, round_trips_s: Mapping[str, float | None], is_due: bool) -> str:
         """Returns a peer of a rarely probed distance class, else any peer if `is_due`, else "".
@@ -193,3 +231,13 @@ class ProbeTargets:
                 self._tried[kind] += 1
                 return self._rng.choice(candidates)
         return self._rng.choice([*round_trips_s]) if is_due else ""
+
+    def peer_to_recheck(self, round_trips_s: Mapping[str, float | None], now: float) -> str:
+        """Returns a distant peer if another check of a low estimate is due, else ""."""
+        distant = [
+            peer for peer, rtt_s in round_trips_s.items() if rtt_s is None or rtt_s >= NEAR_S
+        ]
+        if now < self._recheck_at or not distant:
+            return ""
+        self._recheck_at = now + self._rechecks.failed()
+        return self._rng.choice(distant)

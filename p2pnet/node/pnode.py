@@ -137,7 +137,7 @@ class PNode:
         )
         self._roles = roles = Roles(node, self._serve)
         node.gate.has_runtime = lambda: roles.has_runtime
-        self._probe = BandwidthProbe(node)
+        self._probe = BandwidthProbe(node, lambda: any(role.is_in_rounds() for role in roles))
         self._watcher = MemberWatcher(node, closed, roles)
         self._contribution = ContributionShell(node, roles, listener.pause_changed)
         self._health = Health(self._contribution.broken)

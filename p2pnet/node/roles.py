@@ -76,6 +76,10 @@ class Role:
         """Counters of the work done since the node's start. Called on either thread."""
         return {}
 
+    def is_in_rounds(self) -> bool:
+        """Whether it works or waits for its turn in a community's job."""
+        return False
+
     def downloading(self) -> str:
         """The progress of its downloads, for the user; "" if there are none."""
         return ""

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
 
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.node import bandwidth_probe
@@ -89,10 +90,48 @@ def test_the_heap_is_trimmed_once_after_a_series_of_echoes(monkeypatch: pytest.M
         monkeypatch.setattr(bandwidth_probe, "trim_heap", lambda: trims.put_nowait(None))
         unused: Any = None
         node: Any = SimpleNamespace(record=SimpleNamespace(capabilities=Capabilities()))
-        probe = BandwidthProbe(node)
+        probe = BandwidthProbe(node, lambda: False)
         for size in SIZES:
             await probe._echo(EchoRequest(data=bytes(size)), unused)
         await asyncio.wait_for(trims.get(), 10.0)
         return 1 + trims.qsize()
 
     assert asyncio.run(count_trims()) == 1
+
+
+@pytest.mark.runs_on("virtual trio")
+@pytest.mark.parametrize("in_rounds", [False, True])
+async def test_a_low_estimate_is_checked_again_during_a_job(in_rounds: bool) -> None:
+    recovers_at, probed_at = trio.current_time() + 200, []
+
+    async def measure(peer_id: str) -> Measurement:
+        probed_at.append(now := trio.current_time())
+        return timed(20e3, 20e3, 0.05) if now < recovers_at else timed(5e6, 5e6, 0.05)
+
+    record = SimpleNamespace(capabilities=Capabilities(), accepts_vnodes=True)
+    record.change = lambda changed: setattr(record, "capabilities", changed)
+    peer = SimpleNamespace(peer_id="far", state=SimpleNamespace(live=True), member_record=record)
+    node: Any = SimpleNamespace(
+        config=SimpleNamespace(up_bytes_per_s=math.inf, down_bytes_per_s=math.inf),
+        gossip=SimpleNamespace(members=lambda: [peer], round_trip_s=lambda *peers: 0.05),
+        bridge=SimpleNamespace(to_asyncio=lambda work, *args, timeout_s: work(*args)),
+        keypair=SimpleNamespace(peer_id="me"),
+        record=record,
+        rng=random.Random(1),
+    )
+    probe: Any = BandwidthProbe(node, lambda: in_rounds)
+    probe._measure = measure
+    with trio.move_on_after(1500):
+        await probe.run()
+    assert record.capabilities.up_bytes_per_s == (5e6 if in_rounds else 20e3)
+    assert sum(at >= recovers_at for at in probed_at) == in_rounds
+    assert len(probed_at) <= AT_FIRST + 4
+
+
+def test_a_recheck_lowers_nothing_and_a_limit_needs_none() -> None:
+    estimate = BandwidthEstimate(MBIT, math.inf)
+    estimate.add(timed(10 * MBIT, 40 * MBIT, 0.05))
+    before = rates(estimate)
+    for _ in range(8):
+        estimate.add(timed(1e3, 1e3, 0.05), may_lower=False)
+    assert (rates(estimate), estimate.is_low) == (before, False)

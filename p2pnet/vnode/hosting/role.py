@@ -89,6 +89,9 @@ class HostRole(Host, Role, LocalHost):
             fingerprint=self.compute.fingerprint,
         )
 
+    def is_in_rounds(self) -> bool:
+        return bool(self.round_activities())
+
     def report(self, figures: FiguresReply) -> None:
         figures.hosted.extend(self.working_for())
         for network_id, activity in self.round_activities().items():
