@@ -317,6 +317,8 @@ class Swarm:
         cpu = self.meter.cpus[machine.peer_id] = Cpu(self.world, setup.cores, computer.speedup)
         node = _Node(machine, self, cpu)
         node.store.bytes_max = computer.disk_bytes // setup.scale
+        store, scaled_room = node.store, node.store.room_bytes
+        store.room_bytes = lambda without: setup.scale * scaled_room(without)  # type: ignore[method-assign]
         samples_per_s = computer.speedup * min(1.0, setup.cores) / setup.costs.sample_s
         features = "hosting", "copies", "guards", "packs", "exempts", "trims_logs", "inherits_jobs"
         capabilities = Capabilities(

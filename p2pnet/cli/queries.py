@@ -152,6 +152,7 @@ def status(name: str | None, common: CommonOptions) -> None:
     participation: {"left_out", "warnings"}; on a trusted node, how many volunteers cannot train
         for each reason (subnet, memory, banned), and the remedies
     state: training, idle, offline (no majority of its trusted nodes is up) or unknown
+    refused: why a private community does not admit this node, and so seems offline; or null
     jobs: those in progress, as {"network", "network_id", "state", "detail", "step", "steps",
         "seconds_left", "in_rounds", "note"}; last_job: if there are none, the latest, or null
     machine: {"activity", "network", "why"}; activity: training, verifying, aggregating,

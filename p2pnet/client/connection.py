@@ -78,10 +78,19 @@ class RetryBudget:
 
 
 async def online_trusted(connection: Connection, policy: Policy) -> list[str]:
-    """Returns the trusted nodes that are alive."""
+    """Returns the trusted nodes that are alive. If none is, it may raise as `check_admitted`."""
     members = await connection.live_member_records() if policy.trusted else ()
     alive = {record.peer_id for record in members}
-    return [peer_id for peer_id in policy.trusted if peer_id in alive]
+    online = [peer_id for peer_id in policy.trusted if peer_id in alive]
+    if not online:
+        await check_admitted(connection, policy)
+    return online
+
+
+async def check_admitted(connection: Connection, policy: Policy) -> None:
+    """Raises UnreachableError if the trusted nodes seem offline only since they refuse the node."""
+    if policy.is_private and (why := (await connection.info()).why_refused):
+        raise UnreachableError(f"{policy.name} refuses this node, as {why}")
 
 
 def raise_refusal(reply: object) -> None:

@@ -245,10 +245,17 @@ async def _send_shards(
 
 
 async def ask_to_copy(
-    session: Session, peer_id: str, dataset: OpenDataset, holders: Sequence[str]
+    session: Session,
+    peer_id: str,
+    dataset: OpenDataset,
+    holders: Sequence[str],
+    *,
+    is_contribution: bool = False,
 ) -> data_pb2.KeepReply:
     """Has a peer keep a dataset, and waits while it fetches the shards from `holders`."""
-    request = data_pb2.KeepRequest(dataset=dataset.signed, holders=holders)
+    request = data_pb2.KeepRequest(
+        dataset=dataset.signed, holders=holders, is_contribution=is_contribution
+    )
     # Only the peer sees the progress, and refuses if a shard stalls.
     timeout_s = KEEP_TIMEOUT_S + (transfer_s(dataset.about.size_bytes) if holders else 0.0)
     with timeouts_paused():
@@ -319,7 +326,14 @@ async def held_by_trusted(
 
     The statuses are None if no trusted node answers.
     """
-    replies = await _list(session, await online_trusted(session, policy), name)
+    return await held_for_community(session, await online_trusted(session, policy), name)
+
+
+async def held_for_community(
+    session: Session, peers: Sequence[str], name: str = ""
+) -> tuple[Held, dict[str, data_pb2.DatasetStatus] | None]:
+    """Like `held_by_trusted`, for nodes that are or were trusted."""
+    replies = await _list(session, peers, name)
     statuses = {each.dataset_id: each for reply in replies.values() for each in reply.statuses}
     found = {key: row for key, row in _held_in(replies).items() if key in statuses}
     return found, statuses if replies else None

@@ -13,7 +13,7 @@ from typing import Any
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.tasks import all_of, call_each
 from p2pnet.client.connection import Connection, online_trusted
-from p2pnet.errors import P2PNetError, RemoteError
+from p2pnet.errors import P2PNetError, RemoteError, UnreachableError
 from p2pnet.records.credentials import revocations_id
 from p2pnet.records.display_names import list_id
 from p2pnet.records.keyspace import service_key
@@ -103,7 +103,10 @@ async def find_names(connection: Connection, peer_ids: Sequence[str]) -> dict[st
 
 
 async def _banned(connection: Connection) -> set[str]:
-    trusted = await online_trusted(connection, await connection.policy())
+    try:
+        trusted = await online_trusted(connection, await connection.policy())
+    except UnreachableError:  # they refuse this node
+        return set()
     replies = await call_each(connection, trusted, ListBansRequest(), LIST_BANS_TIMEOUT_S)
     return {machine for reply in replies.values() for machine in reply.machines}
 

@@ -30,6 +30,9 @@ class MembershipCheck(Protocol):
     async def check_membership(self, peer_id: str, shown: bytes) -> str:
         """Why a peer may not connect, or "". Raises UnreachableError if that is not known yet."""
 
+    def refused_by(self, peer_id: str, why: str) -> None:
+        """Notes that a peer has refused this node."""
+
 
 def admit_all(peer_id: str) -> bool:
     """Admits every peer: an open swarm."""

@@ -227,6 +227,8 @@ class _Upgrader:
         except RefusedError as error:
             if not self.is_probe:
                 self._warn_once(remote, f"peer {short(remote)} refuses this node: {error}")
+                if self.membership is not None:
+                    self.membership.refused_by(remote, str(error))
             raise
         return MuxedConnection(channel, remote, initiator=initiator, ahead=reader.unparsed())
 

@@ -90,6 +90,11 @@ class ClosedSwarm:
         """See `MembershipCheck`."""
         return await self.community.check_membership(peer_id, shown) if self.community else ""
 
+    def refused_by(self, peer_id: str, why: str) -> None:
+        """See `MembershipCheck`."""
+        if self.community is not None:
+            self.community.refused_by(peer_id, why)
+
     def check_own(self, credentials: Sequence[bytes]) -> None:
         """Warns at startup if other nodes will refuse this one.
 

@@ -102,6 +102,7 @@ class NodeContext:
         self.record = LocalRecord(network, gossip, capabilities)
         self.policy_source = make_source(dht, events, rng)
         self.link = config.community
+        self.why_refused = ""  # by its private community
         dht.policy, dht.addrs_of = self.policy, self._addrs_of
         dht.offers, dht.community_of = self._offers, self._community_of
         dht.has_credentials = bool(config.credentials)

@@ -87,6 +87,7 @@ class Control:
             join_flags=node.config.join_flags,
             downloading="".join(role.downloading() for role in self.roles),
             clock_correction_ms=clock.correction_ms,
+            why_refused=node.why_refused,
         )
 
     # On trio: membership and the DHT

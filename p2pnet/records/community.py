@@ -97,6 +97,18 @@ class Community:
         return () if self.charter is None else tuple(map(keys.peer_id_of, self.charter.governors))
 
     @property
+    def resigned(self) -> str:
+        """The governor who has proposed this version, if it removes that governor; otherwise "".
+
+        What such a governor has signed stays in force. The key of one whom others remove may be
+        stolen.
+        """
+        proposer = self._decided.proposer
+        if self.charter is None or proposer in self.charter.governors:
+            return ""
+        return keys.peer_id_of(proposer) if proposer in self._decided.before.keys else ""
+
+    @property
     def names(self) -> Mapping[str, str]:
         """The names of the trusted nodes and governors, by peer id."""
         return self.terms.names
@@ -133,7 +145,7 @@ class Community:
         return (
             f"; in {self.name} only trusted nodes and hosts with a governor's credential count: "
             "give them more --memory, or add one with `p2pnet propose --add-trusted MACHINE` or "
-            "`p2pnet trust issue MACHINE`"
+            "`p2pnet trust issue MACHINE`, or `p2pnet cancel` one of `p2pnet networks`"
         )
 
     @property

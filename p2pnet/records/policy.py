@@ -45,6 +45,7 @@ class OpenSwarm:
     release: None = None
     trusted: tuple[str, ...] = ()
     governors: tuple[str, ...] = ()
+    resigned = ""
     names: Mapping[str, str] = MappingProxyType({})
 
     def __init__(self, why_unlisted: Serves = serves_all) -> None:

@@ -38,6 +38,7 @@ ALL_SEATS_MAX = 5000  # of the invitations that are not revoked
 BANS_MAX = 4096  # including lifted ones
 _BAN_BYTES_MAX = 256
 BANNED_TEXT = "a governor has banned this machine from the community"
+BANNED_ADVICE = "ask one to lift the ban, or run `p2pnet community leave`"
 
 
 class SeatLookup(Protocol):
@@ -60,10 +61,12 @@ class Entry:
     invitation: Invitation
     machines: set[str] = field(default_factory=set)
     is_revoked: bool = False
+    is_inherited: bool = False  # from a governor who has resigned
 
     def is_in_force(self, policy: Policy) -> bool:
-        """Whether its seats count. They outlast its expiry, but not its governor's office."""
-        return not self.is_revoked and self.invitation.signer in policy.governors
+        """Whether its seats count. They outlast its expiry, but not its governor's dismissal."""
+        signers = (*policy.governors, policy.resigned)
+        return not self.is_revoked and (self.is_inherited or self.invitation.signer in signers)
 
     def outcome(self, policy: Policy, now_ms: int) -> ClaimSeatReply.Outcome:
         """The answer to a further machine: UNDECIDED if it may try to take a seat."""
@@ -89,12 +92,14 @@ class Seats:
     Attributes:
         entries: by invitation id. Only this class changes them.
         bans: the last decision about each machine that was ever banned.
+        generation: of the trusted nodes to which a governor has finished moving the community.
     """
 
     def __init__(self, community_id: str) -> None:
         self.community_id = community_id
         self.entries: dict[str, Entry] = {}
         self.bans: dict[str, Ban] = {}
+        self.generation = 0
         self._reservations: dict[str, SeatReservation] = {}  # by trusted node
 
     def invitation_of(self, machine: str, policy: Policy) -> Invitation | None:
@@ -153,6 +158,15 @@ class Seats:
         entry.is_revoked = True
         entry.machines.clear()
 
+    def inherit(self, policy: Policy) -> None:
+        """Keeps a resigned governor's invitations in force under later charters."""
+        for entry in self.entries.values():
+            entry.is_inherited |= entry.invitation.signer == policy.resigned
+
+    def moved_to(self, generation: int) -> None:
+        """Notes that earlier generations of trusted nodes have nothing left to hand over."""
+        self.generation = max(self.generation, generation)
+
     # Claims. A trusted node handles one at a time.
 
     def reserve(self, node: str, invitation_id: str, machine: str, now_ms: int) -> None:
@@ -193,6 +207,7 @@ class Seats:
                 terms=entry.invitation.signed,
                 machines=sorted(entry.machines),
                 revoked=entry.is_revoked,
+                inherited=entry.is_inherited,
             )
             for _, entry in sorted(self.entries.items())
         )
@@ -202,6 +217,7 @@ class Seats:
             entries=entries,
             reservations=reservations,
             bans=(self.bans[machine] for machine in sorted(self.bans)),
+            generation=self.generation,
         )
 
     def merge(self, table: InvitationTable) -> None:
@@ -215,6 +231,7 @@ class Seats:
         invitations = [open_invitation(theirs.terms) for theirs in table.entries]
         for invitation, theirs in zip(invitations, table.entries, strict=True):
             ours = self.entries.setdefault(invitation.invitation_id, Entry(invitation))
+            ours.is_inherited |= theirs.inherited
             if ours.is_revoked or theirs.revoked:
                 self.revoke(invitation.invitation_id)
             else:
@@ -225,6 +242,7 @@ class Seats:
                 self._reservations[reservation.trusted_node] = reservation
         for ban in table.bans:
             self._merge_ban(ban)
+        self.moved_to(table.generation)
 
     def _merge_ban(self, ban: Ban) -> None:
         both = ban, self.bans.get(ban.machine, ban)

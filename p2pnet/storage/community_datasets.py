@@ -264,7 +264,7 @@ class CommunityDatasets(DatasetService):
         )
         if _is_governor(community, caller) and not request.proposed_until_ms:
             # A governor recovers it from nodes that are no longer trusted.
-            status.by_governor |= not community.accepts(dataset)
+            status.by_governor |= not (request.is_contribution or community.accepts(dataset))
             holders = request.holders[:TRUSTED_MAX]
         elif not (community.accepts(dataset) and self._may_bring(community, dataset, caller)):
             raise RefusedError("the dataset's shards were not uploaded", code=BAD_REQUEST)

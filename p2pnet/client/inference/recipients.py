@@ -16,7 +16,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short
 from p2pnet.client import signed_lists
-from p2pnet.client.connection import Connection
+from p2pnet.client.connection import Connection, check_admitted
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.records.community import Community
 from p2pnet.records.policy import OPEN_SWARM, Policy, open_policy
@@ -71,6 +71,7 @@ class Recipients:
         await self._refresh(0.0)
         trusted = self._community.trusted if self._community else self._manifest.orchestrators
         if self._hosts.isdisjoint(trusted):
+            await check_admitted(self._connection, self._community or OPEN_SWARM)
             raise UnreachableError(_none_is_up(self._community, self._manifest))
 
     async def _refresh(self, fresh_s: float) -> None:

@@ -76,6 +76,7 @@ def status_of(seen: Observed) -> dict[str, Any]:
         "community": community.community_id,
         "name": community.name,
         "state": state,
+        "refused": (state == "offline" and seen.info.why_refused) or None,
         "members": seen.members,
         "trusted": len(community.trusted),
         "trusted_online": len(seen.online),
@@ -131,6 +132,8 @@ def _machine(seen: Observed, offer: Capabilities, status: Row) -> dict[str, Any]
 
 def _why_waiting(seen: Observed, offer: Capabilities, status: Row) -> str:
     jobs, cost = status["jobs"], status["cost"]
+    if status["refused"]:
+        return "the community does not admit it"
     if status["state"] == "offline":
         return "the trusted nodes must come back first"
     if not offer.hosting:
@@ -173,6 +176,8 @@ def _job_text(seen: Observed, status: Row) -> str:
     online, trusted = status["trusted_online"], status["trusted"]
     if seen.community.charter is None:
         return "unknown, since the community's charter has not been found yet"
+    if status["refused"]:
+        return f"unknown, since the community refuses this node, as {status['refused']}"
     if status["state"] == "offline":
         which = f"{trusted - online} of the {trusted} trusted" if online else "the trusted"
         return f"{which} nodes are offline: training stops until a majority of them is back"

@@ -20,6 +20,7 @@ from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
 from p2pnet.features.governance.community_proposals import check_fingerprints
+from p2pnet.features.governance.handover import warn_before_handover
 from p2pnet.features.governance.outdated_members import check_before_sampling, warn_before_move
 from p2pnet.log.community_credits import COUNTS
 from p2pnet.records import charter as charters
@@ -288,14 +289,17 @@ async def propose(
     if changes.sample_registered and state.community is not None:
         await check_before_sampling(session, state.community.trusted)
     signed = state.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
-    return await _publish_signature(session, state, signed)
+    return await _publish_signature(session, governor, state, signed)
 
 
 async def _publish_signature(
-    session: Session, state: Governed, signed: records_pb2.SignedService
+    session: Session, governor: KeyPair, state: Governed, signed: records_pb2.SignedService
 ) -> dict[str, Any]:
     """Publishes a proposal that this governor has just signed, and returns it."""
-    row = proposal_json(state, open_list_or_proposal(signed))
+    proposal = open_list_or_proposal(signed)
+    row = proposal_json(state, proposal)
+    if (after := Community.of(proposal)) and (before := state.community):
+        await warn_before_handover(session, governor.peer_id, before, after)
     if row.get("migrates"):
         await warn_before_move(session)
     await publish(session, signed)
@@ -327,7 +331,7 @@ async def sign(
         if release is not None and all(each.release != release for each in state.in_force):
             await _check_release(session, state, release)
             more = {} if review is None else await review(state, release)
-    return await _publish_signature(session, state, signed) | more
+    return await _publish_signature(session, governor, state, signed) | more
 
 
 async def _check_release(session: Session, state: Governed, release: records_pb2.Release) -> None:

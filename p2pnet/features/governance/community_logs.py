@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from p2pnet.base.tasks import call_each
 from p2pnet.client.session import NetworkInfo, Session
@@ -13,6 +13,7 @@ from p2pnet.features.governance.succession import latest_networks, manifest_of, 
 from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.records.community import Community
+from p2pnet.records.community_history import CommunityHistory
 from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
@@ -20,20 +21,33 @@ logger = logging.getLogger(__name__)
 LOGS_TIMEOUT_S = 10.0
 
 
-async def ever_trusted(session: Session, community: Community) -> list[str]:
-    """Returns the live nodes that the community trusts or has trusted, the latest first."""
+async def history_of(session: Session, community: Community) -> CommunityHistory:
+    """Returns the versions of the community's charter that peers still have."""
     assert community.charter is not None
     versions = await find_all(
         session, await find(session, community.community_id), community.charter
     )
-    own = [each for each in map(Community.of, versions) if each is not None]
-    nodes = (n for each in own if each.community_id == community.community_id for n in each.trusted)
+    return CommunityHistory(community.community_id, versions)
+
+
+async def ever_trusted(session: Session, community: Community) -> list[str]:
+    """Returns the live nodes that the community trusts or has trusted, the latest first."""
+    generations = (await history_of(session, community)).trusted_by_generation()
+    nodes = (node for trusted in generations.values() for node in trusted)
     alive = {member.peer_id for member in await session.live_member_records()}
     return [peer for peer in dict.fromkeys(nodes) if peer in alive]
 
 
-async def read_logs(session: Session, community: Community, nodes: Sequence[str]) -> list[History]:
-    """Returns the `newest_provable` copy of each log that these nodes have."""
+async def read_logs(
+    session: Session,
+    community: Community,
+    nodes: Sequence[str],
+    on_missing: Callable[[str], object] = lambda what: None,
+) -> list[History]:
+    """Returns the `newest_provable` copy of each log that these nodes have.
+
+    `on_missing` is called with a description of what cannot be read.
+    """
     replies = await call_each(session, nodes, log_pb2.ListLogsRequest(), LOGS_TIMEOUT_S)
     lengths: dict[str, dict[str, int]] = {}  # by network and node; only claims
     for peer, reply in replies.items():
@@ -54,10 +68,12 @@ async def read_logs(session: Session, community: Community, nodes: Sequence[str]
         remaining = await longest(network_id, [p for p in peers if p in community.trusted])
         known = 0 if remaining is None else remaining.next_slot
         ahead = [p for p in peers if p not in community.trusted and claimed[p] > known]
-        found.append(
-            newest_provable(remaining, await longest(network_id, ahead), community.trusted)
-        )
-    return [log for log in found if log is not None]
+        best = newest_provable(remaining, await longest(network_id, ahead), community.trusted)
+        if best is not None:
+            found.append(best)
+        elif any(claimed.values()):
+            on_missing(f"the log of network {network_id}")
+    return found
 
 
 async def networks_of(session: Session, community: Community) -> list[History]:

@@ -9,6 +9,7 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.datasets import ask_to_copy, held_by
 from p2pnet.client.session import Session
 from p2pnet.errors import RemoteError
+from p2pnet.hops.refusals import CLOSED
 from p2pnet.records.datasets import OpenDataset
 
 
@@ -20,20 +21,30 @@ async def copy_datasets(
 ) -> list[str]:
     """Copies the needed datasets of `sources` to `trusted`; describes those that none has got."""
     needed = [row for row in (await held_by(session, sources)).values() if is_needed(row[0])]
-    return [why for row in needed if (why := await _copy(session, *row, trusted))]
+    return [why for row in needed if (why := await copy_dataset(session, *row, trusted))]
 
 
-async def _copy(
-    session: Session, dataset: OpenDataset, holders: Sequence[str], trusted: Sequence[str]
+async def copy_dataset(
+    session: Session,
+    dataset: OpenDataset,
+    holders: Sequence[str],
+    trusted: Sequence[str],
+    *,
+    is_contribution: bool = False,
 ) -> str:
-    """One trusted holder is enough, since trusted nodes replicate each other's datasets."""
+    """Returns "", or describes the dataset and why it was not copied.
+
+    One trusted holder is enough, since trusted nodes replicate each other's datasets.
+    """
     if any(peer in trusted for peer in holders):
         return ""
     why = "no trusted node is online"
     for peer in trusted:
         try:
-            reply = await ask_to_copy(session, peer, dataset, holders)
-            if not reply.HasField("dropped"):
+            reply = await ask_to_copy(
+                session, peer, dataset, holders, is_contribution=is_contribution
+            )
+            if not reply.HasField("dropped") and reply.refusal.code != CLOSED:  # or has expired
                 raise_refusal(reply)
         except RemoteError as error:
             why = f"peer {short(peer)}: {error}"

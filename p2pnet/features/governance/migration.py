@@ -14,33 +14,40 @@ from functools import partial
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import KeyPair
+from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.base.waits import waiting
 from p2pnet.client import names, ownership, submission
+from p2pnet.client.connection import raise_refusal
+from p2pnet.client.datasets import ask_to_copy, held_by
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import jobs
 from p2pnet.client.training.commits import lost_states
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.features.governance import communities, succession
-from p2pnet.features.governance.community_logs import ever_trusted, read_logs
+from p2pnet.features.governance.community_logs import ever_trusted, history_of, read_logs
 from p2pnet.features.governance.dataset_copies import copy_datasets
+from p2pnet.features.governance.handover import Handover
 from p2pnet.features.governance.outdated_members import outdated_members
 from p2pnet.features.governance.succession import Succession, latest_networks, manifest_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.entries import access_in
 from p2pnet.log.history import History
-from p2pnet.log.jobs import needs_reference, sign_job
+from p2pnet.log.jobs import begun, needs_reference, queue_digest, sign_job
 from p2pnet.log.stored_networks import STORED, is_superseded
+from p2pnet.records.charter import is_release
 from p2pnet.records.community import Community
-from p2pnet.v1 import common_pb2, log_pb2
+from p2pnet.records.community_history import CommunityHistory
+from p2pnet.records.datasets import open_dataset, sign_dataset
+from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
 COMMAND = "`p2pnet charter migrate`"
 ADOPTION_S, DECISION_POLL_S = 30.0, 0.5  # for the trusted nodes to learn of the decision
 UNLOADING_S = 5.0
+MISSING_SHOWN = 8
 
 
 class _StateLostError(UnreachableError):
@@ -59,45 +66,67 @@ async def after_decision(
     return await migrate(session, signer)
 
 
-async def migrate(session: Session, governor: KeyPair) -> list[dict[str, Any]]:
+async def migrate(
+    session: Session, governor: KeyPair, *, accept_loss: bool = False
+) -> list[dict[str, Any]]:
     """Continues the ended networks of the local node's community on its trusted nodes.
 
     Returns a row for each, as `p2pnet charter migrate --json` prints them.
 
     Raises:
         UsageError: the local node is in no community.
-        RemoteError: something could not be moved now. Everything else was.
+        RemoteError: something could not be moved now, unless `accept_loss`. Everything else was.
     """
     community, charter = await communities.joined(session)
-    await _wait_for_trusted(session, community, charter.version)
+    history = await history_of(session, community)
+    previous = history.trusted_by_generation().get(community.generation - 1, ())
+    await _wait_for_trusted(session, (*community.trusted, *previous), charter.version)
     sources = await ever_trusted(session, community)
-    move = _Migration(session, governor, community, sources)
-    logs = await read_logs(session, community, sources)
-    is_needed = partial(succession.needs_dataset, community, latest_networks(community, logs))
-    failures = await copy_datasets(session, sources, move.trusted, is_needed)
+    missing: list[str] = []
+    logs = await read_logs(session, community, sources, missing.append)
+    move = _Migration(session, governor, community, history, sources, logs)
+    handover = Handover(session, community, history, sources)
+    missing += await move.datasets()
+    missing += await handover.copy(succession.last_reached(community, logs))
     rows = []
-    for each in succession.plan(community, logs, wall_ms()):
+    for each in move.plan:
+        name = manifest_of(each.ended).name
         try:
-            rows.append(await move.network(each))
+            rows.append(row := await move.network(each))
         except (RemoteError, UsageError) as error:
-            failures.append(f"the network {manifest_of(each.ended).name} ({error})")
+            missing.append(f"the network {name} ({error})")
+        else:
+            if row["network_id"] is None:
+                missing.append(f"the weights of {name}")
+    release = community.release
+    if release and not any(log.manifest and is_release(release, log.manifest) for log in logs):
+        missing.append(f"the release {release.name}")
     _warn_of_missing_logs(charter.networks, logs)
-    if failures:
+    if missing and not accept_loss:
         raise RemoteError(
-            f"the trusted nodes of {community.name} have changed, but still lack "
-            f"{'; '.join(failures)}: run {COMMAND} to finish"
+            f"the trusted nodes of {community.name} still lack {_listed(missing)}: run {COMMAND} "
+            "to finish while any former ones are online, or with --accept-loss if that is gone "
+            "for good"
         )
+    if missing:
+        logger.warning("%s goes on without %s", community.name, "; ".join(missing))
+    await handover.finish()
     return rows
 
 
-async def _wait_for_trusted(session: Session, community: Community, version: int) -> None:
-    """Waits a limited time until the live trusted nodes follow this version of the charter."""
+def _listed(missing: Sequence[str]) -> str:
+    more = len(missing) - MISSING_SHOWN
+    return "; ".join(missing[:MISSING_SHOWN]) + (f"; and {more} more" if more > 0 else "")
+
+
+async def _wait_for_trusted(session: Session, nodes: Sequence[str], version: int) -> None:
+    """Waits a limited time until the live ones of `nodes` follow this version of the charter."""
     with waiting("the trusted nodes to learn of the decision"), suppress(TimeoutError):
         async with asyncio.timeout(ADOPTION_S):
             while any(  # noqa: ASYNC110
                 member.capabilities.charter_version < version
                 for member in await session.live_member_records()
-                if member.peer_id in community.trusted
+                if member.peer_id in nodes
             ):
                 await asyncio.sleep(DECISION_POLL_S)
 
@@ -115,11 +144,29 @@ class _Migration:
     """`sources` are the live nodes that are or were trusted, the current ones first."""
 
     def __init__(
-        self, session: Session, governor: KeyPair, community: Community, sources: Sequence[str]
+        self,
+        session: Session,
+        governor: KeyPair,
+        community: Community,
+        history: CommunityHistory,
+        sources: Sequence[str],
+        logs: Sequence[History],
     ) -> None:
         self._session, self._governor, self._community = session, governor, community
-        self._sources = sources
+        self._history, self._sources, self._logs = history, sources, logs
         self.trusted = [peer for peer in sources if peer in community.trusted]
+        self.plan = succession.plan(community, logs, wall_ms())
+
+    async def datasets(self) -> list[str]:
+        """Copies the datasets that the charter and the networks need; describes missing ones."""
+        session, community = self._session, self._community
+        networks = latest_networks(community, self._logs)
+        is_needed = partial(succession.needs_dataset, community, networks)
+        if failures := await copy_datasets(session, self._sources, self.trusted, is_needed):
+            return failures
+        held = await held_by(session, self.trusted)
+        required = succession.required_datasets(community, networks)
+        return [what for dataset_id, what in required.items() if dataset_id not in held]
 
     async def network(self, move: Succession) -> dict[str, Any]:
         """Submits a network's successor unless it exists, and completes its setup."""
@@ -135,10 +182,6 @@ class _Migration:
             try:
                 network, step = await self._submit(ended, graph)
             except _StateLostError:
-                logger.warning(
-                    "no online node has the weights of %s: if a former trusted node comes back, "
-                    "run %s", graph.name, COMMAND,
-                )  # fmt: skip
                 return row | {"network_id": None, "step": None, "resumed": False}
         await self._copy_names(ended, graph, network)
         is_resumed = False
@@ -161,16 +204,40 @@ class _Migration:
     async def _resume_training(self, ended: History, network: NetworkInfo, step: int) -> bool:
         """Returns whether a job goes on."""
         statement: dict[str, Any] = succession.rest_of_training(ended, step)
+        if "begin" in statement:
+            await self._inherit_data(statement["begin"])
+            await self._keep_in_queue(ended, statement["begin"])
         try:
             if "begin" in statement:
                 await self._check_reference(network, statement["begin"])
             if statement:
                 signed = sign_job(self._governor, network.network_id, wall_ms(), **statement)
                 await jobs.write(self._session, network, signed)
-        except UsageError as error:  # its data may be a former governor's
+        except UsageError as error:  # its data may be a dismissed governor's
             logger.warning("training does not resume, so run `p2pnet train` again: %s", error)
             return False
         return "begin" in statement
+
+    async def _inherit_data(self, begin: log_pb2.JobBegin) -> None:
+        """Signs a resigned governor's data again, since a job needs a current one's."""
+        for signed in begin.descriptors:
+            if not self._history.has_resigned(peer_id_of(signed.public_key)):
+                continue
+            old = open_dataset(signed)
+            about = records_pb2.Dataset.FromString(signed.payload)
+            about.name = ""  # which still means the original
+            new = sign_dataset(self._governor, about)
+            raise_refusal(await ask_to_copy(self._session, self.trusted[0], new, self._sources))
+            succession.replace_dataset(begin, old.dataset_id, new.dataset_id)
+            signed.CopyFrom(new.signed)
+
+    async def _keep_in_queue(self, ended: History, begin: log_pb2.JobBegin) -> None:
+        """Has a job wait for the same one as before, whose data may have a new id by now."""
+        if ahead := succession.jobs_ahead(ended, [move.ended for move in self.plan]):
+            earlier = await self._session.find(manifest_of(ahead[0]).name)
+            job = (await self._session.status(earlier)).job
+            if job.HasField("begin"):
+                begin.after.digest = queue_digest(begun(job.begin))
 
     async def _check_reference(self, network: NetworkInfo, begin: log_pb2.JobBegin) -> None:
         """Raises UsageError if a job would fail for lack of the weights from its start."""

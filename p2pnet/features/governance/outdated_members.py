@@ -11,11 +11,22 @@ from p2pnet.errors import UsageError
 
 logger = logging.getLogger(__name__)
 
+_HANDOVER_TRAINING_VERSION = 4  # by which a node of version 0.5 is recognized
+
 
 async def outdated_members(session: Session) -> list[str]:
     """The nodes before version 0.4, which cannot read an inherited job or `sample_registered`."""
     nodes = [each for each in await session.present_member_records() if each.grpc_targets]
     return [each.peer_id for each in nodes if not each.capabilities.inherits_jobs]
+
+
+async def unable_to_hand_over(session: Session, nodes: Container[str]) -> list[str]:
+    """Those of these nodes before version 0.5, which neither give nor take seats and bans."""
+    return [
+        each.peer_id
+        for each in await session.present_member_records()
+        if each.peer_id in nodes and each.capabilities.training_version < _HANDOVER_TRAINING_VERSION
+    ]
 
 
 async def warn_before_move(session: Session) -> None:

@@ -15,7 +15,7 @@ from p2pnet.log.credits import credits
 from p2pnet.log.entries import peek
 from p2pnet.log.frozen import States, is_frozen, pin_of
 from p2pnet.log.history import History
-from p2pnet.log.jobs import DONE, begun, datasets_of
+from p2pnet.log.jobs import DONE, begun, datasets_of, queue_digest
 from p2pnet.log.moved_jobs import inherited_job
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.scores import known_entries, score_of
@@ -71,6 +71,13 @@ def age_of(log: History) -> tuple[int, int, str]:
     return manifest_of(log).generation, manifest_of(log).created_at_ms, log.network_id
 
 
+def last_reached(community: Community, logs: Iterable[History]) -> int:
+    """The last generation before the current one to which a network has moved; 0 if none."""
+    moved = (manifest_of(log) for log in logs if len(log.lineage) > 1)
+    earlier = (each.generation for each in moved if each.generation < community.generation)
+    return max(earlier, default=0)
+
+
 def plan(community: Community, logs: Iterable[History], now_ms: int) -> list[Succession]:
     """The networks to continue, and the successors whose setup may have been interrupted.
 
@@ -84,7 +91,22 @@ def plan(community: Community, logs: Iterable[History], now_ms: int) -> list[Suc
                 found.append(Succession(log))
         elif manifest.predecessors and manifest.predecessors[0] in by_id:
             found.append(Succession(by_id[manifest.predecessors[0]], log))
-    return sorted(found, key=lambda move: _rank(community, move.ended))
+    ended = [move.ended for move in found]
+    return sorted(
+        found, key=lambda move: (_rank(community, move.ended), len(jobs_ahead(move.ended, ended)))
+    )
+
+
+def jobs_ahead(log: History, logs: Sequence[History]) -> list[History]:
+    """The networks with the unfinished jobs that a network's job is queued after, nearest first."""
+    if log.job is None or not log.job.begin.HasField("after"):
+        return []
+    after = log.job.begin.after
+    for other in logs:
+        job = other.job if after.network_id in other.lineage else None
+        if job is not None and job.is_unfinished and queue_digest(job.begin) == after.digest:
+            return [other, *jobs_ahead(other, logs)]
+    return []
 
 
 def _rank(community: Community, log: History) -> int:
@@ -112,6 +134,18 @@ def needs_dataset(community: Community, networks: Sequence[History], dataset: Op
         manifest_of(log).owner == owner and pin_of(manifest_of(log)) for log in networks
     )
     return community.accepts(dataset) or dataset.dataset_id in used or is_of_release
+
+
+def required_datasets(community: Community, networks: Sequence[History]) -> dict[str, str]:
+    """What each dataset is for that the community cannot work without, by id."""
+    found = {}
+    for log in networks:
+        name = manifest_of(log).name
+        if tokenizer := peek(log.genesis.graph if log.genesis else b"", "tokenizer"):
+            found[str(tokenizer)] = f"the tokenizer of {name}"
+        if log.job is not None and log.job.is_unfinished:
+            found |= dict.fromkeys(datasets_of(log.job.begin), f"data of the job of {name}")
+    return found | {each: f"the dataset {each} of the training mix" for each in community.mix}
 
 
 def starting_points(ended: History) -> list[tuple[int, States]]:
@@ -187,3 +221,13 @@ def rest_of_training(ended: History, step: int) -> dict[str, log_pb2.JobBegin]:
     begin.after_step = min(begin.after_step, step)
     begin.done = step - begin.after_step
     return {"begin": begin}
+
+
+def replace_dataset(begin: log_pb2.JobBegin, old: str, new: str) -> None:
+    """Changes a dataset's id wherever a job reads it."""
+    if begin.dataset == old:
+        begin.dataset = new
+    if begin.validation == old:
+        begin.validation = new
+    if begin.rehearsal.dataset == old:
+        begin.rehearsal.dataset = new

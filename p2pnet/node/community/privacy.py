@@ -2,7 +2,8 @@
 
 They are refused in libp2p's handshake and when they open a gRPC session, so they reach no handler.
 A member admits the trusted nodes, the governors and their machines, and the machines that have a
-seat and no ban. It knows those from its replica of the trusted nodes' table.
+seat and no ban. It knows those from its replica of the trusted nodes' table. A former trusted
+node is admitted until the new ones have copied what it holds.
 
 A new machine cannot call a trusted node yet. It shows its proof of an invitation in the handshake,
 and the member to which it connects claims the seat on its behalf.
@@ -15,6 +16,7 @@ from contextlib import suppress
 
 import trio
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import LocalError, P2PNetError, RemoteError, UnreachableError
@@ -22,9 +24,10 @@ from p2pnet.net.multiaddr import parse
 from p2pnet.node.community.seat_claim import claim_seat, read_claim
 from p2pnet.node.community.seats_shell import EXCHANGE_TIMEOUT_S
 from p2pnet.node.context import NodeContext
+from p2pnet.records.community_history import CommunityHistory
 from p2pnet.records.invitations import open_proof
 from p2pnet.records.member_keys import user_of
-from p2pnet.records.seats import BANNED_TEXT
+from p2pnet.records.seats import BANNED_ADVICE, BANNED_TEXT
 from p2pnet.v1.invitations_pb2 import ClaimSeatReply, ClaimSeatRequest, PrivateMembership
 
 logger = logging.getLogger(__name__)
@@ -47,7 +50,7 @@ _REFUSAL_TEXTS = {
     ClaimSeatReply.EXPIRED: f"its invitation has expired: {_ASK_FOR_ANOTHER}",
     ClaimSeatReply.REVOKED: f"its invitation was revoked: {_ASK_FOR_ANOTHER}",
     ClaimSeatReply.CLOSED: f"its invitation is from former trusted nodes: {_ASK_FOR_ANOTHER}",
-    ClaimSeatReply.BANNED: BANNED_TEXT,
+    ClaimSeatReply.BANNED: f"{BANNED_TEXT}: {BANNED_ADVICE}",
 }
 
 
@@ -89,7 +92,15 @@ class Privacy:
             members = self._node.peers.members
             self._first_peers.update([each.peer_id for each in members if each.state.live])
             return peer_id in self._first_peers
-        return bool(seats.seat_of(peer_id))
+        return bool(seats.seat_of(peer_id)) or self._is_handing_over(peer_id)
+
+    def _is_handing_over(self, peer_id: str) -> bool:
+        policy, moved_to = self._node.policy(), self._node.seats.table.generation
+        if policy.charter is None or moved_to >= policy.generation:
+            return False
+        versions = self._node.dht.lists.known.history(policy.charter)
+        history = CommunityHistory(policy.community_id, versions)
+        return history.is_handing_over(peer_id, moved_to, wall_ms())
 
     def _is_new(self) -> bool:
         """Whether this node cannot tell members from outsiders yet, and must rely on its link."""
@@ -134,8 +145,14 @@ class Privacy:
             self._node.bridge.thread.start_soon(self._forward, claim)
         return await self._await_decision(peer_id)
 
+    def refused_by(self, peer_id: str, why: str) -> None:
+        """See `MembershipCheck`. Other members than trusted nodes may have an outdated table."""
+        if self._is_private and peer_id in self._node.policy().trusted:
+            self._node.why_refused = why
+
     def _note_user(self, peer_id: str, statement: bytes) -> None:
-        if (user := user_of(peer_id, statement)) in self._node.policy().governors:
+        policy, user = self._node.policy(), user_of(peer_id, statement)
+        if user in policy.governors or (user and policy.awaits_charter):  # `admits` checks it
             keep_latest(self._governor_of, peer_id, user, GOVERNORS_MACHINES_MAX)
 
     async def _await_decision(self, peer_id: str) -> str:
@@ -166,6 +183,8 @@ class Privacy:
         """Keeps the table current in a private community, until cancelled."""
         node, due_at, unknown_before = self._node, 0.0, set[str]()
         while self._is_private:
+            if node.seats.is_banned(node.keypair.peer_id):
+                node.why_refused = _REFUSAL_TEXTS[ClaimSeatReply.BANNED]
             # A new member may call this one by gRPC before they have ever shaken hands.
             unknown = self._unknown_members()
             if unknown - unknown_before or trio.current_time() >= due_at:
@@ -174,6 +193,7 @@ class Privacy:
                         node.seats.pull, timeout_s=2 * EXCHANGE_TIMEOUT_S
                     ):
                         due_at, unknown_before = trio.current_time() + PULL_TABLE_EVERY_S, unknown
+                        node.why_refused = ""
                 except (P2PNetError, TimeoutError) as error:
                     logger.info("cannot read the community's seats and bans: %r", error)
             await trio.sleep(PULL_TABLE_RETRY_S)

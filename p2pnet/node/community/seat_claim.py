@@ -23,7 +23,7 @@ from p2pnet.errors import LocalError, P2PNetError, RemoteError
 from p2pnet.node.context import NodeContext
 from p2pnet.records.invitations import sign_proof
 from p2pnet.records.policy import Policy
-from p2pnet.records.seats import BANNED_TEXT
+from p2pnet.records.seats import BANNED_ADVICE, BANNED_TEXT
 from p2pnet.v1.invitations_pb2 import ClaimSeatReply, ClaimSeatRequest
 
 logger = logging.getLogger(__name__)
@@ -51,9 +51,7 @@ _OUTCOME_TEXTS = {
     ClaimSeatReply.REVOKED: (
         "The invitation {name} was revoked, or its author is no longer a governor. " + _ASK_AGAIN
     ),
-    ClaimSeatReply.BANNED: (
-        f"{BANNED_TEXT.capitalize()}: ask one to lift the ban, or run `p2pnet community leave`."
-    ),
+    ClaimSeatReply.BANNED: f"{BANNED_TEXT.capitalize()}: {BANNED_ADVICE}.",
     ClaimSeatReply.CLOSED: "The invitation {name} is from former trusted nodes. " + _ASK_AGAIN,
 }
 

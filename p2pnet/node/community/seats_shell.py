@@ -109,7 +109,7 @@ class ReplicatedSeats:
 
     async def _run(self) -> None:
         """Exchanges the table after every change, and periodically, until cancelled."""
-        if not (self.table.entries or self.table.bans):
+        if not (self.table.entries or self.table.bans or self.table.generation):
             await self._changed.wait()
         while True:
             self._changed.clear()
@@ -193,9 +193,10 @@ class ReplicatedSeats:
             RemoteError: the request is invalid or not permitted, or no majority answers.
             ResourceError: the table cannot be saved.
         """
-        self._check_trusted()
-        policy, callers = self._policy(), caller.peer_ids
-        match request.WhichOneof("change"):
+        policy, callers, change = self._policy(), caller.peer_ids, request.WhichOneof("change")
+        if change or not any(each in policy.trusted for each in callers):
+            self._check_trusted()  # a former trusted node only lets its successors read
+        match change:
             case "merge":
                 _require(callers, policy.trusted, "only trusted nodes exchange invitations")
                 self.table.merge(request.merge)
@@ -208,6 +209,12 @@ class ReplicatedSeats:
             case "ban":
                 _require(callers, policy.governors, "only a governor can ban a machine")
                 self.table.decide(request.ban)
+            case "copy_from":
+                _require(callers, policy.governors, "only a governor can move the invitations")
+                await self._copy_from(request.copy_from)
+            case "moved_to":
+                _require(callers, policy.governors, "only a governor can finish a move")
+                self.table.moved_to(min(request.moved_to, policy.generation))
             case _ if policy.is_private:
                 pass  # only members can connect, and they all need the table
             case _:
@@ -231,6 +238,14 @@ class ReplicatedSeats:
             )
         self.table.add(invitation)
         await self._exchange_with_majority(invitation.terms.trusted)  # else `_run` does it later
+
+    async def _copy_from(self, node: str) -> None:
+        if node == self._me:
+            return
+        try:
+            await self._ask(node, InvitationsRequest())
+        except RemoteError as error:
+            raise RefusedError(f"peer {short(node)}: {error}", code=REFUSAL_CODE_BUSY) from None
 
     def _revoke(self, invitation_id: str) -> None:
         if invitation_id not in self.table.entries:
@@ -289,6 +304,8 @@ class ReplicatedSeats:
         if reply.HasField("refusal"):
             raise RefusedError(reply.refusal.detail, code=reply.refusal.code)
         if reply.HasField("table"):
+            if node not in (policy := self._policy()).trusted:  # it cannot end its own handover
+                reply.table.generation = min(reply.table.generation, max(0, policy.generation - 1))
             self.table.merge(reply.table)
         return reply
 
@@ -299,6 +316,7 @@ class ReplicatedSeats:
 
     async def _write(self) -> InvitationTable:
         async with self._saving:
+            self.table.inherit(self._policy())
             if (snapshot := self.table.snapshot()) != self._saved:
                 if self._path is not None:
                     await asyncio.to_thread(write_whole, self._path, _FORMAT.seal(snapshot))

@@ -116,10 +116,13 @@ class CommunityMethods(GovernanceBase):
 
         return await with_timeout(bans.list_all(self.session, self.owner()))
 
-    async def migrate(self) -> list[dict[str, Any]]:
+    async def migrate(self, *, accept_loss: bool = False) -> list[dict[str, Any]]:
         """Continues the community's networks on its current trusted nodes; may be repeated.
 
         Returns what `p2pnet charter migrate` prints.
+
+        Args:
+            accept_loss: finish the move without what cannot be moved now.
 
         Raises:
             UsageError: you are not a governor.
@@ -127,4 +130,5 @@ class CommunityMethods(GovernanceBase):
         """
         community, _ = await with_timeout(communities.joined(self.session))
         (await self._find_charter(community.community_id)).check_governor(self.owner())
-        return await with_timeout(migration.migrate(self.session, self.owner()), WEIGHTS_TIMEOUT_S)
+        work = migration.migrate(self.session, self.owner(), accept_loss=accept_loss)
+        return await with_timeout(work, WEIGHTS_TIMEOUT_S)

@@ -233,18 +233,24 @@ def apply(name: str, charter_id: str, common: CommonOptions) -> None:
 
 
 @charter.command()
+@click.option(
+    "--accept-loss", is_flag=True,
+    help="Finish without what is missing, if the former trusted nodes are gone for good.",
+)  # fmt: skip
 @client_options
-def migrate(common: CommonOptions) -> None:
-    """Finish moving your community's networks to its trusted nodes, as a governor.
+def migrate(accept_loss: bool, common: CommonOptions) -> None:
+    """Finish moving your community to its trusted nodes, as a governor.
 
     The last signature under a change of trusted nodes runs this. Run it again if that was
-    interrupted, or when a former trusted node returns with what no other had.
+    interrupted, or when a former trusted node returns with what no other had. It exits with 1 while
+    networks, datasets, seats or bans are missing.
 
-    JSON: a list of {"name", "predecessor", "network_id", "step", "resumed"}. `network_id` is null
-    if no online node has the weights. `resumed` says whether this call restarted a job.
+    JSON: a list of {"name", "predecessor", "network_id", "step", "resumed"}. With --accept-loss,
+    `network_id` is null if no online node has the weights. `resumed` says whether this call
+    restarted a job.
     """
     with common.connect() as client:
-        rows = client.migrate()
+        rows = client.migrate(accept_loss=accept_loss)
     common.print(rows, migrated_text(rows), "No network has to move.")
 
 
