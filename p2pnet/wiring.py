@@ -33,6 +33,7 @@ HOOKS: Mapping[str, str] = {
     "decoder": "p2pnet.features.language.inference.decoder:LanguageDecoder",
     "remote layers": "p2pnet.features.hivemind.remote_stages:RemoteStages",
     "round forecast": "p2pnet.features.diloco.planning.forecast:forecast",
+    "apply charter": "p2pnet.features.governance.governed_networks:apply",
     "trainer slots": "p2pnet.features.diloco.planning.forecast:trainer_slots",
     "round worker": "p2pnet.features.diloco.worker:DilocoWorker",
     "objective": "p2pnet.features.language.objectives.loading:load_objective",

@@ -25,7 +25,7 @@ from p2pnet.client.objective_hooks import (
     OBJECTIVE_VALIDATION,
     REWARD_EVALUATION,
 )
-from p2pnet.client.training.jobs import TRAINER_SLOTS
+from p2pnet.client.training.jobs import APPLY_CHARTER, TRAINER_SLOTS
 from p2pnet.client.training.language_data import DATA_PREVIEW, LANGUAGE_DATA
 from p2pnet.client.training.small_jobs import REHEARSAL_DATA
 from p2pnet.client.training.strategy import ROUNDS
@@ -39,6 +39,7 @@ from p2pnet.features.diloco.algorithm.inner_loop import KERNELS_CHECK
 from p2pnet.features.diloco.client_strategy import DilocoStrategy
 from p2pnet.features.diloco.planning.forecast import forecast, trainer_slots
 from p2pnet.features.diloco.worker import DilocoWorker
+from p2pnet.features.governance import governed_networks
 from p2pnet.features.governance.commands.community import introduce
 from p2pnet.features.governance.release_keys import signer
 from p2pnet.features.governance.release_list import trained_on
@@ -100,6 +101,7 @@ IMPLEMENTATIONS = [
     _implements(DECODER)(LanguageDecoder),
     _implements(REMOTE_LAYERS)(RemoteStages),
     _implements(ROUND_FORECAST)(forecast),
+    _implements(APPLY_CHARTER)(governed_networks.apply),
     _implements(TRAINER_SLOTS)(trainer_slots),
     _implements(ROUND_WORKER)(DilocoWorker),
     _implements(OBJECTIVE)(load_objective),

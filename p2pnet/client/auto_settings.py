@@ -18,6 +18,7 @@ from p2pnet.graph.draft import AUTO, DTYPE, OFF, USUAL_BATCH
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.v1 import control_pb2
+from p2pnet.v1.vnode_pb2 import RoomRequest
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +56,8 @@ async def plan(
     if found.get("rounds") and (await session.policy()).community_id:
         found["participation"] = await participation(session, host_bytes(graph))
         trainers = math.ceil(found["rounds"].get("trainers", 1))  # 0.2.0 does not report them
-        found["disk_error"] = await why_disk_is_short(session, graph, trainers)
+        stored = RoomRequest(digests=request.states.values())
+        found["disk_error"] = await why_disk_is_short(session, graph, stored, trainers)
     return found
 
 

@@ -22,8 +22,10 @@ from p2pnet.client.ownership import reclaim
 from p2pnet.client.session import Session
 from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.client.training_version import check_trusted_nodes, named_peers
+from p2pnet.client.unloading import unload_idle
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph import community_presets as presets
+from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import MATRICES
 from p2pnet.log.new_entries import first_access
@@ -133,6 +135,8 @@ async def submit(
             f"peer {short(chosen)} does not keep states where the weights of this network are: "
             f"do this on a node that was started with {need}"
         )
+    if adapters_of(graph):  # even if it fits: its job needs room on every trusted node
+        await unload_idle(session)
     if states or (graph.is_packed and graph.rounds):
         await _check_fit(session, graph, {**(like or {}), **(kept or {})})
     # With two machines there is one log replica. Put it on the orchestrator, so that the other
@@ -289,6 +293,8 @@ async def _check_fit(
     """Raises UsageError if the members have too little free memory for a network."""
     digests = {vnode: ref.digest for vnode, ref in kept.items()}
     plan = await auto_settings.plan(session, graph, graph.batch_max, states=digests)
+    if ("error" in plan or plan.get("kernel_warning")) and await unload_idle(session):
+        plan = await auto_settings.plan(session, graph, graph.batch_max, states=digests)
     if "error" in plan:
         raise UsageError(f"{graph.name} cannot be placed: {plan['error']}")
     if warning := plan.get("kernel_warning"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pnet.base.tasks import call_each
 from p2pnet.base.units import format_size
 from p2pnet.client.session import Session
 from p2pnet.client.training_version import named_peers
@@ -9,6 +10,9 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.round_needs import trusted_needs
+from p2pnet.v1.vnode_pb2 import RoomRequest
+
+ROOM_TIMEOUT_S = 10.0
 
 
 async def check_trusted_can_train(session: Session, name: str, memory_bytes: int) -> None:
@@ -29,25 +33,29 @@ async def check_trusted_can_train(session: Session, name: str, memory_bytes: int
 
 
 async def why_disk_is_short(
-    session: Session, graph: CompiledGraph, trainers: int, kept: int = 1
+    session: Session, graph: CompiledGraph, stored: RoomRequest, trainers: int, kept: int = 1
 ) -> str:
-    """Names an online trusted node whose disk is too small for a job; "" if there is none.
+    """Names an online trusted node with too little free disk for a job; "" if there is none.
 
-    Each one stores the commits, and each that has the memory may become the aggregator. For the
-    arguments, see `trusted_needs`.
+    Each one stores the commits, and each that has the memory may become the aggregator. `stored`
+    names what the network has on the disks already. For the other arguments, see `trusted_needs`.
     """
     trusted = (await session.policy()).trusted
-    for record in await session.live_member_records():
-        if record.peer_id not in trusted:
-            continue
+    live = await session.live_member_records()
+    records = [each for each in live if each.peer_id in trusted and each.capabilities.disk_bytes]
+    replies = await call_each(session, [each.peer_id for each in records], stored, ROOM_TIMEOUT_S)
+    for record in records:
         offer = record.capabilities
         may_aggregate = offer.memory_bytes >= host_bytes(graph)
         needed = trusted_needs(graph, trainers if may_aggregate else 0, kept=kept).disk_bytes
-        if 0 < offer.disk_bytes < needed:
+        room_bytes, reply = offer.disk_bytes, replies.get(record.peer_id)
+        if reply is not None and not reply.HasField("refusal"):  # from version 0.5.0 on
+            room_bytes = min(room_bytes, reply.room_bytes)
+        if room_bytes < needed:
             return (
                 f"the commits and rounds of {graph.name} need {format_size(needed)} of disk on the "
                 f"trusted node {named_peers([record.peer_id])}, which has "
-                f"{format_size(offer.disk_bytes)}: restart it with more --disk and free space, or "
-                "train fewer parameters"
+                f"{format_size(room_bytes)} for them: restart it with more --disk and free space, "
+                "make room with `p2pnet cancel`, `prune` or `data drop`, or train fewer parameters"
             )
     return ""

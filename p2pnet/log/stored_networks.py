@@ -1,11 +1,12 @@
 """Which of a community's networks are *stored*: on the trusted nodes' disks, but not hosted.
 
-A community makes a release and a trained network for each generation, and would otherwise hold them
-all in memory. Sans-I/O.
+A community makes a release and a trained network for each generation, and trains adapters that it
+never releases. It would otherwise hold them all in memory. Sans-I/O.
 """
 
 from __future__ import annotations
 
+from p2pnet.graph.catalogue.components import ADAPTER
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
@@ -15,6 +16,9 @@ from p2pnet.records.policy import Policy
 from p2pnet.v1 import common_pb2, orchestrator_pb2, records_pb2
 
 STORED = "stored"  # the state in a status
+_ADAPTER_NODE = (
+    f'"type":"{ADAPTER}"'.encode()
+)  # in a graph's canonical JSON, which is slow to parse
 
 
 def is_superseded(policy: Policy, signed: common_pb2.Signed | None) -> bool:
@@ -32,13 +36,32 @@ def is_superseded(policy: Policy, signed: common_pb2.Signed | None) -> bool:
     return is_listed and current is not None and current.of not in lineage
 
 
+def has_adapters(graph: bytes) -> bool:
+    """Whether a compiled graph is that of a LoRA network."""
+    return _ADAPTER_NODE in graph
+
+
+def _is_used_adapter(history: History) -> bool:
+    """Whether a network is an adapter, other than a new one that waits for its first job."""
+    genesis, manifest = history.genesis, history.parsed_manifest
+    if genesis is None or manifest is None or is_community_release(manifest):
+        return False
+    return (history.job is not None or bool(manifest.predecessors)) and has_adapters(genesis.graph)
+
+
 def is_storable(policy: Policy, history: History) -> bool:
-    """Whether a network is hosted only on demand: it is superseded, open, and has no job."""
+    """Whether a network is hosted only on demand.
+
+    It is open, has no running job, and is superseded or an adapter.
+    """
     is_training = history.job is not None and history.job.end is None
     if is_training or history.revert_to or history.closing is not None or history.manifest is None:
         return False
     signed = history.manifest
-    return is_superseded(policy, signed) and not policy.why_ended(signed)
+    if policy.charter is None:
+        return False
+    is_spare = is_superseded(policy, signed) or _is_used_adapter(history)
+    return is_spare and not policy.why_ended(signed)
 
 
 def logged_status(history: History, state: str, detail: str) -> orchestrator_pb2.StatusReply:

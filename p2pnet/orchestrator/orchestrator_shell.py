@@ -143,7 +143,7 @@ class Orchestrator:
             **self._calls.methods(),
             **served(self._submit, timeout_s=SUBMIT_HANDLER_S),
             **served(self._leaving, self._lease, self._succeed, self._sight, self._standings),
-            **served(self._overview),
+            **served(self._overview, self._unload),
         }
         return {"Orchestrator": methods}
 
@@ -259,6 +259,10 @@ class Orchestrator:
         if network.over is not None:
             raise RefusedError(network.over.reason, code=network.over.code)
         return network.state
+
+    async def _unload(self, request: pb.UnloadRequest, caller: Caller) -> pb.UnloadReply:
+        self._trusted_key()
+        return pb.UnloadReply(network_ids=self._stored.unload_all())
 
     def _check_name(self, new: records_pb2.Manifest) -> None:
         """Refuses the second of two simultaneous commands, which both found a name to be free."""

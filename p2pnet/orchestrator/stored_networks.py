@@ -1,4 +1,4 @@
-"""Unloads a community's superseded networks, and loads them again on demand.
+"""Unloads a community's superseded networks and finished adapters, and loads them on demand.
 
 A stored network (`p2pnet.log.stored_networks`) has no controller, and therefore no hosts or lease.
 Any trusted node reports its status from the log, and takes it over when a call needs more.
@@ -21,9 +21,10 @@ from p2pnet.errors import RefusedError, RemoteError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NO_ACCESS, UNKNOWN_NETWORK
 from p2pnet.log.history import History
-from p2pnet.log.stored_networks import STORED, is_storable, logged_status
+from p2pnet.log.stored_networks import STORED, is_storable, is_superseded, logged_status
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_shell import ControllerShell
+from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.leader_takeover import LEASE_TIMEOUT_S
 from p2pnet.v1 import common_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
@@ -31,6 +32,7 @@ from p2pnet.v1 import orchestrator_pb2 as pb
 SUPERSEDED_S = 15.0  # how long a network stays loaded for the replies in progress
 USED_S = 120.0  # after a call for its weights or hosts
 WRITTEN_S = 2.0  # after one that only writes to its log
+FINISHED_S = 600.0  # how much longer a finished adapter stays, unless its memory is needed
 LOADED_MAX = 2  # hosting takes memory from training
 LOAD_EVERY_S = 2.0  # while each load evicts another network
 MEMBER_LOADS_MAX, MEMBER_LOADS_WINDOW_S = 6, 3600.0
@@ -121,7 +123,7 @@ class StoredNetworks:
         if len(loads) == MEMBER_LOADS_MAX and now < loads[0] + MEMBER_LOADS_WINDOW_S:
             wait = format_duration(loads[0] + MEMBER_LOADS_WINDOW_S - now)
             raise RefusedError(
-                f"members have had {MEMBER_LOADS_MAX} superseded networks loaded within an hour: "
+                f"members have had {MEMBER_LOADS_MAX} stored networks loaded within an hour: "
                 f"try again in {wait}, or `p2pnet export` its weights",
                 code=NO_ACCESS,
             )
@@ -139,7 +141,7 @@ class StoredNetworks:
 
     async def _make_room(self) -> None:
         """Unloads the least recently used networks, so that another stays within LOADED_MAX."""
-        self.unload_unused()
+        self.unload_unused(needs_memory=True)
         if len(self._unload_at) >= LOADED_MAX:
             await asyncio.sleep(self._evicted_at + LOAD_EVERY_S - self._swarm.now())
             self._evicted_at = self._swarm.now()
@@ -147,9 +149,15 @@ class StoredNetworks:
             self._unload_at |= dict.fromkeys(newest_first[LOADED_MAX - 1 :], -math.inf)
             self.unload_unused()
 
-    def unload_unused(self) -> None:
-        """Stops the controllers of superseded networks whose time is up. Called periodically."""
-        policy, now = self._swarm.policy(), self._swarm.now()
+    def unload_all(self) -> list[str]:
+        """Unloads even the networks that are in use, and returns their ids."""
+        self._unload_at = dict.fromkeys(self._loaded, -math.inf)
+        return self.unload_unused(needs_memory=True)
+
+    def unload_unused(self, *, needs_memory: bool = False) -> list[str]:
+        """Unloads the networks whose time is up, and returns their ids. Called periodically."""
+        policy, now, unloaded = self._swarm.policy(), self._swarm.now(), []
+        is_any_waiting = any(each.state.phase is Phase.WAITING for each in self._loaded.values())
         before, self._unload_at = self._unload_at, {}
         for network_id, network in list(self._loaded.items()):
             state, is_known = network.state, network_id in before
@@ -161,7 +169,17 @@ class StoredNetworks:
             grace_s = 0.0 if state.parsed_manifest.predecessors else SUPERSEDED_S
             unload_at = before.get(network_id, now + grace_s)
             placing_s = 0.0 if network.settled.is_set() else USED_S
-            if now < unload_at + placing_s or network.core.training.has_uncommitted_work:
+            if is_superseded(policy, state.manifest) or placing_s:
+                extra_s = placing_s
+            elif is_any_waiting:  # a finished adapter then stays only for the replies in progress
+                extra_s = SUPERSEDED_S - USED_S
+            else:
+                extra_s = 0.0 if needs_memory else FINISHED_S
+            is_training = state.feeder.connected and not state.feeder.begin.for_job
+            is_busy = is_training or network.core.training.has_uncommitted_work
+            if is_busy or now < unload_at + extra_s:
                 self._unload_at[network_id] = unload_at
             else:
                 network.feed(m.Unload())
+                unloaded.append(network_id)
+        return unloaded

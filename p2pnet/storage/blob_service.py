@@ -114,7 +114,7 @@ class BlobService:
         """The gRPC services."""
         methods = served(self._put, timeout_s=transfer_s(BLOB_BYTES_MAX))
         methods |= self.server.methods()
-        return {"Blob": methods | served(self._retain) | self.reclaimer.methods()}
+        return {"Blob": methods | served(self._retain, self._room) | self.reclaimer.methods()}
 
     async def store(
         self,
@@ -509,6 +509,15 @@ class BlobService:
         if not await self._has(asked.digest):
             raise RefusedError("this disk has no room for the state", code=NO_MEMORY)
         return vnode_pb2.BlobPutReply()
+
+    async def _room(self, request: vnode_pb2.RoomRequest, caller: Caller) -> vnode_pb2.RoomReply:
+        if self._swarm.keypair.peer_id not in self._swarm.policy().trusted:
+            raise RefusedError("this peer is no community's trusted node", code=NOT_GRANTED)
+        available = self._needs.available_to(request.network_id, set(request.digests))
+        names = {digest.hex() for digest in available}
+        return vnode_pb2.RoomReply(
+            room_bytes=await asyncio.to_thread(self._store.room_bytes, names)
+        )
 
     async def _retain(
         self, request: vnode_pb2.RetainRequest, caller: Caller

@@ -19,7 +19,7 @@ import shutil
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -225,6 +225,13 @@ class BlobStore:
     def used_bytes(self) -> int:
         """The size of all blobs together, without those that are still arriving."""
         return sum(stat.st_size for name, stat in self._files() if not name.startswith(_TEMPORARY))
+
+    def room_bytes(self, without: Collection[str]) -> int:
+        """The room in the quota and on the disk, if these blobs were not there."""
+        with file_errors(f"cannot measure the free space in {self.path}"):
+            free_bytes = min(self.bytes_max - self.used_bytes(), shutil.disk_usage(self.path).free)
+            their_bytes = sum(stat.st_size for name, stat in self._files() if name in without)
+        return max(0, free_bytes + their_bytes)
 
     def _files(self) -> Iterator[tuple[str, os.stat_result]]:
         with os.scandir(self.path) as entries:

@@ -186,6 +186,16 @@ class BlobRetention:
         del self._blobs[digest]
         return digest
 
+    def available_to(self, network_id: str, shared: Container[bytes]) -> list[bytes]:
+        """The blobs that are a network's own, or `shared` with it, or would be evicted for it."""
+        return [
+            digest
+            for digest, blob in self._blobs.items()
+            if network_id in blob.networks
+            or digest in shared
+            or (blob.is_evictable(inf) and not blob.is_unknown and not self._is_pinned(digest))
+        ]
+
     # Owners
 
     def owners(self) -> dict[str, Owner]:

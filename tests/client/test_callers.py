@@ -225,6 +225,7 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
         ("owner", "reader", "a", "host"), lambda w, by: vnode_pb2.ChunksRequest(digest=w.digest),
         vnode_pb2.BlobChunk,
     ),
+    "Blob/Room": ((), lambda w, by: vnode_pb2.RoomRequest(), vnode_pb2.RoomReply),
     "Blob/Track": ((), lambda w, by: vnode_pb2.TrackRequest(digest=w.digest), vnode_pb2.TrackReply),
     "Orchestrator/Cancel": (("owner",), cancel, orchestrator_pb2.CancelReply),
     "Orchestrator/Access": (("owner",), terms, orchestrator_pb2.AccessReply),
@@ -236,6 +237,9 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
     "Data/PutShard": ((), lambda w, by: data_pb2.ShardChunk(), vnode_pb2.BlobPutReply),
     "Orchestrator/Overview": (
         (), lambda w, by: orchestrator_pb2.OverviewRequest(), orchestrator_pb2.OverviewReply
+    ),
+    "Orchestrator/Unload": (
+        (), lambda w, by: orchestrator_pb2.UnloadRequest(), orchestrator_pb2.UnloadReply
     ),
     "PNode/HeldRelease": (
         (), lambda w, by: pnode_pb2.HeldReleaseRequest(), pnode_pb2.HeldReleaseReply

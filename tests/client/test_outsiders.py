@@ -56,6 +56,7 @@ NEVER_SUCCEED = {
     "Seats/TellBan",
     "Orchestrator/Report",
     "Orchestrator/Standings",
+    "Orchestrator/Unload",
     "VNode/Compare",
     *(f"{HOPS}:{kind}" for kind in ("follow", "stated", "gradient", "parts", "part", "collect")),
     *(() if wiring.is_installed("diloco") else ("PNode/Round",)),
@@ -214,6 +215,7 @@ async def all_calls(swarm):
         "Seats/ClaimSeat": ClaimSeatRequest(),
         "Seats/TellBan": TellBanRequest(),
         "Orchestrator/Standings": pb.StandingsRequest(lift=X.peer_id),
+        "Orchestrator/Unload": pb.UnloadRequest(),
         **calls_to_orchestrator(run.network_id, dataset.dataset_id),
         "Orchestrator/Succeed": pb.SucceedRequest(**about, manifest=manifest),
     }  # fmt: skip

@@ -200,7 +200,7 @@ class InferenceRouter:
         self._network = network
         self._recipients = Recipients(session, network.manifest)
         self._local = LocalRelease(session, network, graph)
-        self._on_demand = OnDemand(session, network, self._recipients)
+        self._on_demand = OnDemand(session, network, graph, self._recipients)
         self._only = [] if at is None else [_Route(0, dict(at), served=True)]
         self._routes: list[_Route] = []  # empty until they are looked up
         self._moved: dict[str, Place] = {}  # from redirects, which may be newer than the DHT

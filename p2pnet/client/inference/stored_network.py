@@ -1,4 +1,4 @@
-"""Keeps a superseded network loaded on a community's trusted nodes while a client uses it."""
+"""Keeps a stored network loaded on a community's trusted nodes while a client uses it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from p2pnet.client.inference.own_node import Place
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import RefusedError, UnreachableError
+from p2pnet.graph.adapters import adapters_of
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.stored_networks import is_superseded
 from p2pnet.v1 import orchestrator_pb2
@@ -20,9 +22,13 @@ RENEW_S = 10.0
 class OnDemand:
     """See `p2pnet.orchestrator.stored_networks`. It does nothing for other networks."""
 
-    def __init__(self, session: Session, network: NetworkInfo, recipients: Recipients) -> None:
+    def __init__(
+        self, session: Session, network: NetworkInfo, graph: CompiledGraph, recipients: Recipients
+    ) -> None:
         self._session, self._network, self._recipients = session, network, recipients
         self._renew_at = -math.inf
+        self._is_adapter = recipients.are_restricted and bool(adapters_of(graph))
+        self._has_failed = False
 
     async def load(self) -> dict[str, Place]:
         """Has the network loaded, if that is due. Returns the VNodes' places then; otherwise {}.
@@ -35,7 +41,9 @@ class OnDemand:
         if loop_time() < self._renew_at:
             return {}
         network, places = self._network, {}
-        if is_superseded(await self._recipients.policy(), network.manifest):
+        # The charter does not tell whether an adapter is stored, so its hosts are tried first.
+        may_be_stored = self._is_adapter and self._has_failed
+        if may_be_stored or is_superseded(await self._recipients.policy(), network.manifest):
             await self._recipients.check_any_is_up()
             request = orchestrator_pb2.ResolveRequest(network_id=network.network_id)
             try:
@@ -51,4 +59,4 @@ class OnDemand:
 
     def failed(self) -> None:
         """Notes that a request has failed, since the network may have been unloaded."""
-        self._renew_at = -math.inf
+        self._renew_at, self._has_failed = -math.inf, True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypedDict, Unpack
 
@@ -14,7 +14,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
-from p2pnet.client.connection import CALL_TIMEOUT_S
+from p2pnet.client.connection import CALL_TIMEOUT_S, check_admitted
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import access_of
@@ -33,6 +33,7 @@ from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.data.stored_records import holds_records
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageError, reraised
+from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
@@ -57,12 +58,15 @@ from p2pnet.log.jobs import (
 )
 from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_metrics import seconds_left
-from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
+from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
 
 RUNNING, WAITING = "running", "waiting"
 
+APPLY_CHARTER: wiring.Hook[Callable[[Session, KeyPair, NetworkInfo, str], Awaitable[object]]] = (
+    wiring.Hook("apply charter")
+)
 TRAINER_SLOTS: wiring.Hook[Callable[[CompiledGraph, log_pb2.JobBegin], int]] = wiring.Hook(
     "trainer slots"
 )
@@ -229,6 +233,11 @@ async def begin(
     """
     status = await session.status(network)
     graph = from_json(status.graph)
+    community = await session.community() if adapters_of(graph) else None
+    if community is not None and community.mix.keys() != {*access_of(status, graph).datasets}:
+        # The mix has changed while the adapter was stored.
+        await APPLY_CHARTER.load()(session, key, network, community.community_id)
+        status = await session.status(network)
     access = access_of(status, graph)
     if not access.in_community:
         terms.dataset = await _as_listed(session, terms.dataset, access.datasets)
@@ -240,7 +249,7 @@ async def begin(
         terms.validate_every = terms.validate_every or in_epoch
         terms.keep_best = True
     if access.in_community and graph.rounds:
-        await _check_community(session, graph, terms)
+        await _check_community(session, status, graph, terms)
     await check_reward_version(session, terms, status.orchestrator)
     if terms.done and needs_reference(terms) and terms.after_step not in status.job.kept:
         raise UsageError(
@@ -265,14 +274,21 @@ async def begin(
     return int(terms.steps)
 
 
-async def _check_community(session: Session, graph: CompiledGraph, terms: log_pb2.JobBegin) -> None:
+async def _check_community(
+    session: Session,
+    status: orchestrator_pb2.StatusReply,
+    graph: CompiledGraph,
+    terms: log_pb2.JobBegin,
+) -> None:
     """Raises UsageError if a job cannot fit on the trusted nodes, and says who is left out."""
     await check_trusted_can_train(session, graph.name, host_bytes(graph))
     # About half of the machines train, while the others verify.
     trainers = len(await session.hosting_member_records()) // 2 + 1
     trainers = min(trainers, TRAINER_SLOTS.load()(graph, terms))
     kept = terms.keep_best + max(0, terms.keep_last - graph.keep) + needs_reference(terms)
-    if why := await why_disk_is_short(session, graph, trainers, kept):
+    digests = [ref.digest for ref in status.states.values()]
+    stored = vnode_pb2.RoomRequest(network_id=status.network_id, digests=digests)
+    if why := await why_disk_is_short(session, graph, stored, trainers, kept):
         raise UsageError(why)
     for warning in (await participation(session, host_bytes(graph)))["warnings"]:
         logger.warning("%s", warning)
@@ -330,6 +346,7 @@ async def all_jobs(session: Session) -> list[dict[str, Any]]:
     if not names:
         (policy := await session.policy()).check_found()
         if policy.trusted and not await ask_each(policy.trusted, partial(describe, session)):
+            await check_admitted(session, policy)
             raise UnreachableError(
                 f"the trusted nodes of {policy.name} are offline, so its jobs are unknown and "
                 "none advances: try again when they are back"

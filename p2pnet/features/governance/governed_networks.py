@@ -17,8 +17,8 @@ from p2pnet.features.governance.charters import find_charter, versions_of
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import Delegation, forward_terms, governed, owner_signed_terms
 from p2pnet.log.new_entries import new_access
-from p2pnet.log.stored_networks import STORED, is_superseded
-from p2pnet.records.access import Access
+from p2pnet.log.stored_networks import STORED, has_adapters, is_superseded
+from p2pnet.records.access import OWNER, TRAIN, Access
 from p2pnet.records.charter import access_of, differences
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.policy import policy_of
@@ -82,7 +82,9 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
         try:
             by = governed((status := await session.status(network)).access)
             if by is not None and _is_among(by, decisions):
-                if status.state != STORED or _concerns_stored(by.newest, last, network):
+                if status.state != STORED or _concerns_stored(
+                    by.newest, last, network, status.graph
+                ):
                     await apply(session, user, network, charter_id)
             elif by is None and restricts and network.network_id in last.networks:
                 logger.warning("%s ignores the charter until its owner runs %s", network.name, how)
@@ -90,11 +92,16 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
             logger.warning("%s lacks the decision (%s): run %s", network.name, error, how)
 
 
-def _concerns_stored(known: Service, last: Service, network: NetworkInfo) -> bool:
+def _concerns_stored(known: Service, last: Service, network: NetworkInfo, graph: bytes) -> bool:
     """Whether a stored network needs a decision, for which it must be loaded."""
-    if network.manifest is None or not is_superseded(policy_of(last), network.manifest):
+    if network.manifest is None:
+        return True
+    if not (has_adapters(graph) or is_superseded(policy_of(last), network.manifest)):
         return True
     unrelated = {"release", "networks", "release_key", "member_data_bytes"}
+    # An adapter gets the mix with its next job. Governors may train on any data that they register.
+    if has_adapters(graph) and policy_of(last).fixed_access.get(TRAIN) == OWNER:
+        unrelated |= {"datasets", "weights"}
     if is_community_release(open_manifest(network.manifest)):
         unrelated |= {"datasets", "weights", "check", "verifiers", "sample_registered"}
     return not differences(known.payload, last.payload).keys() <= unrelated

@@ -65,8 +65,11 @@ class ReleaseDeltaRole(Role):
                 except P2PNetError as error:
                     logger.info("the release %s is stored in full: %s", release.name, error)
         unused, used = set[bytes](), set[bytes]()
+        policy = self._node.policy()
         for log in logs:
-            digests = unused if is_storable(self._node.policy(), log) else used
+            # The current release's adapter is the likeliest one to be trained further.
+            is_origin = policy.release is not None and policy.release.of in log.lineage
+            digests = unused if is_storable(policy, log) and not is_origin else used
             digests.update(ref.digest for s in needed_states(log).values() for ref in s.values())
         for digest in sorted(unused - used):
             try:

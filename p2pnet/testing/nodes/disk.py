@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
@@ -62,6 +62,9 @@ class _Blobs(BlobStore):
 
     def used_bytes(self) -> int:
         return sum(map(len, self._blobs.values()))
+
+    def room_bytes(self, without: Collection[str]) -> int:
+        return max(0, self.bytes_max - self.used_bytes() + sum(map(self.size_of, without)))
 
     def put(self, data: bytes, digest: str = "") -> str:
         if digest not in self._blobs and self.used_bytes() + len(data) > self.bytes_max:

@@ -67,6 +67,8 @@ def wait_for_seat(node: Node, state: str = "seated") -> None:
 def assert_turned_away(node: Node, why: str) -> None:
     until(lambda: why in node.process.err, START_S, f"it is told {why!r}")
     assert node.alive() == [node.peer_id]
+    info = node.client.run(node.client.session.info())
+    assert why in info.why_refused or not info.charter  # without it, nobody is trusted
     node.end()
 
 
@@ -93,6 +95,9 @@ def test_only_invited_machines_connect(tmp_path: Path) -> None:
         assert "pc1 is banned" in swarm.cli("community", "ban", "pc1", node=founder).out
         assert refuses_calls(founder, key)
         wait_for_seat(member, "banned")
+        until(lambda: "banned" in swarm.cli("status", node=member).out, START_S, "status says so")
+        for command in (("data", "list"), ("jobs",), ("status", "digits")):
+            assert "has banned this machine" in swarm.cli(*command, node=member).err
         member.end()
         assert_turned_away(swarm.join(link, *ROUTER), "all seats of its invitation are taken")
         founder.client.ban("pc1", lift=True)

@@ -52,7 +52,7 @@ def test_superseded_releases_share_their_base(tmp_path: Path) -> None:
         until(lambda: len(list(blobs.glob("*.delta"))) % 3 == 0 < len(only_deltas()), START_S, "v1")
         each = len(list(blobs.glob("*.delta"))) // 3
         assert each >= layers
-        # v2 is the base of the network that v3 was trained in, which is still hosted.
+        # v2 is the base of the network that v3 was trained in, which stays in full.
         until(lambda: len(only_deltas()) == each, START_S, "v1 has only its adapter")
         govern("propose", "--release", "v1")
         check(1)

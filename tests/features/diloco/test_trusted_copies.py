@@ -104,3 +104,18 @@ async def test_a_job_that_cannot_fit_on_a_disk_is_refused(tmp_path: Path) -> Non
             await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH)
         swarm["b"].disk_bytes = plan["rounds"]["needs"]["trusted"]["disk_bytes"]
         await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH)
+
+
+async def test_other_data_counts_against_the_disk_and_its_own_does_not(tmp_path: Path) -> None:
+    async with community(tmp_path, "a", "") as swarm:
+        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=3)
+        node, other = swarm["a"], "ab" * 16
+        node.disk_bytes = node.store.bytes_max = 1 << 20
+        await network.register_data(data())
+        filler = bytes(node.disk_bytes - node.store.used_bytes() - 100)
+        ref = await node.run(node.blobs.store(filler, other, (), ""))
+        await node.run(node.blobs.keep_all(other, [ref.digest], ()))
+        with pytest.raises(UsageError, match="make room with `p2pnet cancel`"):
+            await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH)
+        await node.run(node.blobs.adopt(ref, network.info.network_id))
+        await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH)
