@@ -83,6 +83,7 @@ def unknown_words(words: tuple[str, ...]) -> list[str]:
     if isinstance(command, click.Group) and rest and rest[0][0].islower():
         return rest[:1]
     flags = {"-h", "--help", *(flag for param in command.params for flag in param.opts)}
+    flags.update(flag for param in command.params for flag in param.secondary_opts)
     return [word for word in rest if word.startswith("-") and word.partition("=")[0] not in flags]
 
 
