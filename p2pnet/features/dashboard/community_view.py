@@ -10,6 +10,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from p2pnet.client.inspection.dataset_json import count_of
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import changes_text
 from p2pnet.features.governance.credits import shares_of
@@ -111,9 +112,11 @@ def datasets_of(
     def described(dataset: Row) -> dict[str, Any]:
         contributor = nodes.get(dataset["owner"], dataset["owner"])
         name = names.get(contributor)
+        count, unit = count_of(dataset)
         return {
-            **pick(dataset, "name samples size_bytes"),
-            "unit": "record" if "records" in dataset else "sample",
+            **pick(dataset, "name size_bytes"),
+            "samples": count,
+            "unit": unit,
             "by": None if name == "" else {"id": contributor, "name": name or ""},
         }
 

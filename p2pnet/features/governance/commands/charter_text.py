@@ -46,10 +46,12 @@ def key_text(peer_id: str, names: Mapping[str, str]) -> str:
 
 
 def _dataset_text(dataset_id: str, row: dict[str, Any] | None) -> Iterator[str]:
+    from p2pnet.client.inspection.dataset_json import count_of
+
     if row is None:
         yield f"    no online trusted node has {dataset_id}, so it cannot be read now"
         return
-    count = counted(row["samples"], "record" if "records" in row else "sample")
+    count = counted(*count_of(row))
     size = format_size(row["size_bytes"])
     yield f"    {row['name'] or dataset_id}: {count}, {size}, contributed by {row['owner']}"
     command = "preview MODEL" if "tokens" in row else "read"
