@@ -24,6 +24,7 @@ HOOKS: Mapping[str, str] = {
     "introduction": "p2pnet.features.governance.commands.community:introduce",
     "community report": "p2pnet.features.dashboard.terminal.community_report:report",
     "community status": "p2pnet.features.dashboard.community_state:show",
+    "licence report": "p2pnet.features.language.license_report:report_licenses",
     "live view": "p2pnet.features.dashboard.terminal.live:live_view",
     "machine benchmark": "p2pnet.features.benchmark.machine_benchmark:benchmark",
     # Hosts and orchestrators.

@@ -12,7 +12,12 @@ from p2pnet.api.async_network import RELEASE_SIGNER
 from p2pnet.bootstrap.sources import BOOTSTRAP_LOOKUP
 from p2pnet.cli.evaluate import COMPARISON_TEXT
 from p2pnet.cli.node.doctor import MACHINE_BENCHMARK
-from p2pnet.cli.node.join_output import COMMUNITY_INTRODUCTION, COMMUNITY_REPORT, LIVE_VIEW
+from p2pnet.cli.node.join_output import (
+    COMMUNITY_INTRODUCTION,
+    COMMUNITY_REPORT,
+    LICENSE_REPORT,
+    LIVE_VIEW,
+)
 from p2pnet.cli.node.purge import GATEWAY_CHECK
 from p2pnet.cli.queries import COMMUNITY_STATUS
 from p2pnet.client.dataset_withdrawal import RELEASES_TRAINED_ON
@@ -53,6 +58,7 @@ from p2pnet.features.language.export.card_writer import TRAINING_SUMMARY
 from p2pnet.features.language.inference.decoder import LanguageDecoder
 from p2pnet.features.language.layers.layer_types import LAYER_TYPES, load_quantized
 from p2pnet.features.language.layers.quantized_kernels import has_kernels
+from p2pnet.features.language.license_report import report_licenses
 from p2pnet.features.language.model_outline import outline
 from p2pnet.features.language.objectives.loading import load_objective
 from p2pnet.features.language.objectives.reward_evaluation import score_replies
@@ -91,6 +97,7 @@ IMPLEMENTATIONS = [
     _implements(BOOTSTRAP_LOOKUP)(look_up),
     _implements(GATEWAY_CHECK)(check_stopped),
     _implements(COMMUNITY_INTRODUCTION)(introduce),
+    _implements(LICENSE_REPORT)(report_licenses),
     _implements(COMMUNITY_REPORT)(report),
     _implements(COMMUNITY_STATUS)(show),
     _implements(LIVE_VIEW)(live_view),

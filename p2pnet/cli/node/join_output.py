@@ -26,7 +26,7 @@ from p2pnet.errors import P2PNetError
 from p2pnet.net.multiaddr import is_loopback, is_private, parse
 from p2pnet.node.hardware import offered_cores
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
-from p2pnet.node.torch_check import why_cannot_compute
+from p2pnet.node.torch_check import has_torch, why_cannot_compute
 from p2pnet.records.policy import Policy
 
 logger = logging.getLogger(__name__)
@@ -37,6 +37,7 @@ COMMUNITY_INTRODUCTION: wiring.Hook[Callable[[Path], tuple[dict[str, Any], list[
     wiring.Hook("introduction")
 )
 COMMUNITY_REPORT: wiring.Hook[Callable[[Path, JoinOutput], None]] = wiring.Hook("community report")
+LICENSE_REPORT: wiring.Hook[Callable[[Path, threading.Event], None]] = wiring.Hook("licence report")
 LIVE_VIEW: wiring.Hook[Callable[[TextIO], LiveView]] = wiring.Hook("live view")
 
 
@@ -110,6 +111,8 @@ class JoinOutput(NodeListener):
         """See `NodeListener`. Asks the node on a thread, as any command would."""
         if self._service_link is None and not self._as_json and COMMUNITY_REPORT.is_installed:
             self._reporting.start()
+        if self._service_link is None and LICENSE_REPORT.is_installed:
+            threading.Thread(target=self._licenses, name="p2pnet-licences", daemon=True).start()
         self._service_link = Link(community_id)
 
         def introduce() -> None:
@@ -128,6 +131,10 @@ class JoinOutput(NodeListener):
             COMMUNITY_REPORT.load()(self._config.data_dir, self)
         except P2PNetError as error:
             logger.info("could not follow the community: %s", error)
+
+    def _licenses(self) -> None:
+        if self._config.memory_bytes != 0 and has_torch():  # other nodes get no weights
+            LICENSE_REPORT.load()(self._config.data_dir, self.closed)
 
     def print_line(self, text: str) -> None:
         if not self.closed.is_set():

@@ -20,6 +20,7 @@ from p2pnet.client.weights import GGUF, SIGNATURE_FILE
 from p2pnet.data.splits import CARD
 from p2pnet.errors import UsageError, file_errors
 from p2pnet.features.language.checkpoints.gguf_header import read_header
+from p2pnet.features.language.checkpoints.license_files import license_file_names
 from p2pnet.features.language.export.directory import INDEX
 from p2pnet.features.language.export.earlier_versions import (
     is_earlier_file,
@@ -27,6 +28,7 @@ from p2pnet.features.language.export.earlier_versions import (
     later_files,
 )
 from p2pnet.features.language.export.gguf_writer import FILE_TYPES
+from p2pnet.features.language.export.provenance import Provenance
 from p2pnet.features.language.import_export import files_of
 from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.vnode.quantization import BFLOAT16
@@ -100,6 +102,8 @@ def difference(given: Path, exported: Path, network: str, stored: Mapping[str, s
         is_same = filecmp.cmp(given, exported, shallow=False)
         return "" if is_same or is_earlier_gguf(given, exported, network) else "its contents differ"
     found, expected = _files(given), _files(exported)
+    if not Provenance.of(stored).license_file:  # then publishers must add it
+        found -= set(license_file_names(found - expected))
     expected -= later_files(found, expected, stored)
     if INDEX in expected and _UNSHARDED in found:  # as earlier versions wrote every model
         shards = {name for name in expected if name.endswith(".safetensors")}

@@ -105,3 +105,13 @@ def test_earlier_exports_still_verify(base: str, tmp_path: Path) -> None:
     with mock.patch.object(Provenance, "gguf_values", return_value=values):
         old = exported(model, provenance, "old.gguf")
     assert difference(old, exported(model, provenance, "fresh.gguf"), "lm", {}) == ""
+
+
+def test_a_publisher_may_add_only_a_missing_licence(tmp_path: Path) -> None:
+    for name in ("given", "fresh"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "given" / "LICENSE.md").write_text("Added.")
+    compared = tmp_path / "given", tmp_path / "fresh", "lm"
+    assert difference(*compared, FILES) == ""
+    stored = Provenance(license_files=TEXTS).added_to(FILES)
+    assert difference(*compared, stored) == "LICENSE.md does not belong to it"
