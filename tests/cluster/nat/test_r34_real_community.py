@@ -82,7 +82,7 @@ class Community:
         return str(link)
 
     def commits(self) -> set[int]:
-        """The steps of the rounds that have been committed."""
+        """The steps of the commits. Each round has one step, and several may share a commit."""
         files = self.homes.directory.glob("*/events.jsonl")
         lines = (line for file in files for line in read_lines(file) if '"committed"' in line)
         return {json.loads(line).get("step", 0) for line in lines} - {0}
@@ -97,7 +97,7 @@ class Community:
             if (newest := max(self.commits(), default=0)) > reached:
                 reached, since = newest, time.monotonic()
                 totals = {host: self.internet.traffic_bytes(host) for host in self.homes.processes}
-                self._traffic.append((len(self.commits()), totals))
+                self._traffic.append((reached, totals))
         self.say(f"step {reached} is committed")
 
     def measure(self) -> None:
@@ -110,7 +110,7 @@ class Community:
         """The usual traffic of a round, with the hosts' combined by `of`."""
         return statistics.median(
             of([after[host] - before[host] for host in hosts]) / (last - first)
-            for (first, before), (last, after) in pairwise(self._traffic[::4])
+            for (first, before), (last, after) in pairwise(self._traffic[::2])
         )
 
     def stall_founder(self) -> None:
@@ -173,13 +173,13 @@ def tell_story(community: Community, model: Path, folder: Path) -> dict[str, Any
     govern("attach", "tuned")
     (done,) = govern("jobs")
     credits = {row["peer_id"]: row["updates"] + row["replays"] for row in govern("credits")}
-    community.say(f"{len(community.commits())} rounds; updates and replays: {[*credits.values()]}")
+    community.say(f"{max(community.commits())} rounds; updates and replays: {[*credits.values()]}")
     govern("propose", "--release", "best", "--of", "tuned")
     community.measure()
     (release,) = govern("releases")
 
     assert done["state"] == "done"
-    assert len(community.commits()) >= 40
+    assert max(community.commits()) >= 40
     assert len(done["scores"]) == math.ceil(ROUNDS / 10)
     assert release["step"] == min(done["scores"], key=lambda score: score["loss"])["step"]
     assert [host for host in community.volunteers if not credits.get(homes.peer_ids[host])] == []

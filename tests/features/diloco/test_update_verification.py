@@ -376,3 +376,22 @@ def test_the_clock_allows_for_slower_volunteers(expected_s: float, usual_s: floa
     core = UpdateCollector(dict.fromkeys("Ta", 1), clock := RoundClock(0.0, expected_s), "T")
     core.finished("T", 1, 1, 2.0)
     assert clock.usual_s == usual_s
+
+
+def test_a_referee_that_fails_is_replaced_by_the_other_trusted_node() -> None:
+    core = VerificationQueue("TU", random.Random(1), REFEREE_S)
+    core.open(task := Task(result("a", b"false"), 0, PATIENCE_S))
+    assert (core.advance(READY, 0.0), task.referee) == ([], "T")
+    core.failed(task, "T")
+    assert (core.advance(READY, 0.0), task.referee) == ([], "U")
+    (ruling,) = answer(core, result("U"))
+    assert ruling.faulty == (task.update,)
+
+
+def test_a_referee_that_leaves_its_test_of_stability_blames_nobody() -> None:
+    core, task = opened(result("a", b"other", "another CPU"), "T")
+    core.replayed(task, result("T"), 0.0)
+    task.outcomes["a", "T"] = Outcome.FAR
+    assert (core.advance(READY, 0.0), task.stability) == ([], Stability.TESTING)
+    (ruling,) = core.advance({"a": ""}, 0.0)
+    assert (bool(ruling.why), ruling.wrong) == (True, [])

@@ -214,14 +214,12 @@ class WholeBatches(RoundLedger):
 
     def view(self, after: int, conditions: Conditions) -> JobView:
         previous: Mapping[str, Assignment]
-        if after == self._next.after:
+        if self._plan is not None and after == self._plan.job.after == self._job.last_step - 1:
+            untrained, previous = self._plan.job.untrained, {}  # none may stay with an absent peer
+        elif after == self._next.after:
             untrained, previous = self._next.untrained, self._next.ahead
         elif self._plan is not None and after == self._plan.job.after:  # the round is repeated
-            is_last = self._plan.job.steps_left <= 1  # then all samples must be assigned anew
-            untrained, previous = (
-                self._plan.job.untrained,
-                {} if is_last else self._plan.assignments,
-            )
+            untrained, previous = self._plan.job.untrained, self._plan.assignments
         else:
             start = (after - int(self._job.begin.after_step)) * self._batch_size
             untrained, previous = (range(start, self._end),), {}

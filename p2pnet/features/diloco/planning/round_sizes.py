@@ -321,9 +321,11 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
             last_steps = max(worthwhile, math.ceil(steps / 2**HALVINGS_MAX))
             seconds += overhead_s * max(0.0, math.log2(steps / last_steps))
         seconds += replay_chance * min(seconds, min(steps, last_steps) * step_s)
-    # Taking turns idles verifiers in the first round. Otherwise each repeats a step's fixed cost.
+    # Taking turns idles half of the machines in the first round and in the last, and no replay
+    # overlaps a round's overhead. Otherwise each verifier repeats the fixed cost of all steps.
     verifiers = min(given.machines / max(1.0, given.trainers), work.slots / trainers) - 1
-    takes_turns = verifiers * work.step_cost * sample_s / step_s > train_s / 2 / seconds
+    idle_share = train_s / seconds + overhead_s / train_s
+    takes_turns = verifiers * work.step_cost * sample_s / step_s > idle_share
     speedup = alone_s / seconds
     return Choice(
         trainers,

@@ -144,8 +144,8 @@ class VerificationQueue:
     ) -> dict[str, tuple[str, ...]]:
         """Returns new verifiers for the authors that only their own invitation would verify.
 
-        Each gets one of the outsiders that were not drawn, as long as there are any. So nobody's
-        work piles up, and the draw for all other authors stays uniform.
+        Each gets one of the outsiders that were not drawn, unless that is still replaying. So
+        nobody's work piles up, and the draw for all other authors stays uniform.
         """
         inside = [task for task in tasks if self._stays_inside(task, drawn[task.update.peer])]
         self._rng.shuffle(inside)  # no author can count on coming last
@@ -158,7 +158,7 @@ class VerificationQueue:
                 continue
             # Drawing only among the able would favour accomplices, who are never too slow.
             outsider = self._rng.choice(outsiders)
-            if self._is_able(outsider, task, backlogs):
+            if not backlogs.get(outsider) and self._is_able(outsider, task, backlogs):
                 spare.remove(outsider)
                 redrawn[author] = (outsider, *drawn[author][1:])
         return redrawn

@@ -1,0 +1,181 @@
+"""A community's machines do not wait for bookkeeping, and its timeline shows what they do."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+from invited_machines import claim, invite
+from job_swarm import ended
+from objective_jobs import imported, pairs
+from rounding_emulation import emulate_rounding
+from test_community_rounds import cheat, counted, once, quarantined, resign, rows, tamper
+from test_gradient_rounds import texts
+from test_packed_rounds import committed, positions_in, slow_down
+from virtual_time import InlineCompute
+
+from p2pnet.client.inspection.chrome_trace import chrome_trace
+from p2pnet.client.inspection.job_timeline import job_timeline, timeline_json, timeline_lines
+from p2pnet.client.inspection.timeline import timeline_of
+from p2pnet.errors import RefusedError
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress
+from p2pnet.features.diloco.community.orchestrator.coordinator import OUTGROWN
+from p2pnet.features.diloco.host.round_trainer import RoundTrainer
+from p2pnet.features.diloco.planning.job_view import JobView
+from p2pnet.features.verification import audit
+from p2pnet.hops.refusals import DRAINING
+from p2pnet.log.jobs import DONE
+
+__all__ = ["committed"]
+pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
+
+
+@asynccontextmanager
+async def lab(path, trusted="a", invited="xyz", pass_s=2.0):
+    async with imported(path, trusted + invited, trusted=trusted) as (swarm, base):
+        secret = await invite(swarm, len(invited))
+        for name in invited:
+            await claim(swarm, secret, name)
+        for node in swarm.nodes.values():
+            slow_down(node, pass_s)
+        yield swarm, base
+
+
+def commits(swarm):
+    return [each["step"] for each in swarm.emitted("committed") if each["step"]]
+
+
+async def test_invited_machines_train_the_first_round_which_nothing_overlaps(tmp_path):
+    async with lab(tmp_path) as (swarm, base):
+        cheat(swarm["z"])
+        await (await base.adapter(2)).train(texts(32), batch_size=4)
+        assert len(swarm.emitted("round_begun")[0]["hosts"]) == 4
+        assert (counted(swarm)[0], quarantined(swarm)) == ("axy", ["z"])
+        assert not any("reason" in each for each in swarm.emitted("round_over"))
+        assert len(swarm.emitted("standing_gained")) == 2
+
+
+async def test_a_false_first_update_is_not_free_with_other_rounding(tmp_path, monkeypatch):
+    async with lab(tmp_path) as (swarm, base):
+
+        def round_differently(request, reply):
+            reply.fingerprint = "other"
+            resign(swarm["z"], reply.unit, lambda unit: setattr(unit, "fingerprint", "other"))
+
+        cheat(swarm["z"])
+        tamper(monkeypatch, swarm["z"], round_differently)
+        adapter = await base.adapter(2, rounds=1)
+        await adapter.train(texts(32), batch_size=4)
+        assert (await rows(swarm, adapter))["z"]["until_ms"]
+        assert sum(swarm["z"].peer_id in e["hosts"] for e in swarm.emitted("round_begun")) == 1
+
+
+@pytest.mark.parametrize("is_gradient", [True, False])
+async def test_a_round_makes_room_for_machines_that_become_ready(
+    tmp_path, monkeypatch, committed, is_gradient
+):
+    monkeypatch.setattr(JobView, "plans_gradients", is_gradient)
+    now = asyncio.get_running_loop().time
+    async with lab(tmp_path, invited="wxyz", pass_s=300 if is_gradient else 30) as (swarm, base):
+        for name in "wxyz":
+            swarm[name].host.compute.warm = once(partial(asyncio.sleep, 40))
+        adapter = await base.adapter(2)
+        await adapter.begin_job(texts(80), batch_size=4)
+        began = now()
+        await swarm.until(lambda: any(e["hosts"][1:] for e in swarm.emitted("round_begun")))
+        assert now() - began < 100, "the first round alone takes 300 s"
+        if is_gradient:
+            assert swarm.emitted("round_over")[0]["reason"] == OUTGROWN
+
+
+async def test_steps_share_commits_which_an_audit_replays(tmp_path, monkeypatch, committed):
+    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
+    async with lab(tmp_path, "ab", "xy", pass_s=0.5) as (swarm, base):
+        await emulate_rounding(swarm)
+        adapter = await base.adapter(2, rounds=1)
+        await adapter.train(texts(48), batch_size=4, validation=texts(2), validate_every=8)
+        assert commits(swarm) == [8, 12]
+        assert sum(row["samples"] for row in await adapter.credits()) == 48
+        found = await adapter.audit(texts(48), batch_size=4)
+        assert (found.is_clear, found.host, found.why) == (True, "", "")
+
+
+@pytest.mark.parametrize("fault", ["killed", "paused"])
+async def test_a_fault_costs_at_most_a_minute_of_steps(tmp_path, monkeypatch, committed, fault):
+    async with lab(tmp_path, "abc", "x", pass_s=5.0) as (swarm, base):
+        adapter = await base.adapter(2, rounds=1)
+        await adapter.begin_job(texts(80), batch_size=4)
+        await swarm.until(lambda: commits(swarm) and len(counted(swarm)) > commits(swarm)[-1] + 1)
+        assert 1 < commits(swarm)[0] <= 60 / 5
+        leader, pauses = swarm.nodes[(await adapter.status()).orchestrator], [True]
+
+        def pause_once(request, reply):
+            if request.job and pauses and pauses.pop():
+                raise RefusedError("this peer has paused", code=DRAINING)
+
+        if fault == "killed":
+            swarm.kill(leader.peer_id)
+        else:
+            tamper(monkeypatch, leader, pause_once)
+        assert (await ended(adapter))["state"] == DONE
+        assert positions_in(committed) == list(range(80))
+
+
+async def test_an_open_swarm_repeats_a_last_step_that_lacks_samples(
+    tmp_path, monkeypatch, committed
+):
+    async with imported(tmp_path, "abcd") as (swarm, base):
+        train = RoundTrainer.train
+
+        async def pausing(trainer, start, peer, *rest):
+            if peer == swarm["d"].peer_id and start.start.step == 2:
+                raise RefusedError("this peer has paused", code=DRAINING)
+            await asyncio.sleep(1)
+            return await train(trainer, start, peer, *rest)
+
+        monkeypatch.setattr(RoundTrainer, "train", pausing)
+        await (await base.adapter(2, rounds=1)).train(texts(24), batch_size=8)
+        assert any("last step" in each.get("reason", "") for each in swarm.emitted("round_over"))
+        assert positions_in(committed) == list(range(24))
+
+
+@pytest.mark.parametrize("objective", [None, "dpo"])
+async def test_a_trainer_that_is_used_again_gives_the_same_bits(tmp_path, monkeypatch, objective):
+    train, compared = InnerLoop.train, []
+
+    async def twice(loop, start, peer, data, assignment, progress):
+        reused, _ = await train(loop, start, peer, data, assignment, Progress())
+        loop.release()
+        update, unit = await train(loop, start, peer, data, assignment, progress)
+        compared.append(update == reused)
+        return update, unit
+
+    monkeypatch.setattr(InnerLoop, "train", twice)
+    monkeypatch.setattr(JobView, "plans_gradients", property(lambda job: job.after % 2 == 0))
+    async with imported(tmp_path, trusted="a") as (_, base):
+        data, options = (
+            (pairs(range(25)), {"objective": objective}) if objective else (texts(25), {})
+        )
+        await (await base.adapter(2)).train(data, batch_size=1, **options)
+    assert compared[2:]
+    assert all(compared)
+
+
+async def test_the_timeline_accounts_for_all_of_each_machines_time(tmp_path):
+    async with lab(tmp_path) as (swarm, base):
+        adapter = await base.adapter(2, rounds=1)
+        await adapter.train(texts(32), batch_size=4)
+        timeline = await job_timeline(adapter._client.session, adapter.info)
+        replays = len(swarm.emitted("repeated"))
+    shown = timeline_json(timeline)
+    assert len(shown["machines"]) == 4
+    for machine in shown["machines"]:
+        assert sum(machine["activities"].values()) == pytest.approx(shown["seconds"], abs=0.5)
+        assert machine["activities"]["training"] >= 2
+    assert shown["activities"]["verifying"] >= 2 * replays > 0
+    assert sum(shown["waits"].values()) == pytest.approx(shown["activities"]["waiting"], abs=0.5)
+    assert "% waiting: " in list(timeline_lines(shown))[1]
+    spans = [e for e in chrome_trace(timeline_of(()), timeline)["traceEvents"] if e["ph"] == "X"]
+    assert sum(each["dur"] for each in spans) == pytest.approx(4e6 * timeline.seconds, rel=0.01)
