@@ -16,9 +16,8 @@ from p2pnet.records.policy import Policy
 from p2pnet.v1 import common_pb2, orchestrator_pb2, records_pb2
 
 STORED = "stored"  # the state in a status
-_ADAPTER_NODE = (
-    f'"type":"{ADAPTER}"'.encode()
-)  # in a graph's canonical JSON, which is slow to parse
+# In a graph's canonical JSON, which is slow to parse.
+_ADAPTER_NODE = f'"type":"{ADAPTER}"'.encode()
 
 
 def is_superseded(policy: Policy, signed: common_pb2.Signed | None) -> bool:

@@ -133,7 +133,7 @@ class Orchestrator:
             partial(self._follow_policy, local_networks),
             holds=self._term_of,
             take_over=self._take_over,
-            is_stored=self._stored.__contains__,
+            is_stored=self._stored.needs_no_orchestrator,
             state_url=state_url,
         )
 
@@ -453,7 +453,7 @@ class Orchestrator:
         return pb.SucceedReply(epoch=network.state.term)
 
     async def _lease(self, request: pb.LeaseRequest, caller: Caller) -> pb.LeaseReply:
-        if request.network_id in self._stored and not self._draining:
+        if self._stored.needs_no_orchestrator(request.network_id) and not self._draining:
             # This node would load it. Term 0 ranks it below a node that has done so, and any reply
             # keeps earlier versions from taking it over.
             return pb.LeaseReply(lease_s=CLAIM_LEASE_S)

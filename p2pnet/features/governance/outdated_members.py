@@ -5,13 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Container
 
+from p2pnet.base.versions import TRAINING_VERSION_OF_0_5
 from p2pnet.client.session import Session
 from p2pnet.client.training_version import named_peers
 from p2pnet.errors import UsageError
 
 logger = logging.getLogger(__name__)
-
-_HANDOVER_TRAINING_VERSION = 4  # by which a node of version 0.5 is recognized
 
 
 async def outdated_members(session: Session) -> list[str]:
@@ -25,7 +24,7 @@ async def unable_to_hand_over(session: Session, nodes: Container[str]) -> list[s
     return [
         each.peer_id
         for each in await session.present_member_records()
-        if each.peer_id in nodes and each.capabilities.training_version < _HANDOVER_TRAINING_VERSION
+        if each.peer_id in nodes and each.capabilities.training_version < TRAINING_VERSION_OF_0_5
     ]
 
 
