@@ -144,7 +144,8 @@ def test_nor_do_volunteers_on_slow_links() -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("is_registered", "speedup"), [(False, 2.4), (True, 3.2)])
-def test_eight_machines_share_a_short_job(is_registered: bool, speedup: float) -> None:
-    alone_s = 50 * (4 + 8 * 4)  # each step has the fixed cost of a sample, which limits the gain
-    assert adapter_seconds([0.1] * 8, 50, is_registered=is_registered) < alone_s / speedup
+@pytest.mark.parametrize(("is_registered", "trainers"), [(False, 4.5), (True, 7.3)])
+def test_eight_machines_lose_little_of_a_short_job(is_registered: bool, trainers: float) -> None:
+    # All of them share each of 50 batches. A sample takes 4 s, and so does a step's fixed cost.
+    busy_s = 50 * 8 * (4 + 4) / trainers
+    assert adapter_seconds([0.1] * 8, 50, is_registered=is_registered) < 1.2 * busy_s

@@ -24,6 +24,7 @@ from p2pnet.data.packing import pack
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, RoundStart
+from p2pnet.features.diloco.algorithm.update_weights import size_of
 from p2pnet.features.diloco.orchestrator.round_ledger import ledger_for
 from p2pnet.features.diloco.planning.round_planner import plan_round
 from p2pnet.features.diloco.planning.round_sizes import Conditions
@@ -43,18 +44,19 @@ from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 HELD_OUT = 48  # samples
-TRAINERS = 4
+OVERHEAD_SAMPLES = 1.0  # for the planner: a round's overhead, in the time of a sample
 
 
 @dataclass(frozen=True)
 class Experiment:
-    """A job with so many samples. `rounds`: the inner steps; 0 for one machine."""
+    """A job with so many samples. `rounds`: the inner steps or "auto"; "" for one machine."""
 
     samples: int = 400
     batch: int = 8
     lr: float = 1e-3
     schedule: str = WSD
-    rounds: int = 0
+    rounds: str = ""
+    trainers: int = 8
     task: str = "docstrings"
     seed: int = 0
 
@@ -80,9 +82,8 @@ async def _train(
 ) -> tuple[float, float]:
     checkpoint = open_checkpoint(model)
     base, design = network_of(checkpoint, "base")
-    settings = Adaptation(
-        lr=experiment.lr, rounds=experiment.rounds, training_version=TRAINING_VERSION
-    )
+    rounds = "auto" if experiment.rounds == "auto" else int(experiment.rounds or 0)
+    settings = Adaptation(lr=experiment.lr, rounds=rounds, training_version=TRAINING_VERSION)
     graph = replace(with_adapters(base, settings), clip_norm=USUAL_CLIP_NORM)
     stored, runners = States(base, checkpoint, design), list[StageRunner]()
 
@@ -104,7 +105,7 @@ async def _train(
     )
     began = time.process_time()
     if experiment.rounds:
-        learner = trainer(await _in_rounds(loop, start, job, data))
+        learner = trainer(await _in_rounds(loop, start, job, data, experiment.trainers))
     else:
         for rows in np.array_split(np.arange(experiment.samples), job.begin.steps):
             await compute.run(learner.step, pack(graph, data[0][rows], data[1][rows]), start.terms)
@@ -138,22 +139,32 @@ def _tokenized(tokenizer: PretrainedTokenizer, texts: Sequence[str]) -> Data:
 
 
 async def _in_rounds(
-    loop: InnerLoop, start: RoundStart, job: Job, data: Data
+    loop: InnerLoop, start: RoundStart, job: Job, data: Data, trainers: int
 ) -> Mapping[str, bytes]:
     ledger = ledger_for(start.graph, job, keeps_work=False)
-    speeds = {f"peer{number}": 1.0 for number in range(TRAINERS)}
+    speeds = {f"peer{number}": 1.0 for number in range(trainers)}
+    # A tenth of the updates is replayed. No speed is known before the first round.
+    given = Conditions(trainers, trainers / 1.1, has_aggregator=True)
     while start.step < job.last_step:
         updates, units = {}, []
-        ledger.begin(plan_round(ledger.view(start.step, Conditions()), speeds))
+        ledger.begin(plan_round(ledger.view(start.step, given), speeds))
+        given = replace(given, speed=1.0, overhead_s=OVERHEAD_SAMPLES)
         for peer, assigned in ledger.plan.assignments.items():
             rows = np.concatenate(assigned.positions)
             update, unit = await loop.train(start, peer, (data[0][rows], data[1][rows]), assigned)
-            updates[peer] = len(rows), update
+            updates[peer] = size_of(start.graph, unit), update
             units.append(unit)
         step = ledger.conclude(units, speeds)
         terms = start.terms if assigned.is_gradient else None
         states, _ = outer_step.apply_outer_step(
-            start.graph, start.states, updates, step, start.step, terms=terms
+            start.graph,
+            start.states,
+            updates,
+            step,
+            start.step,
+            terms=terms,
+            job_steps=job.begin.steps,
+            is_verified=True,
         )
         start = replace(start, step=step, states=states)
     return start.states

@@ -204,7 +204,7 @@ async def _in_rounds(
             lengths.append(ledger.plan.steps)
             step = ledger.conclude(units, speeds)
             new, _ = outer_step.apply_outer_step(
-                start.graph, start.states, updates, step, start.step
+                start.graph, start.states, updates, step, start.step, job_steps=job.begin.steps
             )
             start = replace(start, step=step, states={**start.states, **new})
     finally:

@@ -11,11 +11,9 @@ from collections.abc import Sequence
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import peer_id_of
-from p2pnet.client.datasets import held_for_community
 from p2pnet.client.session import Session
 from p2pnet.client.training_version import named_peers
 from p2pnet.errors import RemoteError
-from p2pnet.features.governance.dataset_copies import copy_dataset
 from p2pnet.features.governance.outdated_members import unable_to_hand_over
 from p2pnet.features.governance.seat_table import ask_trusted, tell_trusted
 from p2pnet.records.community import Community
@@ -124,6 +122,9 @@ class Handover:
 
     async def _copy_datasets(self, nodes: Sequence[str]) -> list[str]:
         """Copies what the charter does not accept, within the limit for members' datasets."""
+        from p2pnet.client.datasets import held_for_community  # numpy, which a light install lacks
+        from p2pnet.features.governance.dataset_copies import copy_dataset
+
         session, missing = self._session, []
         held, statuses = await held_for_community(session, nodes)
         if statuses is None:

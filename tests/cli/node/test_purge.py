@@ -23,7 +23,7 @@ OURS = [
     *("hosts", "today", f"guards/{DIGEST}", "tickets/0123456789abcdef", "peers.json"),
     *("governor", "charter", f"runs/{ID}", f"promised/{ID}", f"services/{ID}.1"),
     *("join.json", "blob_owners", "dataset_statuses", f"tokens/{DIGEST}", f"tokens/.{DIGEST}"),
-    *(f"downloads/.put-{DIGEST}", "traffic"),
+    *(f"downloads/.put-{DIGEST}", "traffic", "licenses/0123456789abcdef.txt"),
     *("left_community", "standings", ".standings.123", f"charter.{ID}"),
 ]
 OF_A_KILLED_NODE = ["control.path", "control.sock", "way7.sock"]  # the next node removes them

@@ -21,7 +21,7 @@ from p2pnet.cli.events import events, trace
 from p2pnet.client.inspection.timeline import parse_event, read_clock
 from p2pnet.client.inspection.trace import fields_text, since_of, time_of
 from p2pnet.client.session import NetworkInfo
-from p2pnet.errors import UsageError
+from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.node.event_bus import EventBus
 from p2pnet.v1 import control_pb2
 
@@ -89,6 +89,12 @@ class FakeSession:
 
     async def find(self, name: str) -> NetworkInfo:
         return NetworkInfo(ID, name, A, ("fc1",), 1, "")
+
+    def newest(self, network: NetworkInfo) -> NetworkInfo:
+        return network
+
+    async def call(self, *request: object, timeout_s: float) -> None:
+        raise UnreachableError("the orchestrator is offline")
 
     async def ask_node(self, request: control_pb2.TraceRequest) -> control_pb2.TraceReply:
         assert request.network_id == ID

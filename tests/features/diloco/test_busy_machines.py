@@ -22,9 +22,11 @@ from p2pnet.client.inspection.timeline import timeline_of
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress
 from p2pnet.features.diloco.community.orchestrator.coordinator import OUTGROWN
+from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.verification import audit
+from p2pnet.graph.round_needs import DELTAS_MAX
 from p2pnet.hops.refusals import DRAINING
 from p2pnet.log.jobs import DONE
 
@@ -121,6 +123,22 @@ async def test_a_fault_costs_at_most_a_minute_of_steps(tmp_path, monkeypatch, co
             tamper(monkeypatch, leader, pause_once)
         assert (await ended(adapter))["state"] == DONE
         assert positions_in(committed) == list(range(80))
+
+
+async def test_a_trusted_node_that_has_missed_steps_follows_from_the_next_commit(
+    tmp_path, monkeypatch
+):
+    refusals = []
+    monkeypatch.setattr(Roster, "refused", lambda *given: refusals.append(given[3]))
+    async with lab(tmp_path, "ab", "x") as (swarm, base):
+        adapter = await base.adapter(2, rounds=1)
+        leader = (await adapter.status()).orchestrator
+        (late,) = (swarm[name] for name in "ab" if swarm[name].peer_id != leader)
+        late.host.compute.warm = partial(swarm.until, lambda: len(counted(swarm)) > DELTAS_MAX + 3)
+        await adapter.train(texts(80), batch_size=2)
+        states = (await adapter._client.session.commit(adapter.info)).states.values()
+        assert all(late.store.has(ref.digest.hex()) for ref in states)
+    assert refusals == []
 
 
 async def test_an_open_swarm_repeats_a_last_step_that_lacks_samples(

@@ -132,7 +132,7 @@ async def test_half_train_while_the_others_verify(
         assert max(map(len, counted(swarm))) == 3
         cost, credits = (await network.status()).volunteers, await network.credits()
         own = sum(row["samples"] for row in credits if row["peer_id"] == swarm["a"].peer_id)
-        assert cost.verified_samples == SAMPLES - own + 4 * 2, "all updates, and four trials"
+        assert cost.verified_samples == SAMPLES - own + 4, "all updates, and four trials"
 
         by_x = {digest for peer, digest in fetched if peer == swarm["x"].peer_id}
         whole = [each for each in starts.values() if each.weights[0].digest in by_x]

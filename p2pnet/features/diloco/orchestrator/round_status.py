@@ -6,7 +6,6 @@ import math
 from collections.abc import Sequence
 
 from p2pnet.base.keys import short
-from p2pnet.features.diloco.algorithm.assignments import samples_of
 from p2pnet.features.diloco.planning.round_plan import RoundPlan
 from p2pnet.features.diloco.rounds import Contributions
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -40,7 +39,10 @@ def round_status(current: Contributions, plan: RoundPlan) -> orchestrator_pb2.Ro
 
 def mean_steps(units: Sequence[pnode_pb2.Unit], after: int, step: int) -> list[Decide]:
     """The results of a round's steps: its mean loss, and equal shares of its counts."""
-    weights = [samples_of(unit) if unit.HasField("assignment") else unit.samples for unit in units]
+    # In a packed network, a unit's loss is a mean over its targets.
+    weights = [
+        max(1, unit.answers) if unit.HasField("assignment") else unit.samples for unit in units
+    ]
     loss = math.fsum(unit.loss * weight for unit, weight in zip(units, weights, strict=True))
     correct, answers = sum(unit.correct for unit in units), sum(unit.answers for unit in units)
     count = step - after

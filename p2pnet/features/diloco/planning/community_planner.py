@@ -120,6 +120,7 @@ def _with_machines(given: Conditions, community: CommunityView, able: Candidates
         machines=len(able.machines),
         trainers=trainer_slots.average_trainers(len(able.trusted), len(volunteers), replays),
         lead=speed_estimates.trusted_lead(able.machines),
+        gflops=statistics.median(each.gflops for each in able.machines.values()),
     )
 
 

@@ -83,6 +83,7 @@ def forecast(
         up_bytes_per_s=min(h.up_bytes_per_s or unmeasured for h in linked),
         down_bytes_per_s=min(h.down_bytes_per_s or unmeasured for h in linked),
         has_aggregator=job.in_community,
+        gflops=median(host.gflops * host.workers for host in able),
     )
     if job.in_community:
         copies = copy_bytes(graph, len(own) - 1, max(0, job.trusted - len(own)))

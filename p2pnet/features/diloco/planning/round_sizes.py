@@ -46,7 +46,8 @@ ADAPTER_WASTE_SHARE, GRPO_WASTE_SHARE = 0.03, 0.2
 # gradients, since inner loops reset AdamW's moments anyway.
 TO_LOOPS_GAIN_MIN, TO_GRADIENTS_GAIN_MIN = 1.1, 1.5
 FROZEN_PASS_TOKENS = 40  # a pass reads the frozen weights in about the time of so many tokens
-STEP_COST_SLOWDOWN_MAX = 2.0  # of a machine slower still, the samples are taken to be the cause
+# If steps are much slower than a machine's advertised speed explains, their samples are the cause.
+STEP_COST_SLOWDOWN_MAX = 2.0
 TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
 USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
@@ -76,6 +77,7 @@ class Conditions:
         copy_bytes: what the aggregator uploads per value for the other trusted nodes.
         trainer_up_bytes_per_s, trainer_down_bytes_per_s: with an aggregator, of the other peers.
         lead: how many times as fast as the average trainer a single one would be.
+        gflops: what the median machine advertises.
     """
 
     machines: int = 1
@@ -90,6 +92,7 @@ class Conditions:
     trainer_up_bytes_per_s: float = 0.0
     trainer_down_bytes_per_s: float = 0.0
     lead: float = 1.0
+    gflops: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +106,7 @@ class Workload:
         steps: a round's inner steps; 0 if they are to be chosen.
         values: the number of trained values.
         step_cost: the part of a step's time that does not depend on its batch, in samples.
-        step_cost_s_max: the most that this part takes, however slow the machines turn out to be.
+        step_cost_s_max: the most that this part takes on a machine with `USUAL_GFLOPS` or more.
         usual_speed: samples per second at `batch_size`, until a speed is measured.
         is_divided: the trainers share one batch, however long the job is.
         has_gradients: rounds of one step are possible, in which they share one batch too.
@@ -262,7 +265,8 @@ def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all:
     """Chooses the number of trainers, and finds what limits it."""
     batch = (given.speed and measured_batch) or work.batch_size
     step_s = batch / (given.speed or work.usual_speed)
-    sample_s = max(step_s / (batch + work.step_cost), (step_s - work.step_cost_s_max) / batch)
+    fixed_s_max = work.step_cost_s_max * max(1.0, USUAL_GFLOPS / (given.gflops or USUAL_GFLOPS))
+    sample_s = max(step_s / (batch + work.step_cost), (step_s - fixed_s_max) / batch)
     work = replace(work, step_cost=step_s / sample_s - batch)
     most = max(1.0, min(given.trainers, work.slots))
     counts = [most] if uses_all else [*range(1, math.ceil(most)), most]

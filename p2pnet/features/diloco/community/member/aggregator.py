@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 COPIED_AT_ONCE = 8  # states, each of which waits for its copies
 # The states of this many rounds fit into a network's reservation, if each has at most this size.
-IN_MEMORY_MAX, IN_MEMORY_BYTES_MAX = 3, 128 << 20
+IN_MEMORY_MAX, SMALL_STATES_BYTES = 3, 128 << 20
 
 
 class Aggregator:
@@ -113,7 +113,7 @@ class Aggregator:
     ) -> StartingPoint:
         """Changes the state of each VNode by `apply`."""
         graph = base.net.graph
-        is_small = state_bytes(graph) * trained_values(graph) <= IN_MEMORY_BYTES_MAX
+        is_small = state_bytes(graph) * trained_values(graph) <= SMALL_STATES_BYTES
         if graph.has_gradient_rounds and is_small:
             made = await self._make_in_memory(base, step, apply)
         else:
