@@ -287,6 +287,7 @@ MUTANTS = {
         Task,
         "needs_referee",
         lambda _, task: not task.verifiers,
+        tactic=Tactic.CHEAT,
     ),
     "cheats lose their standing": Mutant("keeps its standing", Standings, "quarantine", nothing),
     "so does their IP group": Mutant(
@@ -296,7 +297,7 @@ MUTANTS = {
         lambda original, self, peer, group="": original(self, peer),
     ),
     "standing belongs to IP groups": Mutant(
-        "two peers of one IP group",
+        "IP group",  # has two standings, or a new one after cheating
         observed_addresses,
         "group_of_caller",
         lambda _, peer, seen: peer,

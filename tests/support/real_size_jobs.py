@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter, defaultdict
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -17,6 +18,7 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.errors import P2PNetError, UsageError
 from p2pnet.features.diloco.community.orchestrator.backoff import Backoffs
+from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound
 from p2pnet.features.governance import releases
 from p2pnet.features.sim.sample_networks import OWNER_KEY
 from p2pnet.graph.compiled import CompiledGraph
@@ -116,7 +118,8 @@ class Job:
             self._faults[group] += bool(group)
             missed(backoffs, group, *rest)
 
-        with self.swarm.running(), patch.object(Backoffs, "missed", blamed):
+        self._patches = ExitStack()
+        with self.swarm.running(), patch.object(Backoffs, "missed", blamed), self._patches:
             try:
                 self._train_and_release()
             except (Failed, P2PNetError) as error:
@@ -196,8 +199,18 @@ class Job:
     def _fill_disk(self, round_s: float) -> None:
         store, seconds = self.swarm.trusted[0].store, FULL_DISK_ROUNDS * round_s
         self._stalled_s += seconds
-        self.swarm.world.after(seconds, setattr, store, "bytes_max", store.bytes_max)
-        store.bytes_max = 0
+        reported, trusted = PendingRound.reported, self.swarm.community.trusted
+
+        def fill_before_upload(current: PendingRound, peer: str, *rest: Any) -> float:
+            if peer not in trusted:
+                waiting.stop()
+                self.swarm.world.after(seconds, setattr, store, "bytes_max", store.bytes_max)
+                store.bytes_max = 0
+            return reported(current, peer, *rest)
+
+        waiting = patch.object(PendingRound, "reported", fill_before_upload)
+        waiting.start()
+        self._patches.callback(waiting.stop)
 
     async def _check_log(self, network: AsyncNetwork, steps: int) -> None:
         job = (await history_of(self.swarm.user.session, network.info)).job

@@ -33,9 +33,10 @@ from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Outcome,
     Task,
 )
+from p2pnet.features.diloco.orchestrator import job_timeline
 from p2pnet.features.sim.scenario import Report
 from p2pnet.graph.draft import ALL, SOME
-from p2pnet.log import compaction, history
+from p2pnet.log import compaction, history, loss_curve
 
 Figure = Callable[[str], None]
 
@@ -45,9 +46,11 @@ SHORT = Calendar(
 
 
 def short_year(monkeypatch: pytest.MonkeyPatch, check: str = ALL) -> Report:
-    """Its log reaches its limits within days."""
+    """Its log and its timeline reach their limits within days."""
     monkeypatch.setattr(compaction, "ENTRIES_MAX", 20)
     monkeypatch.setattr(history, "JOURNALS_MAX", 10)
+    monkeypatch.setattr(loss_curve, "LOSSES_MAX", 4)
+    monkeypatch.setattr(job_timeline, "SPANS_KEPT", 100)
     return Year(SHORT, seed=0, check=check).play()
 
 
@@ -118,7 +121,7 @@ def bit_for_bit(self: Task, result: Result, reference: Result) -> Outcome:
 # By defence: the failure without it, and what replaces which method.
 MUTANTS: dict[str, tuple[str, type, str, Any]] = {
     "a second opinion": ("is quarantined", VerificationQueue, "_may_be_second", lambda *_: False),
-    "new software needs a trial": ("is suspended", Compatibility, "build", lambda *_: ("", "")),
+    "new software needs a trial": ("work counts", Compatibility, "build", lambda *_: ("", "")),
     "a tolerance for other CPUs": ("is suspended", Task, "outcome", bit_for_bit),
     "logs are compacted": ("the log, kB grows", history.History, "is_long", False),
 }

@@ -100,8 +100,9 @@ def test_a_sample_holds_up_the_next_commit_but_not_its_own(community: Sampling) 
 
 def test_a_job_ends_only_when_all_its_samples_are_verified(community: Sampling) -> None:
     community.sample_nearly_all()
-    community.train(100)
-    assert len(community.delays) == community.updates > 0, "the last round is not verified"
+    for steps in (100, 40, 20):  # a short last round may be verified before an earlier one is
+        community.train(steps)
+        assert len(community.delays) == community.updates > 0, "the last round is not verified"
 
 
 def test_a_tenth_of_registered_machines_sound_looking_updates_are_verified(

@@ -23,7 +23,6 @@ _PAUSE_S = 60.0, 1200.0
 _ENDLESS = 10_000_000  # steps
 _LISTED = 10  # suspensions in a report
 _DURING_UPGRADES = "Compatibility._failed"  # has an entry for each outdated member that is online
-_RING_BUFFER = "JobTimeline._spans"  # a short story ends before it is full
 _NOISE_SHARE, _NOISE_ITEMS = 0.25, 20
 
 
@@ -201,7 +200,7 @@ class Year:
         report.expect(counted >= COUNTED_MIN, f"only {counted:.0%} of the finished work counts")
         half = len(self._sizes) // 2
         early, late = _peaks(self._sizes[:half]), _peaks(self._sizes[half:])
-        for name in sorted(late.keys() - {_DURING_UPGRADES, _RING_BUFFER}):
+        for name in sorted(late.keys() - {_DURING_UPGRADES}):
             report.expect(
                 late[name] <= (1 + _NOISE_SHARE) * early[name] + _NOISE_ITEMS,
                 f"{name} grows: from {early[name]} to {late[name]}",

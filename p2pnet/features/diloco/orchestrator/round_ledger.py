@@ -285,7 +285,8 @@ class WholeBatches(RoundLedger):
         left = without(job.untrained, chain.from_iterable(trained))
         step = max(job.after + 1, job.last_step - math.ceil(count(left) / self._batch_size))
         self._measured_batch = _median_batch(units)
-        self._was_gradient = any(unit.assignment.is_gradient for unit in units)
+        if not job.times_machines:  # which leaves the planner free to choose either kind
+            self._was_gradient = any(unit.assignment.is_gradient for unit in units)
         self._next = _NextRound(step, left)
         if step < job.last_step and speeds:
             following = replace(self.view(step, job.conditions), previous=self.plan.assignments)

@@ -72,6 +72,17 @@ class _Round:
     refereed: dict[str, None] = field(default_factory=dict)
 
 
+@dataclass(slots=True)
+class _OuterStep:
+    """An outer step's updates, and the digests of the states before and after it."""
+
+    after: int
+    step: int
+    updates: dict[str, bytes] = field(default_factory=dict)
+    old: set[bytes] = field(default_factory=set)
+    new: set[bytes] = field(default_factory=set)
+
+
 class Observer:
     """The ground truth of one run.
 
@@ -101,7 +112,7 @@ class Observer:
         self.violations: dict[str, str] = {}
         self._world, self._verifiers = world, verifiers
         self._barred: dict[str, tuple[str, float]] = {}  # by IP group: through whom, and until when
-        self._sums: dict[frozenset[bytes], Updates] = {}  # by the digests of the new states
+        self._sums: dict[frozenset[bytes], _OuterStep] = {}  # by the digests of the new states
         self._seen: dict[tuple[str, int], None] = {}  # log entries, by network and slot
         self._admitted: dict[str, None] = {}  # a trusted node has replayed one of their updates
         self._rounds: defaultdict[bytes, _Round] = defaultdict(_Round)  # by base
@@ -142,12 +153,14 @@ class Observer:
         def inspected(outer: OuterStep, peer: str, samples: int, file: IO[bytes]) -> None:
             inspect(outer, peer, samples, file)
             if peer not in outer.invalid:
-                vars(outer).setdefault("inputs", {})[peer] = digest_of_file(file)
+                seen = _OuterStep(outer.optimizer.after, outer.optimizer.step)
+                vars(outer).setdefault("seen", seen).updates[peer] = digest_of_file(file)
 
         def applied(outer: OuterStep, vnode: str, state: bytes) -> bytes:
-            new, outputs = apply(outer, vnode, state), vars(outer).setdefault("outputs", set())
-            outputs.add(sha256(new))
-            self._sums[frozenset(outputs)] = vars(outer)["inputs"]
+            new, seen = apply(outer, vnode, state), vars(outer)["seen"]
+            seen.old.add(sha256(state))
+            seen.new.add(sha256(new))
+            self._sums[frozenset(seen.new)] = seen
             return new
 
         with (
@@ -240,17 +253,30 @@ class Observer:
             return  # the states that the network began with
         holders = (holder for ref in commit.states.values() for holder in ref.holders)
         self._only_trusted("an untrusted node holds committed states", *holders)
-        updates = self._sums.get(frozenset(ref.digest for ref in commit.states.values()))
-        if updates is None:
-            self.violated("a false sum is committed", f"step {commit.step}")
-            updates = {}
-        self.rounds.append(CommittedRound(commit.step, updates, self._world.now))
         base = base_in(log, log.before)
-        if any(self._bases.get(digest, base) != base for digest in updates.values()):
-            self.violated("a round does not follow from the last commit", f"step {commit.step}")
-        self._check_forgeries(updates, log.before.step)
-        self._check_standings([p for p in updates if p not in self.trusted], self._rounds[base])
-        self._check_shares(self._rounds[base].shares)
+        for outer in self._outer_steps_to(commit, log.before.step):
+            updates = outer.updates
+            self.rounds.append(CommittedRound(outer.step, updates, self._world.now))
+            bases = [self._bases[digest] for digest in updates.values() if digest in self._bases]
+            if outer.after > log.before.step and bases:  # its start was not committed
+                base = bases[0]
+            if any(each != base for each in bases):
+                self.violated("a round does not follow from the last commit", f"step {outer.step}")
+            self._check_forgeries(updates, outer.after)
+            self._check_standings([p for p in updates if p not in self.trusted], self._rounds[base])
+            self._check_shares(self._rounds[base].shares)
+
+    def _outer_steps_to(self, commit: log_pb2.Commit, after: int) -> list[_OuterStep]:
+        """Those that have led from a step to a commit, the earliest first."""
+        found: list[_OuterStep] = []
+        states = {ref.digest for ref in commit.states.values()}
+        while not found or found[0].after > after:
+            if (outer := self._sums.get(frozenset(states))) is None:
+                self.violated("a false sum is committed", f"step {commit.step}")
+                return [_OuterStep(after, commit.step)]
+            found.insert(0, outer)
+            states = outer.old
+        return found
 
     def _check_forgeries(self, updates: Updates, after: int) -> None:
         for forgery in filter(None, map(self.forgeries.get, updates.values())):
