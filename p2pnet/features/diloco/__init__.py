@@ -10,7 +10,8 @@ Read what all rounds share first:
 
 1. `algorithm`: the arithmetic. Begin with `assignments`, `inner_loop` and `outer_step`.
 2. `planning`: who trains which samples, for how long, and why the others are idle.
-3. `orchestrator` polls the peers and keeps the job's ledger; `worker` and `host` answer the polls.
+3. `orchestrator` polls the peers and keeps the job's ledger and timeline; `worker` and `host`
+   answer the polls.
 
 For a community, where strangers train and may cheat, continue in `community.orchestrator`:
 

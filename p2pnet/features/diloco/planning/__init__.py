@@ -22,7 +22,7 @@ its gradient. That needs AdamW, training version 3, and either `rounds=1` or an 
 
 In a community, a *trusted node's* update counts at once, and a *volunteer's* is verified by a
 *replay* on another machine. The *aggregator* is the trusted node that combines the updates. A
-*trial* is a short inner loop by which a newcomer earns the right to train. Replays and trials are
+*trial* is a short inner loop by which a stranger earns the right to train. Replays and trials are
 not planned here, so a machine that is idle in a round may still be doing those.
 
 The orchestrator asks for a plan whenever a round could begin: its starting weights exist, and few

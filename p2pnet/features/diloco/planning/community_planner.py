@@ -20,6 +20,7 @@ from p2pnet.features.diloco.planning.sample_shares import Speeds
 
 FREE_MIN = 0.25  # the share of a round that a verifier must have left to be a candidate
 CAPACITY_MIN = 0.6  # a round waits until this share of the usual trainers' speed is free
+TURNS_REPLAYS_MIN = 0.5  # per update; for fewer replays, no machine is kept free
 FIRST_SHARE = 1 / 8  # of a usual one, for a newcomer: the next round will wait for its replay
 
 
@@ -183,7 +184,8 @@ def _plan_beside_replays(
     newcomers = sum(each.is_newcomer for each in free.machines.values())
     job = replace(job, has_newcomers=2 * newcomers >= len(free.machines))
     all_train = job.trains_after_replays or job.times_machines or job.has_newcomers
-    machines_per_trainer = 1 + replays if community.overlaps and not all_train else 1
+    takes_turns = community.overlaps and replays >= TURNS_REPLAYS_MIN and not all_train
+    machines_per_trainer = 1 + replays if takes_turns else 1
     trainers_max = len(able.trusted) + math.ceil(len(able.volunteers) / machines_per_trainer)
     drawn = free.only(ranked[: job.slots], others=Idle.NO_SLOT)
     drawn = drawn.only(list(drawn.machines)[:trainers_max], others=Idle.KEPT_FOR_REPLAYS)

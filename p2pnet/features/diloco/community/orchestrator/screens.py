@@ -20,6 +20,7 @@ from p2pnet.v1.pnode_pb2 import UpdateSketch
 
 NORM_RATIO_MAX = 1.25  # to the others' median, in either direction
 COSINE_SHARE_MIN = 0.5  # of the round's usual cosine
+COSINE_MARGIN = 0.25  # likewise, below the lowest honest one
 SIGNIFICANT_COSINE = 0.05  # half of it is four standard errors of a sketch
 DUPLICATE_COSINE = 0.95
 SKETCHES_REMEMBERED = 128  # two of the largest rounds
@@ -148,7 +149,7 @@ def has_usual_norm(scores: Scores, honest: Sequence[Scores]) -> bool:
 
 def has_usual_cosine(scores: Scores, honest: Sequence[Scores]) -> bool:
     """The cosine screen."""
-    least = min((COSINE_SHARE_MIN, *(each.of_usual_cosine for each in honest)))
+    least = min((COSINE_SHARE_MIN, *(each.of_usual_cosine - COSINE_MARGIN for each in honest)))
     return scores.of_usual_cosine >= least
 
 
