@@ -34,7 +34,8 @@ from p2pnet.client.inspection.job_timeline import timeline_lines
 SAMPLE_S = 4.0  # on a machine of speed 1
 TRACES = Path("build", "traces")
 _TOKENS = 8  # of a sample of length 1; each letter is a token
-_RANK, _JOB = 88, "job"
+_RANKS = {models.NARROW: 88, models.SHALLOW: 168}  # for 2.4 million values
+_JOB = "job"
 _WAITS_SHOWN = 6
 
 
@@ -56,6 +57,7 @@ class Setup:
     lengths: Sequence[int] = (1,)
     is_registered: bool = True
     has_home_links: bool = False
+    model: str = models.NARROW
 
 
 @dataclass(frozen=True)
@@ -81,6 +83,7 @@ SETUPS = {
         batch=32,
         speeds=_MIXED_SPEEDS,
         lengths=(1, 2, 3, 4, 5),
+        model=models.SHALLOW,  # the arithmetic of 30 layers on 20 nodes would fill two cores
     ),
     "paced-homes": Setup("8 registered machines on home links", 0.9 * 6.0, has_home_links=True),
 }
@@ -89,7 +92,7 @@ SETUPS = {
 def measure(setup: Setup, directory: Path, run: Run) -> Results:
     """Runs a job `run.rounds` times. Raises `processes.Failed` and `Skipped`."""
     setup = run.size(setup, replace(setup, samples=5, batch=5, speeds=(40.0,) * 2))
-    model, found, remarks = models.stand_in(models.NARROW, directory), [], []
+    model, found, remarks = models.stand_in(setup.model, directory), [], []
     TRACES.mkdir(parents=True, exist_ok=True)
     for seed in range(run.rounds):
         trace = TRACES / f"{directory.name}-{seed}.json"
@@ -126,7 +129,14 @@ def _run(setup: Setup, directory: Path, model: Path, seed: int, trace: Path) -> 
         log = EventLog(trusted)
         began, before = time.time(), [each.node.cpu_s() for each in members]
         training = trusted.start(
-            *("train", "base", "--adapter", f"r={_RANK},rounds={setup.rounds}", "--name", _JOB),
+            *(
+                "train",
+                "base",
+                "--adapter",
+                f"r={_RANKS[setup.model]},rounds={setup.rounds}",
+                "--name",
+                _JOB,
+            ),
             *("--data", data, "--batch-size", setup.batch),
         )
         read_until(training, lambda line: line.get("event") == "done", JOB_S)

@@ -19,7 +19,7 @@ SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SMOL_LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 GPT2, DISTILGPT2 = "openai-community/gpt2", "distilbert/distilgpt2"
 LLAMA_8B, LLAMA_1B, LLAMA_20M, TINY = "8b", "1b", "20m", "tiny"  # only stand-ins
-NARROW = "narrow"  # likewise
+NARROW, SHALLOW = "narrow", "shallow"  # likewise
 
 # Stand-ins have the published shapes, on which the rows' memory limits depend.
 _LLAMA = {
@@ -47,6 +47,7 @@ _CONFIGS: dict[str, dict[str, Any]] = {
     LLAMA_1B: _llama(128256, 2048, 8192, 16, 32, 8),
     LLAMA_20M: _llama(49152, 256, 1024, 8, 4, 2),
     NARROW: _llama(257, 64, 64, 30, 4, 4),
+    SHALLOW: _llama(257, 512, 512, 2, 4, 4),
     TINY: _llama(512, 64, 128, 3, 4, 2),
 }
 _END = "<|endoftext|>"
