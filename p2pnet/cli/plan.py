@@ -248,8 +248,8 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
         yield f"In a long job, {rounds['outlook']}. --data shows the time for a dataset."
     else:
         yield f"For this data, {rounds['outlook']}."
-    if advice := rounds.get("advice"):
-        yield f"{advice.capitalize()}."
+        if advice := rounds.get("advice"):
+            yield f"{advice.capitalize()}."
         if "epoch" not in found:
             yield f"An epoch takes about {format_duration(rounds['seconds'])}."
 
