@@ -149,3 +149,10 @@ def test_eight_machines_lose_little_of_a_short_job(is_registered: bool, trainers
     # All of them share each of 50 batches. A sample takes 4 s, and so does a step's fixed cost.
     busy_s = 50 * 8 * (4 + 4) / trainers
     assert adapter_seconds([0.1] * 8, 50, is_registered=is_registered) < 1.2 * busy_s
+
+
+@pytest.mark.more
+def test_registered_machines_are_faster_than_verified_ones() -> None:
+    machines = [0.1] * 8
+    verified_s = adapter_seconds(machines, 100)
+    assert adapter_seconds(machines, 100, is_registered=True) < 0.8 * verified_s
