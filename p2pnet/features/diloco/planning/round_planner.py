@@ -19,7 +19,7 @@ from p2pnet.features.diloco.algorithm.assignments import (
 )
 from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.diloco.planning.round_plan import Idle, RoundPlan
-from p2pnet.features.diloco.planning.round_sizes import LIMITS, size_advice
+from p2pnet.features.diloco.planning.round_sizes import LIMITS, Choice, size_advice
 from p2pnet.features.diloco.planning.sample_shares import (
     BATCH_FACTOR_MAX,
     Speeds,
@@ -124,12 +124,19 @@ def _inner_loop_sizes(
     if has_more or len(speeds) <= choice.trainers - 1:
         choice = job.choice_for(len(speeds))
     steps = min(choice.steps, FIRST_STEPS) if job.has_newcomers else choice.steps
-    if not job.trains_after_replays:
-        sizes = batch_sizes(choice.batch, speeds, math.ceil(choice.trainers))
-        in_step = max(1.0, math.fsum(sizes.values()))
-        steps, samples = _next_round(job, in_step, steps, choice.last_steps)
-        return steps, divide_batch(samples, sizes, most=int(in_step))
+    if job.trains_after_replays:
+        return _sizes_after_replays(job, choice, steps, speeds, backlogs)
+    sizes = batch_sizes(choice.batch, speeds, math.ceil(choice.trainers))
+    in_step = max(1.0, math.fsum(sizes.values()))
+    steps, samples = _next_round(job, in_step, steps, choice.last_steps)
+    return steps, divide_batch(samples, sizes, most=int(in_step))
 
+
+def _sizes_after_replays(
+    job: JobView, choice: Choice, steps: int, speeds: Speeds, backlogs: Mapping[str, float]
+) -> tuple[int, dict[str, int]]:
+    """`_inner_loop_sizes` where every machine trains for the time that its replays leave."""
+    work = job.work
     in_step = max(1, round(choice.batch * choice.trainers))
     steps, samples = _next_round(job, in_step, steps, choice.last_steps)
     fastest = {peer: speeds[peer] or 1.0 for peer in batch_sizes(1, speeds, job.slots)}

@@ -117,10 +117,11 @@ class Requests:
         """The holders that can repeat a round's outer step, and have not done so yet."""
         if current.result is None or not current.result.HasField("mean"):
             return []
+        behind = [peer for peer in self._roster.ready(self._holders) if peer not in current.held_by]
+        if not self._chain.deferred:
+            return behind
         # One that has missed a round since the last commit starts again from the next commit.
-        missed = (set(self._holders) - each.held_by for each in self._chain.deferred[-1:])
-        excluded = current.held_by.union(*missed)
-        return [peer for peer in self._roster.ready(self._holders) if peer not in excluded]
+        return [peer for peer in behind if peer in self._chain.deferred[-1].held_by]
 
     def _only_stores(self, peer: str) -> bool:
         """Whether a trusted node cannot train the network, as a light install cannot."""
