@@ -46,8 +46,8 @@ def activities_of(
         if peer in busy:
             found[peer] = busy[peer]
         elif not worker.ready:
-            is_barred = roster.trust.is_identified(peer) and not roster.trust.may_train(peer)
-            found[peer] = timeline.LEFT_OUT if worker.why or is_barred else timeline.LOADING
+            is_left_out = worker.why or roster.trust.is_barred(peer)
+            found[peer] = timeline.LEFT_OUT if is_left_out else timeline.LOADING
         elif newest is not None and newest.phase is Phase.COLLECTING:
             found[peer] = common if peer in newest.assignments else _idle_in(newest, peer)
         else:

@@ -362,13 +362,10 @@ class CommunityTraining(RoundStrategy):
     def _is_coming(self, peer: str) -> bool:
         """Whether a peer cannot train yet, but probably soon."""
         worker = self._roster.by_peer[peer]
-        if self._trust.is_identified(peer) and not self._trust.may_train(peer):
+        if worker.why or self._trust.is_barred(peer):
             return False
-        if worker.why:
-            return False
-        is_fetching = peer in self._scheduler.prefetching and not self._roster.weights_held.get(
-            peer
-        )
+        has_weights = bool(self._roster.weights_held.get(peer))
+        is_fetching = peer in self._scheduler.prefetching and not has_weights
         return not worker.ready or is_fetching or self._trials.is_pending(peer)
 
     # The end of a round

@@ -200,5 +200,4 @@ class Notices:
             return Notice.UNLIKE if roster.builds.has_failed(peer) else Notice.UNTESTED
         if (backoff := roster.backoff(peer)) is not None:
             return Notice.LATE if backoff.is_for_fault else Notice.INTERRUPTED
-        needs_referee = status is Status.NEWCOMER and not self._trust.is_admitted_by_seat(peer)
-        return Notice.FIRST_UPDATE if needs_referee else Notice.OTHER
+        return Notice.FIRST_UPDATE if self._trust.is_stranger(peer) else Notice.OTHER

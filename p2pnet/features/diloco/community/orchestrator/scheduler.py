@@ -160,7 +160,7 @@ class Scheduler:
         if not roster.is_ready(peer):
             return Machine(is_trusted=is_trusted, is_ready=False)
         is_newcomer = self._trust.status(peer) is Status.NEWCOMER
-        is_stranger = is_newcomer and not self._trust.is_admitted_by_seat(peer)
+        is_stranger = self._trust.is_stranger(peer)
         return Machine(
             is_trusted=is_trusted,
             is_newcomer=is_newcomer,

@@ -15,7 +15,6 @@ from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_in, assignment_of
 from p2pnet.features.diloco.community.orchestrator.results import result_of
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
-from p2pnet.features.diloco.community.orchestrator.trust import Status
 from p2pnet.features.diloco.community.orchestrator.verification_queue import VerificationQueue
 from p2pnet.features.diloco.community.orchestrator.verification_task import Kind, Task
 from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
@@ -171,9 +170,8 @@ class Trials:
         if roster.builds.is_admitted(peer):
             needs_trial = (
                 self._network.graph.rules.has_trials
-                and trust.status(peer) is Status.NEWCOMER
+                and trust.is_stranger(peer)
                 and trust.penalty(peer) is None
-                and not trust.is_admitted_by_seat(peer)
             )
         else:
             needs_trial = not roster.builds.has_failed(peer)

@@ -149,6 +149,10 @@ class Trust:
             return False
         return self.status(peer) in (Status.TRUSTED, Status.STANDING, Status.NEWCOMER)
 
+    def is_barred(self, peer: str) -> bool:
+        """Whether a live peer may not train, and not merely because it is still unidentified."""
+        return self.is_identified(peer) and not self.may_train(peer)
+
     def may_verify(self, peer: str) -> bool:
         """Whether a live peer's replay can confirm another's update."""
         status = self.status(peer)
@@ -160,6 +164,10 @@ class Trust:
         """Whether a volunteer may work without a trial, since it already has a seat to lose."""
         has_seat = self._admits_by_seat and bool(self._seats.seat_of(peer))
         return has_seat and not self.standings.has_strikes(peer)
+
+    def is_stranger(self, peer: str) -> bool:
+        """Whether a live peer is a newcomer that no seat admits."""
+        return self.status(peer) is Status.NEWCOMER and not self.is_admitted_by_seat(peer)
 
     def status(self, peer: str) -> Status:
         """A live peer's status. Until it is identified, that is the one that it had last."""
