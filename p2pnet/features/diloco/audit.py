@@ -29,7 +29,6 @@ from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job, TrainingTerms, has_own_loss
 from p2pnet.log.trusted_nodes import trusted_nodes
-from p2pnet.records.manifest import open_manifest
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 from p2pnet.vnode.training.objective import OBJECTIVE, Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -58,8 +57,8 @@ class RoundReplayer(Replayer):
             if history.job is not None:
                 base = rounds.base_in(history, last)
                 self._bases[step][base] = history.terms, history.job
-        assert history.manifest is not None
-        self._in_community = bool(trusted_nodes(open_manifest(history.manifest)))
+        assert history.parsed_manifest is not None
+        self._in_community = bool(trusted_nodes(history.parsed_manifest))
         return commits
 
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:

@@ -30,9 +30,9 @@ async def history_of(session: Session, community: Community) -> CommunityHistory
     return CommunityHistory(community.community_id, versions)
 
 
-async def ever_trusted(session: Session, community: Community) -> list[str]:
+async def ever_trusted(session: Session, history: CommunityHistory) -> list[str]:
     """Returns the live nodes that the community trusts or has trusted, the latest first."""
-    generations = (await history_of(session, community)).trusted_by_generation()
+    generations = history.trusted_by_generation()
     nodes = (node for trusted in generations.values() for node in trusted)
     alive = {member.peer_id for member in await session.live_member_records()}
     return [peer for peer in dict.fromkeys(nodes) if peer in alive]
@@ -78,7 +78,8 @@ async def read_logs(
 
 async def networks_of(session: Session, community: Community) -> list[History]:
     """Returns the logs of the community's `latest_networks`."""
-    logs = await read_logs(session, community, await ever_trusted(session, community))
+    sources = await ever_trusted(session, await history_of(session, community))
+    logs = await read_logs(session, community, sources)
     return latest_networks(community, logs)
 
 

@@ -81,7 +81,7 @@ async def migrate(
     history = await history_of(session, community)
     previous = history.trusted_by_generation().get(community.generation - 1, ())
     await _wait_for_trusted(session, (*community.trusted, *previous), charter.version)
-    sources = await ever_trusted(session, community)
+    sources = await ever_trusted(session, history)
     missing: list[str] = []
     logs = await read_logs(session, community, sources, missing.append)
     move = _Migration(session, governor, community, history, sources, logs)
