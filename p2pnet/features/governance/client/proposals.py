@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
 from p2pnet.errors import NotFoundError, UsageError
@@ -29,6 +30,7 @@ from p2pnet.features.governance.client.base import (
 )
 from p2pnet.features.governance.client.releases import Compared, ReleaseMethods
 from p2pnet.records.charter import LAPSE_MS
+from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)
 
@@ -84,6 +86,7 @@ class ProposalMethods(ReleaseMethods):
         lapses_in_s: float = LAPSE_MS / 1000,
         validation: Sequence[str] = (),
         compare: bool | Compared = True,
+        compare_only: bool = False,
     ) -> dict[str, Any]:
         """Proposes a change to the charter and signs it. Returns the proposal.
 
@@ -113,6 +116,8 @@ class ProposalMethods(ReleaseMethods):
             validation: the held-out data on which `release` and the current release are compared,
                 named as for `p2pnet evaluate --data`. In a community, by default that of its job.
             compare: False skips that; True logs a warning if `release` is worse.
+            compare_only: sign nothing, and return the release's "name", "step", "release_number"
+                and "comparison". Its weights stay stored until it is decided or pruned.
 
         Raises:
             UsageError: the proposal is invalid or changes nothing, or you are not a governor.
@@ -121,8 +126,13 @@ class ProposalMethods(ReleaseMethods):
             raise UsageError("--of, --as and --allow describe a release: add --release STEP")
         if validation and (release is None or not compare):
             raise UsageError("--validate compares releases: add --release, and omit --no-compare")
+        if compare_only and (release is None or not compare):
+            raise UsageError("--compare-only is for releases: add --release, and omit --no-compare")
         session, me, state = self.session, self.owner(), await self._find_charter(charter)
         state.check_governor(me)  # before anything is registered or submitted
+        if compare_only and release is not None:
+            made = await self._release(state, of, release, name, allow)
+            return await self._compare_only(validation, compare, state, made)
         data_proposals.check_options(state, train_on, member_data_bytes)
         people = (add_trusted, remove_trusted, add_governors, remove_governors)
         appointed = community_proposals.appoint(
@@ -163,6 +173,7 @@ class ProposalMethods(ReleaseMethods):
         fingerprints: Sequence[str] = (),
         validation: Sequence[str] = (),
         compare: bool | Compared = True,
+        compare_only: bool = False,
     ) -> dict[str, Any]:
         """Signs a proposal, given a prefix of its id or else the only open one. Returns it.
 
@@ -173,6 +184,13 @@ class ProposalMethods(ReleaseMethods):
             UsageError: the proposal cannot be signed, or you are not a governor.
             ForgedError: the release's weights differ from what the proposal states.
         """
+        if compare_only:
+            state = await self._find_charter(charter)
+            found = state.find(proposal) if proposal else state.only_open(wall_ms())
+            if found.release is None or found.release == state.release or not compare:
+                raise UsageError("--compare-only is for a proposed release, without --no-compare")
+            state.check_governor(self.owner())
+            return await self._compare_only(validation, compare, state, found.release)
         if validation:
             rows = [row for row in await self.proposals(charter) if "release" in row["changes"]]
             if not (compare and any(row["decision"].startswith(proposal) for row in rows)):
@@ -188,6 +206,14 @@ class ProposalMethods(ReleaseMethods):
         return await with_timeout(
             charters.oppose(self.session, self.owner(), charter_id, proposal, why)
         )
+
+    async def _compare_only(
+        self, validation: Sequence[str], compare: bool | Compared, state: Governed, release: Release
+    ) -> dict[str, Any]:
+        if release == state.release:
+            raise UsageError(f"{release.name} is the current release: see `p2pnet releases`")
+        reviewed = await self._review(validation, compare, state, release)
+        return {"name": release.name, "step": release.step, **reviewed}
 
     async def _propagate(self, proposal: dict[str, Any]) -> dict[str, Any]:
         """Returns a proposal, after writing it to the charter's networks if it is decided."""
