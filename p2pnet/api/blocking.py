@@ -144,6 +144,9 @@ class _PortalCallback(Callback):
     def on_progress(self, done: float, tokens: float) -> object:
         return self._portal.call(self._callback.on_progress, done, tokens)
 
+    def on_estimate(self, seconds_left: float | None) -> object:
+        return self._portal.call(self._callback.on_estimate, seconds_left)
+
     def on_rollouts(self, row: Mapping[str, Any]) -> object:
         return self._portal.call(self._callback.on_rollouts, row)
 

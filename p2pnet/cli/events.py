@@ -100,7 +100,8 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     with common.connect() as client:
         shown, timeline = client.run(ask.trace(client.session, name))
         if output is not None:
-            job = client.run(job_timeline(client.session, client.run(client.session.find(name))))
+            network = client.run(client.session.find(name))
+            job = client.run(job_timeline(client.session, network, spans=True))
             write_whole(output, json.dumps(chrome_trace(timeline, job, wall_ms())).encode())
     lines = [
         f"{row['ms'] / 1000:10.3f}  {short(event.node)}  {event.event:14}  "

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import click
 
 from p2pnet.base.text import printable
-from p2pnet.base.units import format_duration
 from p2pnet.cli.options import AnyPath, CommonOptions, client_options
 
 
@@ -21,13 +20,17 @@ def jobs(common: CommonOptions) -> None:
     Attached runs are listed too, if they have a schedule, a learning rate or --validate.
 
     JSON: a list of {"network", "network_id", "state", "detail", "waits_for", "feeder", "began",
-    "dataset", "epochs", "step", "steps", "seconds_left", "model_digest", "scores", "best", "kept"}.
+    "dataset", "epochs", "step", "steps", "steps_done", "seconds_left", "progress", "setback",
+    "advice", "model_digest", "scores", "best", "kept"}.
 
     \b
     state: running, waiting, interrupted, done, stopped or failed
     feeder: the peer that sends the batches
     steps: null if only the feeding program knows
     seconds_left: an estimate; null if unknown
+    steps_done: the count that is displayed; unlike step, it includes unsaved rounds
+    progress: those two in words; setback: why the count has just gone back, or ""
+    advice: the one thing that would make a job in rounds faster, or ""
     scores: {"step", "loss", "accuracy"} on the --validate data; best: the best of them
     rollouts: only for grpo, its last rounds, as `train --json` prints them
     kept: steps whose weights `export --step` can read
@@ -41,26 +44,18 @@ def jobs(common: CommonOptions) -> None:
 
 
 def _jobs_text(rows: list[dict[str, Any]]) -> Iterator[str]:
+    from p2pnet.client.inspection.progress_view import time_left_text
+
     for row in rows:
         detail = f": {row['detail']}" if row["detail"] else ""
         of = f"/{row['steps']}" if row["steps"] else ""
-        yield f"{row['network']}  {row['state']}  {row['step']}{of}{_time_left(row)}{detail}"
+        left = f", {time_left_text(row['seconds_left'])}" if row["seconds_left"] else ""
+        yield f"{row['network']}  {row['state']}  {row['steps_done']}{of}{left}{detail}"
+        if row["setback"]:
+            yield f"  {row['setback']}"
         if failure := row.get("earlier_failure"):
             yield f"  {printable(failure)}"
         yield from (f"  {line}" for line in scores_of(row))
-
-
-def progress_text(job: Mapping[str, Any]) -> str:
-    """Describes a job in progress: "step 120 of 210 (57%), about 19 min left"."""
-    step, steps = job["step"], job["steps"]
-    of = f" of {steps:,} ({100 * step // steps}%)" if steps else ""
-    reward = "".join(f", reward {row['reward']:.3f}" for row in job.get("rollouts", ())[-1:])
-    return f"step {step:,}{of}{reward}{_time_left(job)}"
-
-
-def _time_left(job: Mapping[str, Any]) -> str:
-    seconds = job.get("seconds_left")
-    return f", about {format_duration(max(1, seconds))} left" if seconds else ""
 
 
 def scores_of(job: dict[str, Any]) -> Iterator[str]:

@@ -15,7 +15,7 @@ import click
 from p2pnet import wiring
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
-from p2pnet.cli.jobs import progress_text, scores_of
+from p2pnet.cli.jobs import scores_of
 from p2pnet.cli.options import CommonOptions, client_options, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
@@ -154,7 +154,10 @@ def status(name: str | None, common: CommonOptions) -> None:
     state: training, idle, offline (no majority of its trusted nodes is up) or unknown
     refused: why a private community does not admit this node, and so seems offline; or null
     jobs: those in progress, as {"network", "network_id", "state", "detail", "step", "steps",
-        "seconds_left", "in_rounds", "note"}; last_job: if there are none, the latest, or null
+        "steps_done", "seconds_left", "progress", "setback", "advice", "in_rounds", "note"};
+        see `p2pnet jobs`; last_job: if there are none, the latest, or null
+    machines: what up to 256 of them do now: {"peer_id", "name", "is_own", "activity", "why",
+        "seconds", "text"}; activity: as in a timeline, or paused, routing or unknown
     machine: {"activity", "network", "why"}; activity: training, verifying, aggregating,
         loading, downloading, waiting, paused or routing
     share: {"share", "samples", "updates", "replays"} of this machine, in all networks
@@ -187,6 +190,7 @@ def status(name: str | None, common: CommonOptions) -> None:
         "activities", "waits", "machines"}; activities: the machines' seconds of loading, training,
         verifying, aggregating, transferring and waiting; waits: the last of these, by reason;
         machines: {"peer_id", "activities", "waits"}
+    machines: those of its running job, as without NAME
     max_length: the most tokens in a training sample; 0 unless the network is packed
     vnodes: {"vnode", "peer_id", "standbys", "lanes", "epoch", "step", "instantiated", "error"},
         as of the last heartbeat; standbys: the other replicas; lanes: shards by peer
@@ -206,18 +210,18 @@ def status(name: str | None, common: CommonOptions) -> None:
 
     from p2pnet.client.inspection.describe import status_json
     from p2pnet.client.inspection.job_timeline import job_timeline, timeline_json
+    from p2pnet.client.inspection.progress_view import machines_json, with_names
     from p2pnet.client.machine_names import machine_names
     from p2pnet.client.training.jobs import RUNNING, WAITING, job_json
 
     with common.connect() as client:
-        session, names = client.session, {}
+        session = client.session
         if (policy := client.run(session.policy())).community_id:
             is_whole = name in (policy.name, policy.community_id) and not common.as_json
             if is_whole and (found := client.run(COMMUNITY_STATUS.load()(session))):
                 common.print(*found)
                 return
-            names, me = client.run(machine_names(session)), client.run(session.info()).peer_id
-            names[me] = f"{names[me]}, you" if me in names else "you"
+        names, me = client.run(machine_names(session)), client.run(session.info()).peer_id
         network = client.network(name)
         reply = network.status()
         job = job_json(reply)
@@ -225,10 +229,15 @@ def status(name: str | None, common: CommonOptions) -> None:
         if job is not None and job["dataset"] and job["state"] in (RUNNING, WAITING):
             shown["data"] = _or_none(lambda: client.dataset(job["dataset"]))
         shown["lr"] = _or_none(network.learning_rate)
+        shown["machines"] = machines_json(reply.job.progress.machines, names, me)
         shown["timeline"] = None
         if reply.HasField("round"):
             shown["timeline"] = timeline_json(client.run(job_timeline(session, network.info)))
-    common.print(shown, (_with_names(line, names) for line in _status_text(shown)))
+    lines = (with_names(line, names) for line in _status_text(shown))
+    if policy.community_id:
+        labels = names | {me: f"{names[me]}, you" if me in names else "you"}
+        lines = (_with_names(line, labels) for line in lines)
+    common.print(shown, lines)
 
 
 def _with_names(line: str, names: Mapping[str, str]) -> str:
@@ -239,15 +248,21 @@ def _with_names(line: str, names: Mapping[str, str]) -> str:
 def _status_text(shown: dict[str, Any]) -> Iterator[str]:
     from p2pnet.client.callbacks import rollouts_line
     from p2pnet.client.inspection.job_timeline import timeline_lines
+    from p2pnet.client.inspection.progress_view import machine_lines
     from p2pnet.client.inspection.verification_status import volunteer_lines
 
+    job = shown["job"]
+    is_under_way = job and job["state"] in ("running", "waiting")
+    step = "" if is_under_way else f"step {shown['step']}, "
     yield (
-        f"{shown['name']} ({shown['network_id']}) is {shown['state']}: step {shown['step']}, "
+        f"{shown['name']} ({shown['network_id']}) is {shown['state']}: {step}"
         f"committed {shown['committed_step']}, claim {shown['epoch']}, "
         f"orchestrator {shown['orchestrator']}"
     )
-    if (job := shown["job"]) and job["state"] in ("running", "waiting"):
-        yield f"  its job is at {progress_text(job)}"
+    if is_under_way:
+        yield f"  its job is at {job['progress']}"
+        yield from (f"  {job[key]}" for key in ("setback", "advice") if job[key])
+        yield from (f"    {line}" for line in machine_lines(shown["machines"]))
         yield from (f"  {rollouts_line(row)}" for row in job.get("rollouts", ())[-1:])
     if shown["detail"]:
         yield f"  {shown['detail']}"

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack
 import click
 from click.core import ParameterSource
 
+from p2pnet.base.pace import Pace
 from p2pnet.base.redaction import public_name
 from p2pnet.base.text import printable
 from p2pnet.base.units import format_duration
@@ -31,7 +32,6 @@ from p2pnet.cli.options import (
 )
 from p2pnet.cli.output import ProgressBar, print_json
 from p2pnet.client.callbacks import Callback, epoch_line, format_rate, rollouts_line, score_line
-from p2pnet.client.training.pace import Pace
 from p2pnet.errors import UsageError
 from p2pnet.platforms.paths import has_separator
 
@@ -403,13 +403,25 @@ class Progress(ProgressBar, Callback):
         self._pace = Pace(None, 0, 0.0)
         self._printed_at = time.monotonic()
         self._reward = ""
+        self._done = 0
+        self._total: int | None = None
+        self._is_job = False  # then the estimate is its orchestrator's
+        self._job_left_s: float | None = None
 
     def on_begin(self, steps: int | None, done: int) -> None:
         self._pace, self._total = Pace(steps, done, time.monotonic()), steps
+        self._done = done
         self.update(total=steps, completed=done)
 
     def on_step(self, step: int, loss: float) -> None:
-        self.update(completed=self.steps_done, description=self._reward or f"loss {loss:.4f}")
+        self._done = max(self._done, self.steps_done)  # later rounds may be under way already
+        self.update(completed=self._done, description=self._reward or f"loss {loss:.4f}")
+
+    def on_estimate(self, seconds_left: float | None) -> None:
+        self._is_job, self._job_left_s = True, seconds_left
+
+    def on_end(self) -> None:
+        self._job_left_s = None
 
     def on_rollouts(self, row: Mapping[str, Any]) -> None:
         self._reward = f"reward {row['reward']:.3f}"
@@ -418,12 +430,12 @@ class Progress(ProgressBar, Callback):
     def on_progress(self, done: float, tokens: float) -> None:
         now = time.monotonic()
         self._pace.advance(done, tokens, now)
-        self.update(completed=int(done))
+        self._done = int(done)
+        self.update(completed=self._done)
         is_due = now >= self._printed_at + LINE_EVERY_S
         if is_due and self._bar is not None and not self._bar.console.is_terminal:
             self._printed_at = now
-            step = f"step {int(done)}" + (f" of {self._total}" if self._total else "")
-            self._bar.console.print(", ".join(filter(None, (step, self._speed()))), highlight=False)
+            self._bar.console.print(self._line(), highlight=False)
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
         self._print({"event": "validated", **score}, score_line(score))
@@ -441,10 +453,23 @@ class Progress(ProgressBar, Callback):
                 f"p2pnet: {text}", highlight=False, markup=False, soft_wrap=True
             )
 
+    def _line(self) -> str:
+        from p2pnet.client.inspection.progress_view import progress_text
+
+        text = progress_text(self._done, self._total, self._seconds_left())
+        return ", ".join(filter(None, (text, self._rate())))
+
     def _speed(self) -> str:
-        rate, left_s = self._pace.tokens_per_s, self._pace.seconds_left(time.monotonic())
-        parts = [f"{format_rate(rate)} tokens/s"] if rate else []
-        return ", ".join([*parts, f"{format_duration(left_s)} left"] if left_s else parts)
+        from p2pnet.client.inspection.progress_view import time_left_text
+
+        return ", ".join(filter(None, (self._rate(), time_left_text(self._seconds_left()))))
+
+    def _rate(self) -> str:
+        rate = self._pace.tokens_per_s
+        return f"{format_rate(rate)} tokens/s" if rate else ""
+
+    def _seconds_left(self) -> float | None:
+        return self._job_left_s if self._is_job else self._pace.seconds_left(time.monotonic())
 
     def _print(self, row: Mapping[str, Any], text: str) -> None:
         if self._bar is None:

@@ -39,6 +39,9 @@ class Callback:
         For a language model with a `max_length`, `tokens` are those since `on_begin`; otherwise 0.
         """
 
+    def on_estimate(self, seconds_left: float | None) -> object:
+        """The orchestrator's estimate for a job, or None. Not called if this program feeds it."""
+
     def on_rollouts(self, row: Mapping[str, Any]) -> object:
         """A round of GRPO is over: step, reward, reply_length, without_signal, cut_off."""
 

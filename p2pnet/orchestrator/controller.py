@@ -106,6 +106,7 @@ class Controller:
             self._handle(event)
         if network.ready:
             self._heartbeats.push_changes()
+            self.training.track_progress()
         out, network.out = network.out, []
         return out
 

@@ -85,6 +85,8 @@ class NetworkCalls:
         network = self._find(request.network_id)
         if request.timeline_only:
             timeline = network.core.training.timeline(self._swarm.now())
+            if timeline is not None and not request.with_spans:
+                timeline.ClearField("spans")
             return pb.StatusReply(network_id=request.network_id, timeline=timeline)
         traffic = network.core.traffic(self._swarm.now())
         if request.traffic_only:

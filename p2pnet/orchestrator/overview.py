@@ -1,6 +1,6 @@
 """A trusted node's summary of its community: jobs, their cost, and credits. Sans-I/O.
 
-Every trusted node has all logs, and so can answer. Only a job's orchestrator adds its time left.
+Every trusted node has all logs, and so can answer. Only a job's orchestrator adds its progress.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.round_needs import volunteer_needs
 from p2pnet.log.community_credits import by_peer, credits_in, current_logs, summed
 from p2pnet.log.history import History
-from p2pnet.orchestrator.training.job_metrics import seconds_left
 from p2pnet.records.policy import Policy
 from p2pnet.v1 import log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
 SUMMARY_FRESH_S = 2.0  # while no log grows, the summary is computed at most this often
 JOBS_MAX = 16
+ONLY_SAVED = "that is the last step saved, since the node that runs the job does not answer"
 
 
 class Overview:
@@ -53,6 +53,9 @@ class Overview:
             self._made_at, self._common = now, self._summarize(policy, logs)
         reply = pb.OverviewReply(own=self._credits.get(request.peer_id), total=self._total)
         reply.MergeFrom(self._common)
+        if not request.all_machines:
+            for job in reply.jobs:
+                _keep_only(request.peer_id, job)
         if request.all_credits:
             reply.credits.extend(self._credits.values())
         return reply
@@ -93,12 +96,23 @@ class Overview:
         if job.end is not None:
             row.state, row.detail = job.end.state, job.end.detail
         elif (status := self._status_of(log.network_id)) is not None:
-            step, row.seconds_left = status.step, seconds_left(status) or 0.0
+            step, row.seconds_left = status.step, status.job.progress.seconds_left
+            row.progress.CopyFrom(status.job.progress)
             if status.state != "training":
                 row.state, row.detail = "waiting", status.detail
             row.note = status.volunteers.note
         row.step = max(0, min(step - job.begin.after_step, job.begin.steps))
+        if job.end is None and not row.HasField("progress"):
+            row.progress.steps_done, row.progress.setback = row.step, ONLY_SAVED
         return row
+
+
+def _keep_only(peer_id: str, job: pb.JobSummary) -> None:
+    """Drops the other machines' rows, which would multiply the traffic of a large community."""
+    if machines := job.progress.machines:
+        own = [each for each in machines if each.peer_id == peer_id]
+        del machines[:]
+        machines.extend(own)
 
 
 def _recency(log: History) -> tuple[bool, int]:

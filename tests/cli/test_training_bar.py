@@ -28,6 +28,16 @@ async def test_bar_counts_all_steps_of_a_round(
     assert found == done
 
 
+@pytest.mark.runs_on("asyncio")
+async def test_a_commit_behind_the_current_round_does_not_move_the_bar_back() -> None:
+    bar = Progress(False)
+    bar.on_begin(40, 0)
+    bar.on_estimate(180.0)
+    bar.on_progress(28.5, 0)
+    await report_step([bar], 26, 26, 1.0)
+    assert bar._line() == "step 28 of 40 (70%), about 3 min left"
+
+
 def test_blocking_client_forwards_every_event() -> None:
     """Except `on_end`, which it calls itself, as the run may have failed."""
     events = {name for name in vars(Callback) if name.startswith("on_")}
@@ -46,4 +56,4 @@ def test_line_reports_speed_and_time_left_without_a_terminal(
             now = 10.0 * step
             bar.on_progress(step, 500 * step)
     lines = [line for line in capsys.readouterr().err.splitlines() if line.startswith("step")]
-    assert lines == ["step 3 of 100, 50 tokens/s, 16 min left"]
+    assert lines == ["step 3 of 100 (3%), about 16 min left, 50 tokens/s"]

@@ -8,10 +8,10 @@ from p2pnet.client.auto_settings import plan
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.datasets import tokens_per_sample
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.jobs import progress_of
 from p2pnet.errors import P2PNetError
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.jobs import begun
-from p2pnet.orchestrator.training.job_metrics import seconds_left
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ async def expected_s(session: Session, network: NetworkInfo) -> float | None:
 
 async def _estimate(session: Session, network: NetworkInfo) -> float | None:
     status = await session.status(network)
-    graph, known = from_json(status.graph), seconds_left(status)
+    graph, known = from_json(status.graph), progress_of(status).seconds_left or None
     if known or not graph.rounds or status.job.HasField("end"):
         return known
     begin = begun(status.job.begin)

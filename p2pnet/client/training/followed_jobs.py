@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from p2pnet.base.units import format_duration
 from p2pnet.base.waits import Wait
 from p2pnet.client.callbacks import Callback, report_step, run_callbacks
+from p2pnet.client.inspection.progress_view import with_names
+from p2pnet.client.machine_names import machine_names
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import LocalNodeError
-from p2pnet.client.training.jobs import RUNNING, WAITING, epochs_json, job_json
+from p2pnet.client.training.jobs import RUNNING, WAITING, epochs_json, job_json, progress_of
 from p2pnet.client.training.rollout_figures import advice_on
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.log.jobs import FAILED, INTERRUPTED, begun
 from p2pnet.log.moved_jobs import NOT_RESUMED
-from p2pnet.v1 import log_pb2, orchestrator_pb2
+from p2pnet.v1 import orchestrator_pb2
 
 # A status costs the orchestrator milliseconds, so the interval grows to a share of the time so far.
 FOLLOW_S, FOLLOW_S_MAX, LATE_SHARE = 0.3, 2.0, 0.02
-OUTLOOK_EVERY_S = 60.0  # at most; nothing is said about a job that ends sooner
+ADVICE_EVERY_S = 60.0  # at most; none is given on a job that ends sooner
 _USUAL_REASONS = {
     RUNNING: "its hosts compute a step",
     WAITING: "its orchestrator fetches the data, or validates",
@@ -62,8 +62,8 @@ async def follow(
     outage, so this waits for as long as one lasts.
 
     `on_notice` is called with the reason whenever the network makes no progress, once if
-    its rounds cannot use all peers fully, with the time left when their outlook changes, and once
-    with each piece of advice on its rollouts.
+    its rounds cannot use all peers fully, when its step count goes back, and once with each piece
+    of advice on its speed or its rollouts.
     `epochs_before`: the epochs of the same run that earlier jobs have trained.
     `sample_tokens`: the mean length of the job's samples; 0 if they are not tokens.
     `scored_before`: the steps whose scores those jobs have reported already.
@@ -77,9 +77,9 @@ async def follow(
     rows: dict[int, dict[str, Any]] = {}
     reported_scores = dict.fromkeys(scored_before)
     reported_round, advised = 0, set[str]()
-    done, first = -1, 0
+    done, first, computed = -1, 0.0, -1.0
     progress: tuple[float, ...] = ()
-    is_noted, outlook, outlook_at = False, "", now()
+    is_noted, setback, advice_at = False, "", now()
     governors_note = ""
     wait = Wait(f"the training of {network.name}", on_notice)
     wait.restart()
@@ -99,12 +99,12 @@ async def follow(
                 how = f"`p2pnet train {reply.name} --data REF --detach` begins one"
                 raise NotFoundError(f"{reply.name} has no job: {how}")
             wait.why = job["detail"] or _USUAL_REASONS.get(job["state"], "")
-            before, progress = progress, _progress_of(reply)
+            before, progress = progress, _counters_of(reply)
             if progress != before:
                 wait.restart()
             begin = begun(reply.job.begin)
             if done < 0:
-                done = first = job["step"]
+                done, first = job["step"], progress_of(reply).steps_done
                 await run_callbacks(callback.on_begin(job["steps"], done) for callback in callbacks)
             is_this_round = reply.round.after_step >= reply.step and job["state"] == RUNNING
             if reply.round.note and is_this_round and not is_noted:
@@ -113,13 +113,19 @@ async def follow(
             if reply.volunteers.note not in ("", governors_note):
                 governors_note = reply.volunteers.note
                 on_notice(governors_note)
-            is_long = is_this_round and OUTLOOK_EVERY_S <= reply.round.seconds_left < math.inf
-            if is_long and reply.round.detail != outlook and now() >= outlook_at:
-                outlook, outlook_at = reply.round.detail, now() + OUTLOOK_EVERY_S
-                on_notice(f"about {format_duration(reply.round.seconds_left)} left: {outlook}")
-            if progress != before:
-                steps = min(job["step"] + _steps_in_round(reply, begin), begin.steps)
-                tokens = (steps - first) * begin.batch_size * sample_tokens
+            is_long = (job["seconds_left"] or 0.0) >= ADVICE_EVERY_S
+            if is_long and job["advice"] not in ("", *advised) and now() >= advice_at:
+                advised.add(job["advice"])
+                advice_at = now() + ADVICE_EVERY_S
+                on_notice(job["advice"])
+            if job["setback"] not in ("", setback):
+                on_notice(await _with_machine_names(network, job["setback"]))
+            setback = job["setback"]
+            if reply.job.HasField("progress"):
+                await run_callbacks(each.on_estimate(job["seconds_left"]) for each in callbacks)
+            if (steps := progress_of(reply).steps_done) != computed:
+                computed = steps
+                tokens = max(0.0, steps - first) * begin.batch_size * sample_tokens
                 await run_callbacks(callback.on_progress(steps, tokens) for callback in callbacks)
             for row in job.get("rollouts", ()):
                 if row["step"] > reported_round:
@@ -157,19 +163,14 @@ async def follow(
         await run_callbacks(callback.on_end() for callback in callbacks)
 
 
-def _steps_in_round(status: orchestrator_pb2.StatusReply, begin: log_pb2.JobBegin) -> float:
-    """The batches that peers have trained in the round in progress, and in uncommitted ones."""
-    if (uncommitted := status.round.after_step - status.step) < 0:
-        return 0.0
-    counted = (trainer for trainer in status.round.trainers if not trainer.why)
-    samples = sum(
-        (each.trained or each.samples * each.steps) + each.samples * each.step_share
-        for each in counted
-    )
-    return float(uncommitted + samples / max(1, begin.batch_size))
+async def _with_machine_names(network: NetworkHandle, text: str) -> str:
+    try:
+        return with_names(text, await machine_names(network.session))
+    except (RemoteError, LocalNodeError):  # the short ids will do
+        return text
 
 
-def _progress_of(status: orchestrator_pb2.StatusReply) -> tuple[float, ...]:
+def _counters_of(status: orchestrator_pb2.StatusReply) -> tuple[float, ...]:
     """Returns counters that change while a job makes progress, even within a round."""
     in_round = sum(trainer.steps + trainer.step_share for trainer in status.round.trainers)
     return status.step, len(status.job.scores), in_round

@@ -15,6 +15,7 @@ from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
 from p2pnet.client.connection import CALL_TIMEOUT_S, check_admitted
+from p2pnet.client.inspection.progress_view import progress_json
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import access_of
@@ -57,7 +58,7 @@ from p2pnet.log.jobs import (
     sign_job,
 )
 from p2pnet.log.timings import APPEND_TIMEOUT_S
-from p2pnet.orchestrator.training.job_metrics import seconds_left
+from p2pnet.orchestrator.training.job_progress import steps_computed
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -397,6 +398,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     scores = [with_reward(score_json(score, graph), begin) for score in job.scores]
     rollouts = {"rollouts": list(map(rollouts_json, job.rollouts))}
     best = best_of(job.scores)
+    steps = int(begin.steps) if begin.steps < STEPS_MAX else None
     return {
         "network": status.name,
         "network_id": status.network_id,
@@ -408,8 +410,8 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         "dataset": begin.dataset,
         "epochs": begin.epochs,
         "step": max(0, step),
-        "steps": int(begin.steps) if begin.steps < STEPS_MAX else None,
-        "seconds_left": seconds_left(status),
+        "steps": steps,
+        **progress_json(progress_of(status), steps),
         "model_digest": job.end.model_digest or None,
         "scores": scores,
         "best": None if best is None else with_reward(score_json(best, graph), begin),
@@ -418,6 +420,15 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         **({"rehearsal": begin.rehearsal.per_step} if begin.HasField("rehearsal") else {}),
         **(rollouts if begin.objective.kind == GRPO else {}),
     }
+
+
+def progress_of(status: orchestrator_pb2.StatusReply) -> orchestrator_pb2.JobProgress:
+    """The progress of a network's last job, even if it has ended, or its orchestrator is 0.4.0."""
+    if status.job.HasField("progress"):
+        return status.job.progress
+    current = orchestrator_pb2.RoundStatus() if status.job.HasField("end") else status.round
+    done = steps_computed(begun(status.job.begin), status.step, current)
+    return orchestrator_pb2.JobProgress(steps_done=done, seconds_left=current.seconds_left)
 
 
 def with_reward(row: dict[str, Any], begin: log_pb2.JobBegin) -> dict[str, Any]:

@@ -14,6 +14,8 @@ from typing import Any
 from p2pnet.base.driver import loop_time
 from p2pnet.base.text import counted
 from p2pnet.client import signed_lists
+from p2pnet.client.inspection.progress_view import machine_lines
+from p2pnet.client.machine_names import names_in
 from p2pnet.client.participation import participation
 from p2pnet.client.session import GONE, Session
 from p2pnet.errors import P2PNetError, UnreachableError
@@ -26,7 +28,7 @@ from p2pnet.v1.control_pb2 import FiguresReply, FiguresRequest
 from p2pnet.v1.gossip_pb2 import Advert
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
-OVERVIEW_EVERY_S, IDLE_OVERVIEW_S, RETRY_EVERY_S = 10.0, 300.0, 60.0
+OVERVIEW_EVERY_S, IDLE_OVERVIEW_S, RETRY_EVERY_S = 4.0, 300.0, 60.0
 ASKED_PER_S = 4  # by all members together, in a large community
 NO_JOB_S = 14.0  # without a job, only the node's figures are read for this long
 CENSUS_EVERY_S = 4.0
@@ -34,9 +36,14 @@ MEMBERS_PER_S = 20  # member records that are read, in a large community
 
 
 class CommunityState:
-    """Reads a community's state as often as needed, and reuses what is costly to learn."""
+    """Reads a community's state as often as needed, and reuses what is costly to learn.
 
-    def __init__(self, session: Session) -> None:
+    Args:
+        all_machines: False saves traffic, and leaves the other machines' activities unknown.
+    """
+
+    def __init__(self, session: Session, *, all_machines: bool = True) -> None:
+        self._all_machines = all_machines
         self._session = session
         self._seen: Observed | None = None
         self._members_due = self._overview_due = self._quiet_until = -math.inf
@@ -72,16 +79,28 @@ class CommunityState:
         return status
 
     async def _read_members(self, seen: Observed) -> None:
-        rows = [row for row in await self._session.members() if row.state not in GONE]
-        up = {(each := Advert.FromString(row.advert.payload)).peer_id: each for row in rows}
+        rows = await self._session.members()
+        records = [Advert.FromString(row.advert.payload) for row in rows]
+        up = {
+            record.peer_id: record
+            for row, record in zip(rows, records, strict=True)
+            if row.state not in GONE
+        }
+        seen.names = names_in(records, seen.community)
         own, joined = up.get(seen.info.peer_id), seen.community.community_id
         seen.offer = own.capabilities if own and own.grpc_targets else None
-        seen.members = sum(each.capabilities.community == joined for each in up.values())
+        seen.offers = {
+            peer: each.capabilities
+            for peer, each in up.items()
+            if each.capabilities.community == joined
+        }
+        seen.members = len(seen.offers)
         seen.online = [peer for peer in seen.community.trusted if peer in up]
         self._members_due = loop_time() + max(CENSUS_EVERY_S, len(rows) / MEMBERS_PER_S)
 
     async def _ask_trusted(self, seen: Observed) -> None:
-        request, every_s = OverviewRequest(peer_id=seen.info.peer_id), IDLE_OVERVIEW_S
+        request = OverviewRequest(peer_id=seen.info.peer_id, all_machines=self._all_machines)
+        every_s = IDLE_OVERVIEW_S
         try:
             seen.overview = await ask_overview(self._session, seen.online, request)
             if seen.figures.rounds or any(job.state in UNDER_WAY for job in seen.overview.jobs):
@@ -127,3 +146,5 @@ def _lines(status: dict[str, Any]) -> Iterator[str]:
         f"{status['trusted_online']} of {counted(status['trusted'], 'trusted node')}"
     )
     yield from (f"  {HEADINGS[topic]:10}{text}" for topic, text in status["text"].items())
+    for number, line in enumerate(machine_lines(status["machines"])):
+        yield f"  {'' if number else 'Machines':10}{line}"

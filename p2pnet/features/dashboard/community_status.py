@@ -11,20 +11,22 @@ from typing import Any
 
 from p2pnet.base.text import counted
 from p2pnet.base.units import format_duration, format_size
-from p2pnet.cli.jobs import progress_text
 from p2pnet.client.inspection.describe import fields
+from p2pnet.client.inspection.progress_view import machines_json, progress_json, with_names
 from p2pnet.features.dashboard.local_view import traffic_text
 from p2pnet.features.governance.credits import measure_of_shares
 from p2pnet.features.governance.trusted_overview import UNDER_WAY
+from p2pnet.orchestrator.training.job_progress import MACHINES_LISTED_MAX
 from p2pnet.records.community import Community
 from p2pnet.v1.common_pb2 import Notice
 from p2pnet.v1.control_pb2 import FiguresReply, InfoReply
 from p2pnet.v1.gossip_pb2 import Capabilities
-from p2pnet.v1.orchestrator_pb2 import JobSummary, OverviewReply
+from p2pnet.v1.orchestrator_pb2 import JobProgress, JobSummary, OverviewReply, TimeSpan
 
 HEADINGS = {
-    "job": "Job", "note": "Note", "machine": "Work", "left_out": "Left out", "warning": "Warning",
-    "share": "Share", "release": "Release", "cost": "Cost", "traffic": "Traffic",
+    "job": "Job", "advice": "Faster", "note": "Note", "machine": "Work", "left_out": "Left out",
+    "warning": "Warning", "share": "Share", "release": "Release", "cost": "Cost",
+    "traffic": "Traffic",
 }  # fmt: skip
 """The topics of `text`, in order."""
 
@@ -35,6 +37,7 @@ _ACTIVITIES = {
     "loading": "loads {}",
 }
 _ENDS = {"done": "is done", "stopped": "was stopped", "failed": "has failed"}
+_NOT_REPORTED = "no trusted node reports on it yet"
 _ON_TRIAL = Notice.UNTESTED, Notice.FIRST_UPDATE
 
 Row = Mapping[str, Any]
@@ -46,6 +49,8 @@ class Observed:
 
     Attributes:
         offer: what this machine contributes; None for a client without a node.
+        offers: the same for each member that is online.
+        names: the machines' names, by peer id.
         online: the trusted nodes that are up.
         overview: their last answer, or None with the `problem`.
         release_number: that of the current release, if known.
@@ -55,6 +60,8 @@ class Observed:
     info: InfoReply = field(default_factory=InfoReply)
     figures: FiguresReply = field(default_factory=FiguresReply)
     offer: Capabilities | None = None
+    offers: Mapping[str, Capabilities] = field(default_factory=dict)
+    names: Mapping[str, str] = field(default_factory=dict)
     members: int = 0
     online: Sequence[str] = ()
     overview: OverviewReply | None = None
@@ -65,7 +72,7 @@ class Observed:
 def status_of(seen: Observed) -> dict[str, Any]:
     """Returns what `p2pnet status --json` prints without a name."""
     community, overview = seen.community, seen.overview or OverviewReply()
-    jobs = [_job_of(job) for job in overview.jobs]
+    jobs = [_job_of(job, seen.names) for job in overview.jobs]
     under_way = [job for job in jobs if job["state"] in UNDER_WAY]
     state = "unknown" if seen.overview is None else "training" if under_way else "idle"
     if community.charter is not None and 2 * len(seen.online) <= len(community.trusted):
@@ -87,15 +94,48 @@ def status_of(seen: Observed) -> dict[str, Any]:
         "share": _share(overview) if seen.overview and seen.offer else None,
     }
     status["machine"] = seen.offer and _machine(seen, seen.offer, status)
+    status["machines"] = _machines(seen, status)
     return status | {"text": dict(_sentences(seen, status))}
 
 
-def _job_of(job: JobSummary) -> dict[str, Any]:
-    return {
+def _job_of(job: JobSummary, names: Mapping[str, str]) -> dict[str, Any]:
+    progress = job.progress
+    if not job.HasField("progress"):  # it has ended, or the trusted node runs 0.4.0
+        progress = JobProgress(steps_done=job.step, seconds_left=job.seconds_left)
+    row = {
         "network": job.name,
         **fields(job, "network_id state detail step steps in_rounds note"),
-        "seconds_left": job.seconds_left if 0 < job.seconds_left < 1e10 else None,
+        **progress_json(progress, job.steps),
     }
+    return row | {key: with_names(row[key], names) for key in ("detail", "note", "setback")}
+
+
+def _reported(seen: Observed) -> dict[str, TimeSpan]:
+    """What the jobs' orchestrators say of each machine. Work hides a wait in another job."""
+    found: dict[str, TimeSpan] = {}
+    for job in seen.overview.jobs if seen.overview else ():
+        for row in job.progress.machines:
+            if row.peer_id not in found or found[row.peer_id].activity == "waiting":
+                found[row.peer_id] = row
+    return found
+
+
+def _machines(seen: Observed, status: Row) -> list[dict[str, Any]]:
+    """A row for each member that is online."""
+    reported, rows = _reported(seen), []
+    for peer in sorted(seen.offers, key=lambda peer: peer not in reported)[:MACHINES_LISTED_MAX]:
+        offer = seen.offers[peer]
+        if offer.paused:
+            rows.append(TimeSpan(peer_id=peer, activity="paused"))
+        elif not offer.memory_bytes:
+            rows.append(TimeSpan(peer_id=peer, activity="routing"))
+        elif peer in reported:
+            rows.append(reported[peer])
+        elif why := _why_without_work(offer, status):
+            rows.append(TimeSpan(peer_id=peer, activity="waiting", why=why))
+        else:
+            rows.append(TimeSpan(peer_id=peer, activity="unknown", why=_NOT_REPORTED))
+    return machines_json(rows, seen.names, seen.info.peer_id)
 
 
 def _share(overview: OverviewReply) -> dict[str, Any]:
@@ -130,7 +170,8 @@ def _machine(seen: Observed, offer: Capabilities, status: Row) -> dict[str, Any]
     }
 
 
-def _why_waiting(seen: Observed, offer: Capabilities, status: Row) -> str:
+def _why_without_work(offer: Capabilities, status: Row) -> str:
+    """Why a member can get no work at all; may be empty."""
     jobs, cost = status["jobs"], status["cost"]
     if status["refused"]:
         return "the community does not admit it"
@@ -144,8 +185,15 @@ def _why_waiting(seen: Observed, offer: Capabilities, status: Row) -> str:
         return "this job does not train in rounds, so volunteers take no part"
     if cost and cost["memory_bytes"] > offer.memory_bytes:
         return f"it contributes too little memory for {cost['network']}"
-    if seen.figures.notice.why:
-        return seen.figures.notice.why
+    return ""
+
+
+def _why_waiting(seen: Observed, offer: Capabilities, status: Row) -> str:
+    if why := _why_without_work(offer, status) or seen.figures.notice.why:
+        return why
+    own = _reported(seen).get(seen.info.peer_id)
+    if own is not None and own.activity == "waiting":
+        return with_names(own.why, seen.names)
     if seen.figures.rounds:
         return "its next turn has not come yet"
     return "no trusted node has asked it to work yet"
@@ -153,6 +201,8 @@ def _why_waiting(seen: Observed, offer: Capabilities, status: Row) -> str:
 
 def _sentences(seen: Observed, status: Row) -> Iterator[tuple[str, str]]:
     yield "job", _job_text(seen, status)
+    if advice := next((job["advice"] for job in status["jobs"] if job["advice"]), ""):
+        yield "advice", advice
     if notes := [job["note"] for job in status["jobs"] if job["note"]]:
         yield "note", "; ".join(notes)
     if machine := status["machine"]:
@@ -188,7 +238,8 @@ def _job_text(seen: Observed, status: Row) -> str:
         end = _ENDS.get(last["state"], "was interrupted")
         return f"no job is running; the last one, {last['network']}, {end}{detail}"
     lines = (
-        f"{job['network']}: {progress_text(job)}"
+        f"{job['network']}: {job['progress']}"
+        + (f"; {job['setback']}" if job["setback"] else "")
         + (f", waiting: {job['detail']}" if job["detail"] else "")
         for job in status["jobs"]
     )

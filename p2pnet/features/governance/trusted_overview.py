@@ -29,9 +29,10 @@ async def ask_overview(
     else:
         raise UnreachableError("the trusted nodes do not answer, or run a version before 0.3.0")
     orchestrators = {job.orchestrator for job in reply.jobs if job.state in UNDER_WAY}
+    for_jobs = OverviewRequest(peer_id=request.peer_id, all_machines=request.all_machines)
     for other in orchestrators.intersection(online) - {peer_id}:
         with suppress(P2PNetError):  # the first reply lacks only the details
-            theirs = await connection.call(other, OverviewRequest(), timeout_s=OVERVIEW_TIMEOUT_S)
+            theirs = await connection.call(other, for_jobs, timeout_s=OVERVIEW_TIMEOUT_S)
             rows = {job.network_id: job for job in theirs.jobs if job.orchestrator == other}
             for job in reply.jobs:
                 job.CopyFrom(rows.get(job.network_id, job))

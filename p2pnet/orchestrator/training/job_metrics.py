@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from p2pnet.log.jobs import Job, add_rollouts, begun
+from p2pnet.log.jobs import Job, add_rollouts
 from p2pnet.orchestrator.training.step_ledger import Decide
-from p2pnet.v1.orchestrator_pb2 import EpochFigures, StatusReply
+from p2pnet.v1.orchestrator_pb2 import EpochFigures
 from p2pnet.v1.pnode_pb2 import RolloutTotals
 
-MEASURED_ENOUGH = 0.1  # the share of a job's steps after which their speed beats a forecast
 ROUNDS_KEPT = 200  # whose rollouts a status has
 
 
@@ -85,19 +83,6 @@ class JobMetrics:
         rows: dict[int, EpochFigures] = {}
         _add(rows, [*self._committed.values(), *self._uncommitted.values()])
         return [rows[epoch] for epoch in sorted(rows)]
-
-
-def seconds_left(status: StatusReply) -> float | None:
-    """The time until a network's job ends; None if it has none in progress, or that is unknown."""
-    if not status.HasField("job") or status.job.HasField("end"):
-        return None
-    begin, epochs = begun(status.job.begin), status.job.epochs
-    left, measured = begin.after_step + begin.steps - status.step, sum(row.steps for row in epochs)
-    seconds = sum(row.seconds for row in epochs) * left / measured if measured else 0.0
-    forecast = status.round.seconds_left if status.round.after_step >= begin.after_step else 0.0
-    if measured < MEASURED_ENOUGH * begin.steps:
-        seconds = forecast or seconds
-    return round(seconds, 1) if 0 < seconds < math.inf else None
 
 
 def _add(rows: dict[int, EpochFigures], parts: list[EpochFigures]) -> None:

@@ -15,12 +15,14 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.memory import vnode_bytes
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, REASON_CHARS_MAX
+from p2pnet.log.jobs import Job
 from p2pnet.log.stored_networks import logged_job_status
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, Phase, locations
 from p2pnet.orchestrator.training.commits import Commits
 from p2pnet.orchestrator.training.feeder_state import decided, refused, why_busy
 from p2pnet.orchestrator.training.job_metrics import JobMetrics
+from p2pnet.orchestrator.training.job_progress import MACHINES_LISTED_MAX, ProgressTracker
 from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
 from p2pnet.orchestrator.training.shard_balancing import Pace
 from p2pnet.orchestrator.training.step_ledger import Decide
@@ -30,6 +32,8 @@ from p2pnet.v1.orchestrator_pb2 import ReportRequest, TrainEvent
 from p2pnet.wiring import Slot
 
 Event = m.ReportArrived | m.FeederConnected | m.FeederDisconnected | m.FeederCommand | m.JobBlocked
+
+OBSERVED_EVERY_S = 1.0  # at most, unless somebody asks for the progress
 
 
 class TrainingStrategy(ABC):
@@ -50,6 +54,10 @@ class TrainingStrategy(ABC):
         self._metrics = JobMetrics()
         self._failures = RepeatedFailures()
         self._job_blocked = ""
+        self._tracker: ProgressTracker | None = None
+        self._tracked_job = b""  # the payload of its statement
+        self._observed_at = -math.inf
+        self._has_been_idle = False  # ready without a job, so later jobs are not inherited
 
     # What strategies define
 
@@ -85,6 +93,17 @@ class TrainingStrategy(ABC):
     def timeline(self, now: float) -> orchestrator_pb2.JobTimeline | None:
         """What the machines did in the last job; None unless that was trained in rounds."""
         return None
+
+    def machines(self, now: float) -> list[orchestrator_pb2.TimeSpan]:
+        """What each machine of the running job does."""
+        network = self._network
+        activity, why = "training", ""
+        if not (network.ready and self._feeder.is_feeding):
+            activity, why = "waiting", network.detail or self.detail or "the data is being read"
+        return [
+            orchestrator_pb2.TimeSpan(peer_id=host, activity=activity, why=why)
+            for host in dict.fromkeys(network.required_hosts)
+        ]
 
     def why_no_feeder(self) -> str:
         """Why only jobs can train the network; "" if a program may feed it batches."""
@@ -128,6 +147,30 @@ class TrainingStrategy(ABC):
         is_blocked = self._network.job is not None and not self._feeder.is_feeding
         return self._job_blocked if is_blocked else ""
 
+    def track_progress(self) -> None:
+        """Samples the running job's progress now and then, whether or not anybody watches it."""
+        network = self._network
+        if network.job is None:
+            self._has_been_idle = True
+        elif network.now >= self._observed_at + OBSERVED_EVERY_S:
+            self._observe(network.job)
+
+    def _observe(self, job: Job) -> ProgressTracker:
+        network = self._network
+        step = max(self.step, network.committed_step)  # before a term begins, it may be behind
+        if self._tracker is None or job.signed.payload != self._tracked_job:
+            is_inherited = bool(network.taken_over) and not self._has_been_idle
+            self._tracker = ProgressTracker(job.begin, step, network.now, is_inherited=is_inherited)
+            self._tracked_job = job.signed.payload
+        current = self.round_status() if self._is_running(job) else None
+        self._tracker.observe(step, current or orchestrator_pb2.RoundStatus(), network.now)
+        self._observed_at = network.now
+        return self._tracker
+
+    def _is_running(self, job: Job) -> bool:
+        """Whether `round_status` and `machines` describe this job, and not the one before."""
+        return True
+
     def job_status(self) -> orchestrator_pb2.JobStatus | None:
         """The status of the last training job; None if there was none."""
         job = self._network.history.job
@@ -136,6 +179,11 @@ class TrainingStrategy(ABC):
         status = logged_job_status(job)
         status.epochs.extend(self._metrics.rows(job))
         status.rollouts.extend(self._metrics.rollouts(job))
+        if job.end is None:
+            now = self._network.now
+            status.progress.CopyFrom(self._observe(job).progress(now))
+            if self._is_running(job):
+                status.progress.machines.extend(self.machines(now)[:MACHINES_LISTED_MAX])
         return status
 
     @property
@@ -155,6 +203,8 @@ class TrainingStrategy(ABC):
     def interrupt(self, reason: str) -> None:
         """Ends the term, and tells the feeder to wait for the recovery."""
         self.commits.interrupt()
+        if self._tracker is not None:
+            self._tracker.interrupted(reason)
         recovering = orchestrator_pb2.Recovering(reason=reason)
         self._network.send_to_feeder(TrainEvent(recovering=recovering))
 

@@ -17,10 +17,9 @@ from p2pnet.base.keys import short
 from p2pnet.base.waits import REPEAT_AFTER_S, REPORT_AFTER_S, Reporter, waiting
 from p2pnet.client import datasets
 from p2pnet.client.training import jobs
-from p2pnet.client.training.followed_jobs import _steps_in_round, follow
+from p2pnet.client.training.followed_jobs import follow
 from p2pnet.errors import UnreachableError
 from p2pnet.log.jobs import DONE
-from p2pnet.v1 import log_pb2, orchestrator_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -110,11 +109,3 @@ async def test_calls_to_a_silent_peer_are_reported(tmp_path: Path, logged: list[
         assert logged == [f"waiting for peer {peer} to answer (Orchestrator/Status)"]
         swarm.thaw(swarm["a"].peer_id)
         assert await export
-
-
-def test_progress_includes_rounds_that_are_not_committed_yet() -> None:
-    status = orchestrator_pb2.StatusReply(step=5)
-    status.round.trainers.add(trained=16)
-    for after_step, steps in ((0, 0), (5, 2), (15, 12)):
-        status.round.after_step = after_step
-        assert _steps_in_round(status, log_pb2.JobBegin(batch_size=8)) == steps

@@ -9,6 +9,7 @@ import pytest
 from communities import GOVERNOR, new_community
 from memory_wire import keypair_of
 
+from p2pnet.client.inspection.progress_view import machine_lines
 from p2pnet.features.dashboard.community_status import Observed, status_of
 from p2pnet.features.dashboard.terminal.change_log import DELAY_S_MAX, ChangeLog
 from p2pnet.v1.control_pb2 import FiguresReply, InfoReply
@@ -73,6 +74,29 @@ BENCHED = doing("waiting", notice={"why": "it was late", "advice": "wait", "roun
 )  # fmt: skip
 def test_each_state_has_its_sentence(changes: dict[str, Any], topic: str, words: str) -> None:
     assert words in status(**changes)["text"][topic]
+
+
+def test_each_machine_has_a_row_by_name() -> None:
+    ready = Capabilities(memory_bytes=1 << 31, hosting=True)
+    offers = {"a": ready, "b": ready, "c": SMALL, "d": Capabilities(paused=True), "e": ready}
+    machines = [
+        {"peer_id": "a", "activity": "training", "seconds": 75},
+        {"peer_id": "b", "activity": "waiting", "why": "others\nare late"},
+    ]
+    shown = status(
+        offers=offers,
+        names={"a": "teacher", "b": "pc1", "c": "pc2", "d": "pc3"},
+        info=InfoReply(peer_id="b"),
+        overview=overview(progress={"steps_done": 150.9, "seconds_left": 99, "machines": machines}),
+    )
+    assert shown["text"]["job"] == "tuned: step 150 of 210 (71%), about 1 min left"
+    assert list(machine_lines(shown["machines"])) == [
+        "e          unknown: no trusted node reports on it yet",
+        "pc1 (you)  waits: others are late",
+        "pc2        waits: it contributes too little memory for tuned",
+        "pc3        is paused",
+        "teacher    trains (1 min so far)",
+    ]
 
 
 def test_a_newcomer_on_trial_is_not_called_left_out() -> None:

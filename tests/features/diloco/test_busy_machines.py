@@ -185,7 +185,9 @@ async def test_the_timeline_accounts_for_all_of_each_machines_time(tmp_path):
     async with lab(tmp_path) as (swarm, base):
         adapter = await base.adapter(2, rounds=1)
         await adapter.train(texts(32), batch_size=4)
-        timeline = await job_timeline(adapter._client.session, adapter.info)
+        timeline = await job_timeline(adapter._client.session, adapter.info, spans=True)
+        totals = await job_timeline(adapter._client.session, adapter.info)
+        assert (totals.totals, list(totals.spans)) == (timeline.totals, [])
         replays = len(swarm.emitted("repeated"))
     shown = timeline_json(timeline)
     assert len(shown["machines"]) == 4

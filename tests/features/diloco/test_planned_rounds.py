@@ -47,7 +47,7 @@ async def test_samples_that_a_peer_left_are_trained_after_a_restart(
         assert positions_in(committed) == list(range(120))
 
 
-async def test_train_says_the_time_left_and_its_limit(tmp_path: Path, committed: Rounds) -> None:
+async def test_train_says_what_would_make_it_faster(tmp_path: Path, committed: Rounds) -> None:
     notices: list[str] = []
     async with FedSwarm(tmp_path, "ab") as swarm:
         for node in swarm.nodes.values():
@@ -55,7 +55,7 @@ async def test_train_says_the_time_left_and_its_limit(tmp_path: Path, committed:
         network = await packed(swarm, rounds={"steps": "auto"}, cut_every=30)
         await network.train(data(200), batch_size=BATCH, on_notice=notices.append)
     said = [notice for notice in notices if not notice.startswith("waiting")]
-    assert said == ["about 2 min left: all 2 machines help; the limit is the number of machines"]
+    assert said == ["more machines would make it faster"]
     assert positions_in(committed) == list(range(200))
 
 

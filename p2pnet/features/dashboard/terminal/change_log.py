@@ -73,7 +73,11 @@ def _state(topic: str, texts: Mapping[str, str], status: Mapping[str, Any]) -> o
     """What must differ for a topic to be printed again: mostly not its figures."""
     if topic == "job" and status["state"] == "training":
         return [
-            (job["network_id"], PROGRESS_LINES * job["step"] // max(1, job["steps"]))
+            (
+                job["network_id"],
+                PROGRESS_LINES * job["steps_done"] // max(1, job["steps"]),
+                job["setback"],
+            )
             for job in status["jobs"]
         ]
     if topic == "machine" and status["machine"]["activity"] == "downloading":

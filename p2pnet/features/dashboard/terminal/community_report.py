@@ -32,7 +32,7 @@ def report(data_dir: Path, output: JoinOutput) -> None:
 
 
 async def _follow(session: Session, output: JoinOutput) -> None:
-    state, log = CommunityState(session), ChangeLog()
+    state, log = CommunityState(session, all_machines=False), ChangeLog()
     while True:
         try:
             status = await state.read()
@@ -43,6 +43,7 @@ async def _follow(session: Session, output: JoinOutput) -> None:
             logger.exception("the community's state is no longer shown")
             return
         if status is not None:
+            status["text"].pop("advice", None)  # it is for whoever has begun the job
             texts, changes = status["text"], log.changes(status, loop_time())
             rows = [(HEADINGS[topic], texts[topic]) for topic in texts if topic not in NO_ROWS]
             has_rows, at = output.live.show_community(rows), f"{datetime.now():%Y-%m-%d %H:%M:%S}"

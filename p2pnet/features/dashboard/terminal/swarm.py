@@ -76,8 +76,11 @@ def networks(view: Mapping[str, Any]) -> list[Network]:
 def _network(view: Mapping[str, Any], network_id: str) -> Network:
     network, graph = view[f"network/{network_id}"], view[f"graph/{network_id}"]
     steps, here = view.get(f"steps/{network_id}") or [], _here(view)
-    heading = [f"{network['name']}  {network['state']}, step {network['step']:,}"]
-    if rounds := (network.get("training") or {}).get("rollouts"):
+    training = network.get("training") or {}
+    job = training if training.get("state") in ("running", "waiting") else {}
+    progress = job.get("progress") or f"step {network['step']:,}"
+    heading = [f"{network['name']}  {network['state']}, {progress}"]
+    if rounds := training.get("rollouts"):
         heading += [_curve("reward", [reward for _, reward, _, _ in rounds], 1.0)]
         heading += [f"{rounds[-1][2]:.1f} tokens a reply, {rounds[-1][3]:.0%} without signal"]
     else:
@@ -95,7 +98,8 @@ def _network(view: Mapping[str, Any], network_id: str) -> Network:
         for entry in view.get(f"quarantine/{network_id}") or ()
     ]
     wide = max(len(vnode["id"]) for vnode in graph)
-    remarks = [summary, *_scores(network.get("training") or {}), network["detail"], *faulty]
+    remarks = [summary, *_scores(training), network["detail"], *faulty]
+    remarks += [job.get("setback"), job.get("advice")]
     vnodes = {
         row["id"]: f"{row['id']:{wide}}  {_where(network, row['id'], here)}  {row['type']}"
         for row in graph

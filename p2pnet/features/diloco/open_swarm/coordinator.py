@@ -47,6 +47,7 @@ from p2pnet.features.diloco.planning.round_planner import plan_round
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.training_mode import mode_of
+from p2pnet.log.jobs import Job
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
@@ -81,6 +82,12 @@ class DilocoTraining(RoundStrategy):
             return None
         return round_status(self._round, self._ledger.plan)
 
+    def machines(self, now: float) -> list[orchestrator_pb2.TimeSpan]:
+        return self._timeline.current(now)
+
+    def _is_running(self, job: Job) -> bool:
+        return job.signed.payload == self._job
+
     @property
     def detail(self) -> str:
         """A sentence about the round's progress, or why the job is blocked."""
@@ -92,6 +99,8 @@ class DilocoTraining(RoundStrategy):
             why = next((p.why for p in self._workers.by_peer.values() if p.why), "")
             if self._round is not None and not why:
                 return "the next round is starting"
+            if not why and any(each.invited for each in self._workers.by_peer.values()):
+                return "the peers are loading the model and the data"
             return f"no peer is training it yet{why and ': '}{why}"
         is_verifying = any(part.unsure and not part.why for part in self._open.parts.values())
         return round_detail(self._open, self._ledger.plan, is_verifying=is_verifying)

@@ -24,7 +24,7 @@ TRAINING = Activity("training")
 VERIFYING = Activity("verifying")
 AGGREGATING = Activity("aggregating")
 DOWNLOADING = Activity("transferring", "it fetches and loads the weights, and encodes its update")
-UPLOADING = Activity("transferring", "it uploads its update")
+UPLOADING = Activity("transferring", "it uploads its work")
 
 
 def waiting(why: str) -> Activity:
@@ -32,7 +32,7 @@ def waiting(why: str) -> Activity:
 
 
 LEFT_OUT = waiting("it has refused the job, or may not train")
-AWAITS_TRAINERS = waiting("other trainers have not finished the round")
+AWAITS_TRAINERS = waiting("other machines have not finished their shares of the round")
 AWAITS_START = waiting("the next round is about to begin")
 
 
@@ -72,6 +72,14 @@ class JobTimeline:
         if activity == TRAINING and 0 < seconds < now - since:
             self._add(_Span(peer, DOWNLOADING, since, now - seconds))
             self._current[peer] = TRAINING, now - seconds
+
+    def current(self, now: float) -> list[orchestrator_pb2.TimeSpan]:
+        """What each machine does now, the waiting ones last."""
+        rows = [
+            orchestrator_pb2.TimeSpan(peer_id=peer, activity=kind, why=why, seconds=now - since)
+            for peer, ((kind, why), since) in self._current.items()
+        ]
+        return sorted(rows, key=lambda row: row.activity == "waiting")
 
     def to_proto(self, now: float) -> orchestrator_pb2.JobTimeline:
         """The timeline up to its last `update`."""

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from p2pnet.base.keys import short
 from p2pnet.features.diloco.planning.round_plan import RoundPlan
+from p2pnet.features.diloco.planning.speed_advice import speed_advice
 from p2pnet.features.diloco.rounds import Contributions
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.step_ledger import Decide
@@ -15,15 +16,25 @@ from p2pnet.v1 import orchestrator_pb2, pnode_pb2
 NAMED_MAX = 3  # excluded peers that the sentence names
 
 
-def round_status(current: Contributions, plan: RoundPlan) -> orchestrator_pb2.RoundStatus:
-    """The status of a round, with each trainer's progress."""
+def round_status(
+    current: Contributions, plan: RoundPlan, left_out: int = 0
+) -> orchestrator_pb2.RoundStatus:
+    """The status of a round, with each trainer's progress. See `speed_advice` for `left_out`."""
     status = orchestrator_pb2.RoundStatus(
         after_step=plan.job.after,
         steps=plan.steps,
         note=plan.note,
         seconds_left=plan.seconds_left,
         detail=plan.outlook,
+        lost_work=lost_work(current),
     )
+    job = plan.job
+    if job.conditions.speed:
+        choice = job.choice
+        status.advice = speed_advice(job.work, job.conditions, choice, job.measured_batch, left_out)
+        status.finish_s = choice.overhead_s
+        if choice.machines > choice.trainers:  # nothing overlaps the last round's verification
+            status.finish_s += choice.train_s * min(plan.steps, choice.last_steps) / choice.steps
     for peer, part in current.parts.items():
         status.trainers.add(
             host=peer,
@@ -35,6 +46,14 @@ def round_status(current: Contributions, plan: RoundPlan) -> orchestrator_pb2.Ro
             step_share=0.0 if part.update else part.step_share,
         )
     return status
+
+
+def lost_work(current: Contributions) -> str:
+    """Why a trainer's steps in a round do not count; empty if all do."""
+    for peer, part in current.parts.items():
+        if part.why:
+            return f"the work of {short(peer)} does not count ({part.why})"
+    return ""
 
 
 def mean_steps(units: Sequence[pnode_pb2.Unit], after: int, step: int) -> list[Decide]:
@@ -58,14 +77,10 @@ def round_detail(current: Contributions, plan: RoundPlan, *, is_verifying: bool)
     """A sentence about an open round's progress."""
     parts = current.parts
     left_out = [f"{short(peer)} {part.why}" for peer, part in parts.items() if part.why]
-    working = [part.steps for part in parts.values() if not part.update and not part.why]
-    text = "the outer step is being applied"
-    if is_verifying:
-        text = "their updates are being verified"
-    if working:
-        text = f"the slowest has done {min(working)} of {plan.steps} steps"
-    count = len(parts) - len(left_out)
-    text = f"{'one peer is training' if count == 1 else f'{count} peers are training'}, {text}"
+    working = [peer for peer, part in parts.items() if not part.update and not part.why]
+    text = "the machines' work is being " + ("verified" if is_verifying else "combined")
+    if working:  # without a count of their steps, which would differ from the job's
+        text = "one peer is training" if len(working) == 1 else f"{len(working)} peers are training"
     named = (f"left out: {why}" for why in left_out[:NAMED_MAX])
     return "; ".join(filter(None, (text, plan.note, *named)))
 

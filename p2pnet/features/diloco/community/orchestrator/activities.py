@@ -9,15 +9,20 @@ from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.community.orchestrator.round_chain import RoundChain
 from p2pnet.features.diloco.orchestrator import job_timeline as timeline
 from p2pnet.features.diloco.orchestrator.job_timeline import Activity, waiting
-from p2pnet.features.diloco.planning.round_plan import Idle, Wait
+from p2pnet.features.diloco.planning.round_plan import Idle, Wait, WaitsFor
 
-TRIAL = Activity("verifying", "it runs its trial")
-AWAITS_UPLOADS = waiting("the aggregator is fetching the round's updates")
-AWAITS_OUTER_STEP = waiting("the aggregator is applying the outer step")
-AWAITS_RULING = waiting("the outer step needs the ruling on a first or disputed update")
-AWAITS_VERIFICATION = waiting("an earlier round, or the last one, is being verified")
-AWAITS_COMMIT = waiting("a round is being committed or validated")
+TRIAL = Activity("verifying", "it is new, and must first pass this trial")
+AWAITS_UPLOADS = waiting("a trusted node is collecting the machines' work")
+AWAITS_OUTER_STEP = waiting("a trusted node is combining the machines' work")
+AWAITS_RULING = waiting("a machine's first or disputed work must be verified before it is used")
+AWAITS_VERIFICATION = waiting("other machines are still verifying earlier work")
+AWAITS_COMMIT = waiting("the model is being saved or tested")
+AWAITS_LOADING = waiting("other machines are still loading the model")
 MISSED_START = waiting("it was not free when the round began")
+_PLANNER_WAITS = {
+    WaitsFor.TRUSTED_NODE: waiting("no trusted node is ready"),
+    WaitsFor.TRIAL: waiting("a new machine's trial is being verified"),
+}
 _PASSING = (Idle.NOT_READY, Idle.LACKS_WEIGHTS, Idle.REPLAYING)
 
 
@@ -42,6 +47,9 @@ def activities_of(
             busy[chain.aggregator] = timeline.AGGREGATING
 
     found, common = {}, _common_wait(chain, wait)
+    is_any_loading = any(not (each.ready or each.why) for each in roster.by_peer.values())
+    if chain.last_begun is None and is_any_loading:
+        common = AWAITS_LOADING
     for peer, worker in roster.by_peer.items():
         if peer in busy:
             found[peer] = busy[peer]
@@ -63,7 +71,7 @@ def _idle_in(current: PendingRound, peer: str) -> Activity:
 def _common_wait(chain: RoundChain, wait: Wait | None) -> Activity:
     """What the trainers wait for that have delivered their updates."""
     if wait is not None:
-        return waiting(f"the next round waits for {wait.reason.value}")
+        return _PLANNER_WAITS.get(wait.reason, AWAITS_VERIFICATION)
     if not chain.rounds:
         return timeline.AWAITS_START if chain.last_begun is None else AWAITS_COMMIT
     newest = chain.rounds[-1]

@@ -32,13 +32,14 @@ from p2pnet.features.diloco.community.orchestrator.trials import Trials
 from p2pnet.features.diloco.community.orchestrator.trust import TrustRecords
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
 from p2pnet.features.diloco.orchestrator.participants import Participant
-from p2pnet.features.diloco.orchestrator.round_status import round_detail, round_status
+from p2pnet.features.diloco.orchestrator.round_status import lost_work, round_detail, round_status
 from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy
 from p2pnet.features.diloco.planning.round_plan import Wait
 from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
 from p2pnet.graph.round_needs import UNCOMMITTED_MAX
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
+from p2pnet.log.jobs import Job
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records.observed_addresses import CHALLENGE_BYTES
@@ -121,7 +122,22 @@ class CommunityTraining(RoundStrategy):
         last = self._chain.last_begun
         if last is None:
             return None
-        return round_status(last.trainers, last.ledger.plan)
+        left_out = sum(bool(each.why) for each in self._roster.by_peer.values())
+        status = round_status(last.trainers, last.ledger.plan, left_out)
+        earlier = (lost_work(each.trainers) for each in self._chain.rounds)
+        status.lost_work = next(filter(None, (status.lost_work, *earlier)), self._abort_reason)
+        return status
+
+    def machines(self, now: float) -> list[orchestrator_pb2.TimeSpan]:
+        """See `TrainingStrategy`. A member that is left out gets its own reason."""
+        rows = self._timeline.current(now)
+        for row in rows:
+            if row.activity == "waiting" and row.peer_id in self._roster.by_peer:
+                row.why = self._notices.why_left_out(row.peer_id) or row.why
+        return rows
+
+    def _is_running(self, job: Job) -> bool:
+        return job.signed.payload == self._job
 
     def volunteers_status(self) -> orchestrator_pb2.VolunteersStatus:
         """How updates are verified, what that costs, and each peer's status."""
@@ -155,8 +171,8 @@ class CommunityTraining(RoundStrategy):
         if not self._chain.aggregator:
             for peer, worker in self._roster.by_peer.items():
                 if peer in self._trust.aggregators and worker.why:
-                    return f"no trusted node is training it yet: {worker.why}"
-            return "no trusted node is training it yet"
+                    return f"no trusted node can train it: {worker.why}"
+            return "the trusted nodes are loading the model and the data"
         if self._wait is not None:
             return f"the next round waits for {self._wait.reason.value}"
         return "the next round is starting"

@@ -142,6 +142,12 @@ class Notices:
             notice.advice = "contribute more memory with `join --memory`"
         return notice
 
+    def why_left_out(self, peer: str) -> str:
+        """What keeps a live peer from working for longer than a round; may be empty."""
+        notice = self._explained(peer, self._trust.status(peer))
+        is_passing = notice.reason in (Notice.UNSEEN, Notice.FIRST_UPDATE, Notice.PROBATION)
+        return self._roster.by_peer[peer].why or ("" if is_passing else notice.why)
+
     def rows(self) -> list[VolunteerStatus]:
         """The status of live peers, trainers first, and then of absent ones in quarantine."""
         rows = [self._row(peer, self._trust.status(peer)) for peer in self._roster.by_peer]

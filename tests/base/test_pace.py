@@ -1,6 +1,6 @@
 """Tokens per second and time left."""
 
-from p2pnet.client.training.pace import Pace
+from p2pnet.base.pace import Pace
 
 
 def test_nothing_is_known_before_any_progress():

@@ -1,0 +1,57 @@
+"""All displays of a job in rounds agree, and say what each machine does."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+from test_busy_machines import lab
+from test_gradient_rounds import texts
+
+from p2pnet.base.driver import loop_time
+from p2pnet.base.keys import short
+from p2pnet.orchestrator.overview import SUMMARY_FRESH_S
+from p2pnet.v1.orchestrator_pb2 import OverviewRequest
+
+pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
+
+
+async def watched(network):
+    """Yields a job's rows until it ends."""
+    async with asyncio.timeout(1000):
+        while (job := await network.job())["state"] in ("running", "waiting"):
+            yield job
+            await asyncio.sleep(SUMMARY_FRESH_S + 0.1)
+
+
+async def test_members_see_the_count_of_train_which_moves_within_rounds(tmp_path):
+    async with lab(tmp_path) as (swarm, base):
+        adapter, counts, ends, activities = await base.adapter(2, rounds=10), set(), [], set()
+        await adapter.begin_job(texts(160), batch_size=4)
+        session, trusted, member = adapter._client.session, swarm["a"].peer_id, swarm["x"].peer_id
+        async for job in watched(adapter):
+            reply = await session.call(trusted, OverviewRequest(peer_id=member), timeout_s=5)
+            progress, later = reply.jobs[0].progress, await adapter.job()
+            assert job["steps_done"] <= int(progress.steps_done) <= later["steps_done"]
+            assert not job["setback"]
+            counts.add(job["steps_done"])
+            activities |= {(row.peer_id, row.activity) for row in progress.machines}
+            if 20 <= job["steps_done"] < 40:
+                ends.append(loop_time() + job["seconds_left"])
+        assert max(new - old for old, new in pairwise(sorted(counts))) <= len(swarm.nodes)
+        assert {peer for peer, _ in activities} == {member}
+        assert {kind for _, kind in activities} >= {"training", "verifying", "waiting"}
+        assert ends == pytest.approx([loop_time()] * len(ends), abs=20)  # a round's length
+
+
+async def test_count_goes_back_with_the_name_of_the_machine_that_failed(tmp_path):
+    async with lab(tmp_path) as (swarm, base):
+        adapter, rows, killed = await base.adapter(2, rounds=20), [], ""
+        await adapter.begin_job(texts(100), batch_size=4)
+        async for job in watched(adapter):
+            rows.append(job)
+            for trainer in (await adapter.status()).round.trainers:
+                if not killed and trainer.host != swarm["a"].peer_id and trainer.trained >= 8:
+                    swarm.kill(killed := trainer.host)
+    falls = [new for old, new in pairwise(rows) if new["steps_done"] < old["steps_done"]]
+    assert falls
+    assert all(short(killed) in job["setback"] for job in falls)
