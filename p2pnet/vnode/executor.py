@@ -1,7 +1,10 @@
 """The compute workers: the threads in which all torch code of a node runs.
 
 `run` gives a function the whole node, always in the first worker, so it needs no locks. `run_for`
-lets training use several workers at once, and `p2pnet.vnode.parallel` borrows idle ones.
+lets training use several workers at once, and `p2pnet.vnode.parallel` borrows idle ones. Urgent
+calls pause all others (`p2pnet.vnode.preemption`), and have a spare thread in case that includes
+the first worker.
+
 torch is imported at first use, or earlier by `warm`. torch has a grad mode and a number of threads
 per thread, so both are set in each worker.
 """
@@ -15,8 +18,10 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -26,7 +31,8 @@ from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.units import CPU, GPU_ENVIRONMENT
 from p2pnet.errors import CancelledByUs, ResourceError
 from p2pnet.platforms.system import lower_thread_priority, set_malloc
-from p2pnet.vnode.parallel import BORROW
+from p2pnet.vnode.parallel import BORROW, JOIN
+from p2pnet.vnode.preemption import ANTICIPATION_S, IS_URGENT, PAUSE, PreemptionBudget
 from p2pnet.vnode.shared_weights import SharedWeights
 
 logger = logging.getLogger(__name__)
@@ -48,7 +54,15 @@ class _Job:
     owner: object = None
     width: int = 1
     future: Future[Any] = field(default_factory=Future)
+    is_urgent: bool = False
     is_started: bool = False
+    is_suspended: bool = False  # at a preemption point, or resting
+    joins: Sequence[Future[None]] = ()  # the borrowed workers that it waits for
+
+    @property
+    def is_computing(self) -> bool:
+        is_joining = not all(other.done() for other in self.joins)
+        return self.is_started and not (self.is_suspended or is_joining)
 
 
 class ComputePool:
@@ -74,7 +88,8 @@ class ComputePool:
         busy_s: for how long at least one worker has computed so far.
         devices: those that networks may use, the faster one first. By default only `device`.
         gpu_dropped: called when `device` has become the CPU, to drop all that the GPU holds.
-        steps, batches: the number of training steps, and of inference batches, so far.
+        steps, batches: the number of training steps, and of background inference batches, so far.
+        preempted_at: when urgent calls last held up other work.
     """
 
     # Creates a stage runner from (graph, VNodes, device). None means `StageRunner`, which uses
@@ -83,6 +98,7 @@ class ComputePool:
     paused = False
     gpu_dropped: Callable[[], None] | None = None
     cores = workers = 1
+    preempted_at = -math.inf
 
     def __init__(
         self,
@@ -108,16 +124,23 @@ class ComputePool:
         self._stretch = max(1.0, threads / (threads if cpus is None else cpus))
         self._now = now
         self._used = used
-        # Each starts its thread at first use.
+        # Each starts its thread at first use. The last one is the spare thread.
         self._pools = [
-            ThreadPoolExecutor(1, f"p2pnet-compute-{index}") for index in range(self.workers)
+            ThreadPoolExecutor(1, f"p2pnet-compute-{index}") for index in range(self.workers + 1)
         ]
-        # For the next four, and `busy_s`. Reentrant, as pools run jobs inline in virtual time.
-        self._lock = threading.RLock()
+        # For the next eight, and `busy_s`. Reentrant, as pools run jobs inline in virtual time.
+        self._lock = threading.Condition(threading.RLock())
         self._idle = set(range(self.workers))
         self._jobs: list[_Job] = []  # waiting or running, in order
+        self._urgent: list[_Job] = []  # likewise
+        self._is_preempting = False  # also between urgent jobs
+        self._uncharged_since: float | None = None  # None until an urgent job has started
+        self._urgent_s = 0.0  # under a CPU limit: the time of all urgent jobs, with their rests
         self._computing = 0
         self._busy_since = 0.0
+        self._budget = PreemptionBudget()
+        self._urgent_callers = 0
+        self._anticipation: asyncio.TimerHandle | None = None
         self._queue_max = queue_max
         self._queued: set[Future[Any]] = set()  # including the running ones
         self._ready: set[int] = set()  # the threads that are set up
@@ -126,14 +149,16 @@ class ComputePool:
     async def run(self, fn: Callable[..., T], *args: Any) -> T:
         """Runs `fn(*args)` alone: after all earlier calls, and before all later ones.
 
-        If cancelled while waiting, it never runs.
+        Within `urgent`, it waits only for other urgent calls, and for the running ones to reach a
+        `preemption_point` or their end. If cancelled while waiting, it never runs.
 
         Raises:
             ResourceError: the queue is full.
             CancelledByUs: the thread was closed.
         """
+        job = _Job(partial(fn, *args), is_urgent=IS_URGENT.get())
         try:
-            result: T = await self._submit(_Job(partial(fn, *args)))
+            result: T = await (self._preempt_for(job) if job.is_urgent else self._submit(job))
         except (RuntimeError, ResourceError) as error:
             if self.device != CPU and await self._has_fallen_back(error):
                 raise ResourceError(
@@ -173,6 +198,44 @@ class ComputePool:
         result: T = await self._submit(_Job(partial(fn, *args), owner, width))
         return result
 
+    async def _preempt_for(self, job: _Job) -> Any:
+        """Submits an urgent job, once other work has had its turn."""
+        if wait_s := self._budget.wait_s(self._now()):
+            await asyncio.sleep(wait_s)
+        if self._anticipation is not None:
+            self._anticipation.cancel()
+        self._urgent_callers += 1
+        self._is_preempting = True
+        try:
+            return await self._submit(job)
+        finally:
+            self._urgent_callers -= 1
+            self._charge()
+            if not self._urgent_callers:
+                self._anticipate()
+
+    def _anticipate(self) -> None:
+        """Keeps other work paused for the next urgent job, as far as the budget allows."""
+        if self._jobs and not self._budget.wait_s(self._now()):
+            self._anticipation = asyncio.get_running_loop().call_later(ANTICIPATION_S, self._resume)
+        else:
+            self._resume()
+
+    def _charge(self) -> None:
+        """Charges the budget for the preemption so far, if it holds anything up."""
+        with self._lock:
+            if (since := self._uncharged_since) is not None:
+                self._uncharged_since = now = self._now()
+                if self._jobs:
+                    self._budget.spend(since, now)
+                    self.preempted_at = now
+
+    def _resume(self) -> None:
+        with self._lock:
+            self._charge()
+            self._is_preempting, self._uncharged_since = False, None
+            self._dispatch()
+
     async def _submit(self, job: _Job) -> Any:
         if self._closed.is_set():
             raise CancelledByUs("the node is shutting down")
@@ -182,7 +245,7 @@ class ComputePool:
         self._queued.add(future)
         future.add_done_callback(self._queued.discard)
         with self._lock:
-            self._jobs.append(job)
+            (self._urgent if job.is_urgent else self._jobs).append(job)
             self._dispatch()
         try:
             result = await asyncio.wrap_future(future)
@@ -195,8 +258,14 @@ class ComputePool:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether to return early: another function is queued, or the node pauses or stops."""
-        return len(self._queued) > 1 or self.paused or self._closed.is_set()
+        """Whether to return early: another function is queued, or the node pauses or stops.
+
+        For an urgent function, only other urgent ones count.
+        """
+        with self._lock:
+            is_urgent = any(job.is_started for job in self._urgent)
+            queued = len(self._urgent if is_urgent else self._queued)
+        return queued > 1 or self.paused or self._closed.is_set()
 
     async def warm(self) -> None:
         """Imports torch ahead of its first use, which takes a second or more."""
@@ -250,11 +319,48 @@ class ComputePool:
             self._dispatch()
         return [job.future for job in jobs]
 
+    def _join(self, job: _Job, others: Sequence[Future[None]]) -> None:
+        """Waits for borrowed workers, which may be preempted meanwhile."""
+        with self._lock:
+            job.joins = others
+            if self._urgent:
+                self._dispatch()
+        wait(others)
+
+    def _may_compute(self) -> bool:
+        """Whether jobs that are not urgent may start or continue."""
+        return not self._urgent and (not self._is_preempting or self._closed.is_set())
+
+    def _pause(self, job: _Job) -> None:
+        if not self._may_compute():
+            with self._suspended(job):
+                pass
+
+    @contextmanager
+    def _suspended(self, job: _Job) -> Iterator[None]:
+        """Lets urgent jobs run during the block, and waits for them at its end."""
+        with self._lock:
+            job.is_suspended = True
+            self._dispatch()
+        yield
+        with self._lock:
+            self._lock.wait_for(self._may_compute)
+            job.is_suspended = False
+
     def _dispatch(self) -> None:
         """Starts the jobs that no earlier one holds back. The caller has the lock."""
-        for job in self._jobs if self._closed.is_set() else ():
+        for job in (*self._jobs, *self._urgent) if self._closed.is_set() else ():
             job.future.cancel()  # no effect on a running one
-        self._jobs = [job for job in self._jobs if job.is_started or not job.future.cancelled()]
+        self._jobs, self._urgent = _not_cancelled(self._jobs), _not_cancelled(self._urgent)
+        if self._may_compute():
+            self._lock.notify_all()
+            self._start_in_order()
+        elif self._urgent and not any(job.is_computing for job in (self._urgent[0], *self._jobs)):
+            if self._uncharged_since is None:
+                self._uncharged_since = self._now()
+            self._start(self._urgent[0], 0 if 0 in self._idle else self.workers)
+
+    def _start_in_order(self) -> None:
         widths: dict[int, list[int]] = {}  # of the jobs so far, by owner
         for place, job in enumerate(self._jobs):
             if not self._idle or (job.owner is None and place):
@@ -262,27 +368,33 @@ class ComputePool:
             own = widths.setdefault(id(job.owner), [])
             own.append(job.width)
             if not job.is_started and len(own) <= min(own):
-                job.is_started, worker = True, min(self._idle)
-                self._idle.remove(worker)
-                self._pools[worker].submit(self._work, worker, job)
+                self._start(job, min(self._idle))
             if job.owner is None:
                 return
 
+    def _start(self, job: _Job, worker: int) -> None:
+        job.is_started = True
+        self._idle.discard(worker)
+        self._pools[worker].submit(Context().run, self._work, worker, job)
+
     def _work(self, worker: int, job: _Job) -> None:
-        token = BORROW.set(self._borrow)
+        if not job.is_urgent:
+            BORROW.set(self._borrow)
+            JOIN.set(partial(self._join, job))
+            PAUSE.set(partial(self._pause, job))
         try:
             if job.future.set_running_or_notify_cancel():
                 self._compute(job)
         finally:
-            BORROW.reset(token)
             with self._lock:
-                self._jobs.remove(job)
-                self._idle.add(worker)
+                (self._urgent if job.is_urgent else self._jobs).remove(job)
+                if worker < self.workers:
+                    self._idle.add(worker)
                 self._dispatch()
 
     def _compute(self, job: _Job) -> None:
         """Runs a function, delivers its result, and only then pauses to limit CPU use."""
-        began, used_s = self._now(), 0.0
+        began, used_s, urgent_s = self._now(), 0.0, self._urgent_s
         try:
             self._set_up()
             began, before_s = self._count_busy(1), self._used()
@@ -295,9 +407,21 @@ class ComputePool:
             job.future.set_exception(error)
         else:
             job.future.set_result(result)
-        rest_s = began + used_s * self._stretch - self._now()
-        if self._stretch > 1.0 and rest_s > 0:
-            self.rest(rest_s)
+        if self._stretch > 1.0:
+            rest_s = began + used_s * self._stretch - self._now()
+            if job.is_urgent:
+                self.rest(max(0.0, rest_s))
+                self._urgent_s += used_s * self._stretch
+            else:
+                self._rest_preemptibly(job, rest_s + self._urgent_s - urgent_s)
+
+    def _rest_preemptibly(self, job: _Job, seconds: float) -> None:
+        """Urgent jobs may interrupt this rest. Their time does not count towards it."""
+        while seconds > 0:
+            until, urgent_s = self._now() + seconds, self._urgent_s
+            with self._suspended(job):
+                self.rest(seconds)
+            seconds = self._urgent_s - urgent_s - max(0.0, self._now() - until)
 
     def _count_busy(self, change: int) -> float:
         """Notes that a worker begins or ends computing; returns the time."""
@@ -332,6 +456,10 @@ class ComputePool:
         logger.debug(
             "torch %s computes on %s with %d threads", torch.__version__, self.device, self.threads
         )
+
+
+def _not_cancelled(jobs: Sequence[_Job]) -> list[_Job]:
+    return [job for job in jobs if job.is_started or not job.future.cancelled()]
 
 
 def keep_memory() -> None:

@@ -14,6 +14,7 @@ Item = TypeVar("Item")
 # Has up to this many other workers make a call once they are idle. Set only in a worker.
 Borrow = Callable[[Callable[[], None], int], Sequence[Future[None]]]
 BORROW = ContextVar[Borrow | None]("borrow", default=None)
+JOIN = ContextVar[Callable[[Sequence[Future[None]]], object]]("join", default=wait)  # for them
 TILE_WORKERS = ContextVar[int]("tile_workers", default=0)  # see `tiling`
 FUSES_PRODUCTS = ContextVar[bool]("fuses_products", default=False)
 
@@ -51,7 +52,7 @@ def in_parallel(fn: Callable[[Item], T], items: Sequence[Item], width: int) -> l
 
     others = borrow(take, min(width, len(items)) - 1)
     take()
-    wait([other for other in others if not other.cancel()])
+    JOIN.get()([other for other in others if not other.cancel()])
     if errors:
         raise errors[min(errors)]
     return [results[place] for place in range(len(items))]

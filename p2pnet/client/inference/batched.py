@@ -196,7 +196,8 @@ class _ChunkRunner:
         size, outputs = self._graph.part_tokens, []
         for at in range(0, length, size):
             tokens = {name: array[:, at : at + size] for name, array in part.items()}
-            outputs.append(await self._router.try_once(tokens, TokenChunk(session, at)))
+            chunk = TokenChunk(session, at, background=True)
+            outputs.append(await self._router.try_once(tokens, chunk))
         self._session = session
         return np.concatenate(outputs, axis=1)
 

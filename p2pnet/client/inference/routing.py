@@ -143,6 +143,7 @@ class TokenChunk:
         writing: a host that has the whole network may run the decode loop itself, and return the
             next tokens as int64 [1, tokens].
         targets: return the loss of each token; see `ForwardRequest.targets`.
+        background: it is bulk work, which neither preempts training nor holds up users' replies.
     """
 
     session: bytes
@@ -153,6 +154,7 @@ class TokenChunk:
     hidden: bool = False
     writing: vnode_pb2.Writing | None = None
     targets: tuple[int, ...] = ()
+    background: bool = False
 
 
 _NO_SESSION = TokenChunk(b"", 0)  # complete samples, without a KV cache
@@ -399,6 +401,7 @@ class InferenceRouter:
                 next=part.choice.next,
                 writing=None if answering is None else part.writing,
                 targets=part.targets,
+                background=part.background,
             )
             timeout_s = output_s if answers else hop_timeout_s(sent_bytes)
             return await self._reach(route, graph.home(node), request, payload, timeout_s)

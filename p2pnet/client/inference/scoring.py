@@ -58,9 +58,13 @@ class SampleScorer:
     async def _chunk(self, position: int, tokens: Array, targets: Array) -> Array:
         scored = targets != IGNORED
         if scored.any():
-            chunk = TokenChunk(self._session, position, targets=tuple(targets.tolist()))
+            chunk = TokenChunk(
+                self._session, position, targets=tuple(targets.tolist()), background=True
+            )
         else:
-            chunk = TokenChunk(self._session, position, last=True, choice=_NO_LOGITS)
+            chunk = TokenChunk(
+                self._session, position, last=True, choice=_NO_LOGITS, background=True
+            )
         inputs = {next(iter(self._router.graph.inputs)): tokens[None].astype(np.int64)}
         output = await self._router.try_once(inputs, chunk, after_step=self._step)
         report_progress()

@@ -3,6 +3,9 @@
 `BatchScheduler` (`batching.py`) decides what runs when. This module runs it and sends the outputs
 to the next hosts. The network's output is kept until its caller collects it. A failure is sent to
 the output's host, which reports it to the caller.
+
+Replies that a user waits for preempt the node's other work (`p2pnet.vnode.preemption`). They have a
+scheduler of their own, or they would wait behind a background batch that waits for training.
 """
 
 from __future__ import annotations
@@ -50,6 +53,7 @@ from p2pnet.vnode.inference.request_validation import (
 )
 from p2pnet.vnode.inference.sessions import SESSION_NETWORKS_MAX, SESSIONS_MAX, Sessions
 from p2pnet.vnode.inference.top_logits import TopLogits
+from p2pnet.vnode.preemption import urgent
 from p2pnet.vnode.router import HopFailed, HopRouter, TermEnded
 
 if TYPE_CHECKING:
@@ -78,6 +82,11 @@ class _Pass:
     choice: TopLogits
     generation: HostGeneration | None
 
+    @property
+    def is_urgent(self) -> bool:
+        """Whether it is part of a reply. Older clients mark a validation only by its targets."""
+        return bool(self.common.session) and not (self.common.background or self.common.targets)
+
 
 # The request fields that apply to a single hop.
 _ONE_HOP = ("epoch", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded", "writing")
@@ -99,8 +108,11 @@ class Inference:
     deliver: Deliver
 
     def __post_init__(self) -> None:
-        self._scheduler = BatchScheduler()
-        self._driver = Driver[Event, Effect, None](self._scheduler, self._carry_out)
+        self._schedulers = {is_urgent: BatchScheduler() for is_urgent in (True, False)}
+        self._drivers = {
+            is_urgent: Driver[Event, Effect, None](scheduler, self._carry_out)
+            for is_urgent, scheduler in self._schedulers.items()
+        }
         self._sessions = Sessions(self.memory)
         self._sessions_alarm = Alarm(self._expire_sessions)
         self._outputs = Outputs()
@@ -111,7 +123,8 @@ class Inference:
 
     async def close(self) -> None:
         """Cancels all requests."""
-        self._driver.close()
+        for driver in self._drivers.values():
+            driver.close()
         self._sessions_alarm.stop()
         await self._tasks.close()
 
@@ -137,7 +150,8 @@ class Inference:
     def dropped(self, net: HostedNetwork) -> None:
         """Drops the sessions and incomplete requests of VNodes that have left this host."""
         self._sessions.drop_all_of((net.network_id, net.term))
-        self._driver.feed(VNodesDropped((net.network_id, net.term)))
+        for driver in self._drivers.values():
+            driver.feed(VNodesDropped((net.network_id, net.term)))
 
     def output_moved(self, network_id: str) -> None:
         """Fails the calls that wait here for a network's outputs, as its last VNode has moved."""
@@ -192,7 +206,8 @@ class Inference:
                 decoder = loaded.decoder  # refuses the session if the feature is missing
                 generated = decoder.parse_generation(request, head.tokens) if generates else None
         for stage, place in head.places:
-            self._driver.feed(
+            here = _Pass(net, loaded, stage, common, head.tokens, choice, generated)
+            self._drivers[here.is_urgent].feed(
                 InputArrived(
                     stage=(net.network_id, net.term, request.replica, stage.nodes[0]),
                     request=request.request_id,
@@ -201,7 +216,7 @@ class Inference:
                     samples=len(tensor),
                     size_bytes=tensor.nbytes,
                     tensor=tensor,
-                    where=_Pass(net, loaded, stage, common, head.tokens, choice, generated),
+                    where=here,
                     together_max=SESSIONS_MAX if request.session else net.graph.batch_max,
                     session=request.session,
                     shared=0 if alone or head.tokens > 1 else head.tokens,
@@ -236,7 +251,7 @@ class Inference:
         node = first.stage.nodes[0]
         try:
             if first.loaded.hosted is None:
-                await self._load(first.loaded)
+                await self._load(first)
             results = await self._compute_all(run, first)
         except Exception as error:
             if not isinstance(error, P2PNetError):
@@ -244,7 +259,7 @@ class Inference:
             results = [Failure(f"{node}: {error}")] * len(run.parts)
         finally:
             generated = len(first.generation.tokens) if first.generation else 0
-            self._driver.feed(BatchDone(max(1, generated)))
+            self._drivers[first.is_urgent].feed(BatchDone(max(1, generated)))
         for part, result in zip(run.parts, results, strict=True):
             if (place := _place(_pass_of(part))) is not None:
                 problem = result.reason if isinstance(result, Failure) else ""
@@ -256,7 +271,7 @@ class Inference:
             else:
                 self._send_outputs(_pass_of(part), result)
 
-    async def _load(self, loaded: LoadedVNodes) -> None:
+    async def _load(self, first: _Pass) -> None:
         """Loads VNodes without blocking other batches, as fetching a state may take long."""
         if self._loading >= LOADING_MAX:
             raise ResourceError(
@@ -264,8 +279,9 @@ class Inference:
             )
         self._loading += 1
         try:
-            self._driver.feed(BatchDone())
-            await loaded.ready()
+            self._drivers[first.is_urgent].feed(BatchDone())
+            with urgent():  # or each VNode would wait for a training pass
+                await first.loaded.ready()
         finally:
             self._loading -= 1
 
@@ -276,7 +292,8 @@ class Inference:
             raise ResourceError("the VNodes are no longer in memory")
         if first.stage.elsewhere:
             return await self._call_remote(run, first)
-        self.compute.batches += 1
+        if not first.is_urgent:
+            self.compute.batches += 1
         if not first.common.session:
             return await self.compute.run(run_batch, hosted.do_infer, first.stage, nodes, run.parts)
         return await self._continue(run, hosted, nodes)
@@ -313,11 +330,11 @@ class Inference:
             until = now() + GENERATION_S
 
             def has_time() -> bool:
-                others = self._scheduler.is_wanted or self.compute.is_wanted
+                others = self._schedulers[first.is_urgent].is_wanted or self.compute.is_wanted
                 return not others and now() < until
 
             hidden = first.common.hidden
-            with first.loaded.capturing():
+            with first.loaded.capturing(), urgent(first.is_urgent):
                 found = await self.compute.run(
                     hosted.decoder.do_continue, first.stage, nodes, chunks, last, hidden, has_time
                 )
@@ -337,7 +354,7 @@ class Inference:
     async def _call_remote(self, run: RunBatch, first: _Pass) -> list[Result]:
         """Calls a remote expert; up to REMOTE_CALLS_MAX such calls block no other batch."""
         if self._remote_calls < REMOTE_CALLS_MAX:
-            self._driver.feed(BatchDone())
+            self._drivers[first.is_urgent].feed(BatchDone())
         self._remote_calls += 1
         try:
             return await first.loaded.elsewhere.infer(first.stage, run.parts)

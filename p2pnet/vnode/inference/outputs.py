@@ -22,6 +22,7 @@ class _Output:
     timer: asyncio.TimerHandle  # drops an uncollected output
     group: str  # the IP group of its client
     size_bytes: int = 0
+    waiters: int = 0
 
 
 class Outputs:
@@ -42,10 +43,14 @@ class Outputs:
             MalformedError: the inputs are invalid; do not retry.
             ResourceError: a VNode failed, or this host evicted the output.
         """
-        future = self._of(key, group).future
-        async with asyncio.timeout(timeout_s):
-            output = await asyncio.shield(future)
-        if key in self._outputs and self._outputs[key].future is future:
+        entry = self._of(key, group)
+        entry.waiters += 1
+        try:
+            async with asyncio.timeout(timeout_s):
+                output = await asyncio.shield(entry.future)
+        finally:
+            entry.waiters -= 1
+        if self._outputs.get(key) is entry:
             self._drop(key)
         return output
 
@@ -75,9 +80,17 @@ class Outputs:
             if len(self._outputs) >= OUTPUTS_MAX:
                 self._evict(lambda _: 1)
             loop = asyncio.get_running_loop()
-            timer = loop.call_later(OUTPUT_KEPT_S, self._drop, key)
+            timer = loop.call_later(OUTPUT_KEPT_S, self._expire, key)
             self._outputs[key] = _Output(loop.create_future(), timer, group)
         return self._outputs[key]
+
+    def _expire(self, key: Hashable) -> None:
+        """Drops an output, unless a caller waits for it: that caller has its own deadline."""
+        entry = self._outputs[key]
+        if entry.waiters:
+            entry.timer = asyncio.get_running_loop().call_later(OUTPUT_KEPT_S, self._expire, key)
+        else:
+            self._drop(key)
 
     def _evict(self, size: Callable[[_Output], int]) -> None:
         self._drop(fair_victim((key, one.group, size(one)) for key, one in self._outputs.items()))
@@ -86,5 +99,5 @@ class Outputs:
         entry = self._outputs.pop(key)
         entry.timer.cancel()
         self._size_bytes -= entry.size_bytes
-        why = "the output was evicted: this host had too many, or nobody collected it in time"
+        why = "the output was evicted: this host has too many requests; try again later"
         tasks.fail(entry.future, ResourceError(why))

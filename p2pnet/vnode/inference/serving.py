@@ -33,6 +33,7 @@ from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
 from p2pnet.vnode.hosting.admission import Limits, reserve_or_refuse, validate_history
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, StateOf
 from p2pnet.vnode.hosting.reservations import Reservations, Use
+from p2pnet.vnode.preemption import urgent
 
 if TYPE_CHECKING:
     from p2pnet.vnode.hosting.loading import LoadedVNodes
@@ -281,7 +282,8 @@ class Serving:
             if _is_release(net):
                 await self._check_digest(net, states)
             loaded = self.load(net, lambda network_id, vnode: states.get(vnode))
-            await loaded.ready()
+            with urgent():  # or each VNode would wait for a training pass
+                await loaded.ready()
             return loaded
         finally:  # this host does not store the commit
             if net.network_id != self.stays_on_disk:

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.vnode.layers.tiles import in_tiles, product, tiles
+from p2pnet.vnode.preemption import preemption_point
 from p2pnet.vnode.token_weights import GradientRecorder, TokenWeights
 
 _SLICE_VALUES = 1 << 20  # of a slice's logits, and of its weights
@@ -177,6 +178,7 @@ def _online_softmax(
     right, total = x.new_zeros(len(x), 1), x.new_zeros(len(x), 1)
     top, best = torch.full_like(total, -math.inf), torch.zeros_like(wanted[:, None])
     for begin in range(ids.start, ids.stop if len(x) else 0, step):
+        preemption_point()  # the head takes as long as many layers
         some, places = slice(begin, min(begin + step, ids.stop)), wanted[:, None] - begin
         rows = head.rows(some)
         logits = _logits(x, rows, None if head.bias is None else head.bias[some], cap, room)
@@ -203,6 +205,7 @@ def _by_tokens(head: Head, x: Tensor, wanted: Tensor, cap: float) -> list[Tensor
     step = math.ceil(len(x) / chunks)
     room = x.new_empty(step * len(weight))
     for chunk in range(chunks):
+        preemption_point()
         some = slice(chunk * step, (chunk + 1) * step)
         logits, places = _logits(x[some], weight, bias, cap, room), wanted[some]
         own = torch.arange(len(logits), device=x.device), places

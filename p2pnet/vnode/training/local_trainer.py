@@ -20,6 +20,7 @@ from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.parallel import in_parallel
+from p2pnet.vnode.preemption import preemption_point
 from p2pnet.vnode.token_weights import LogprobRecorder, TokenWeights
 from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
@@ -68,6 +69,7 @@ class LocalTrainer:
             raise UsageError(f"{graph.name} cannot be replayed: {why}")
         self._graph = graph
         for vnode in graph.vnodes():
+            preemption_point()
             if frozen is not None and graph.is_frozen(vnode):
                 self.runner.share(vnode, frozen)
             else:

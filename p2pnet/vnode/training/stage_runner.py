@@ -31,6 +31,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
 from p2pnet.vnode.inference.runner import InferenceRunner, as_received
 from p2pnet.vnode.parallel import in_parallel, tiling
+from p2pnet.vnode.preemption import preemption_point
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, StagePlan, StagePlanner
 from p2pnet.vnode.state import (
@@ -577,6 +578,7 @@ class StageRunner(InferenceRunner):
     # Helpers
 
     def _check_running(self) -> None:
+        preemption_point()
         if self.stopped:
             raise CancelledByUs("the term has ended")
 

@@ -31,6 +31,7 @@ from p2pnet.v1 import pnode_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes, Reporter
+from p2pnet.vnode.preemption import urgent
 from p2pnet.vnode.state import InputGradients
 from p2pnet.vnode.training import step_events as m
 from p2pnet.vnode.training.all_reduce_shell import AllReduceShell
@@ -144,7 +145,8 @@ class TrainingVNodes(LoadedVNodes):
             self._tasks.spawn(self._load_early())
 
     async def _load_early(self) -> None:
-        with suppress(P2PNetError):  # recorded in `errors`, and retried on the next request
+        # A reply may wait for this. Errors are recorded, and the next request tries again.
+        with urgent(), suppress(P2PNetError):
             await self.ready()
 
     @property

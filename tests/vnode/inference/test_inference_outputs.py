@@ -92,3 +92,11 @@ async def test_subnet_with_too_many_outputs_loses_only_its_own(count: int) -> No
     for number in range(outputs.OUTPUTS_MAX + 10):
         table.settle(number, output, "crowd")
     assert (await table.wait("chat", 1)).sum() == 4
+
+
+async def test_an_output_is_kept_for_as_long_as_its_caller_waits() -> None:
+    table = Outputs()
+    waiting = asyncio.ensure_future(table.wait("slow", 4 * outputs.OUTPUT_KEPT_S))
+    await asyncio.sleep(3.5 * outputs.OUTPUT_KEPT_S)
+    table.settle("slow", ones())
+    assert (await waiting).sum() == 4

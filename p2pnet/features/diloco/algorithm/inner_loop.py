@@ -298,10 +298,10 @@ class InnerLoop:
         return True
 
     async def _yield_to_inference(self, batches: int, seconds: float) -> None:
-        """Waits for at most `seconds`, as long as the count of inference batches keeps growing.
+        """Waits for at most `seconds`, as long as the count of background batches keeps growing.
 
-        Otherwise each sample of a validation, and each token of an answer, would wait for a whole
-        micro-batch; and no round is committed during a validation.
+        Otherwise each sample of a validation, and each token of a comparison, would wait for a
+        whole micro-batch; and no round is committed during a validation.
         """
         until = loop_time() + seconds
         while batches != self._compute.batches and loop_time() < until:

@@ -91,6 +91,7 @@ class TextGenerator:
         together: allow continuous batching on the hosts. That raises throughput, but where torch
             computes, the last bits depend on the batch, and so occasionally does the text.
         draft_model: for speculative decoding.
+        background: its texts are bulk work; see `TokenChunk`.
 
     Raises:
         UsageError: the network is not a language model.
@@ -103,11 +104,13 @@ class TextGenerator:
         *,
         together: bool = False,
         draft_model: DraftModel | None = None,
+        background: bool = False,
     ) -> None:
         self.tokenizer = tokenizer
         self.context = context_of(router.graph)
         self._router = router
         self._together = together
+        self._background = background
         self._draft_model = draft_model
         graph = router.graph
         cached = sum(map(graph.cache_bytes, graph.vnodes())) or 1
@@ -121,6 +124,9 @@ class TextGenerator:
         self._vocabulary: Vocabulary | None = None  # built at the first grammar
         self._idle: list[TextSession] = []  # the most recently used last
         self._embedding: list[TextSession] = []  # idle sessions, reused so that hosts keep no more
+
+    def _new_session(self) -> TextSession:
+        return TextSession(self._router, self._together, self._budget, background=self._background)
 
     async def write(
         self,
@@ -247,7 +253,7 @@ class TextGenerator:
         """
         self._check_generates()
         self.check_length(text)
-        session = TextSession(self._router, self._together, self._budget)
+        session = self._new_session()
         found = [TokenLogprob(text[0], None)]
         try:
             await self._budget.reserve(session, len(text))
@@ -314,7 +320,7 @@ class TextGenerator:
         """The idle session with the longest common prefix, or a new one."""
         found = max(self._idle, key=lambda idle: idle.shared(window), default=None)
         if found is None or not found.shared(window):
-            return TextSession(self._router, self._together, self._budget)
+            return self._new_session()
         self._idle.remove(found)
         return found
 

@@ -109,7 +109,12 @@ class TextSession:
     """Feeds a growing sequence to the network, and restarts the session if it is lost."""
 
     def __init__(
-        self, router: InferenceRouter, together: bool, room: KVCacheBudget | None = None
+        self,
+        router: InferenceRouter,
+        together: bool,
+        room: KVCacheBudget | None = None,
+        *,
+        background: bool = False,
     ) -> None:
         self._room = room
         self._is_running = False  # a chunk of the current text has been computed
@@ -119,6 +124,7 @@ class TextSession:
         self._graph = router.graph
         self._input = next(iter(router.graph.inputs))
         self._together = together
+        self._background = background
         self._can_rewind = not any(map(router.graph.fixed_bytes, router.graph.vnodes()))
         self._session = b""
         self._cached = np.empty(0, np.int64)  # the tokens in the hosts' caches
@@ -282,6 +288,7 @@ class TextSession:
             together=self._together,
             choice=choice,
             writing=writing if self._host_samples and end == len(window) else None,
+            background=self._background,
         )
         self._cached = self._cached[:0]  # until the reply arrives
         try:

@@ -42,7 +42,7 @@ async def score_replies(
     reward = parse_reward(terms.reward)
     sampling = Sampling(tokens=terms.reply_tokens, temperature=0)
     tokenizer = await tokenizer_of(session, router.graph)
-    generator = TextGenerator(router, tokenizer, together=True)
+    generator = TextGenerator(router, tokenizer, together=True, background=True)
     await generator.check(sampling)
     router.require_step(step)
     results: list[tuple[float, int, bool]] = []

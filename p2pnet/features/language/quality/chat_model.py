@@ -31,7 +31,7 @@ class ChatModel:
     def __init__(self, router: InferenceRouter, chat: ChatFormat, step: int) -> None:
         router.require_step(step)
         self.graph, self.chat = router.graph, chat
-        self._generator = TextGenerator(router, chat.tokenizer, together=True)
+        self._generator = TextGenerator(router, chat.tokenizer, together=True, background=True)
         self._scorer = SampleScorer(router, step)
 
     async def write(

@@ -36,6 +36,7 @@ from p2pnet.graph.memory import host_bytes
 from p2pnet.records.manifest import Terms
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.inference import batching, inference_shell
+from p2pnet.vnode.preemption import IS_URGENT
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -396,3 +397,31 @@ def test_similar_models_sample_alike_with_the_same_seed() -> None:
         )
         > 150
     )
+
+
+async def test_a_reply_and_its_loading_wait_for_neither_training_nor_bulk_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        session, network = await submit(swarm)
+        compute, is_queued, has_trained = swarm["a"].host.compute, asyncio.Event(), asyncio.Event()
+        run = compute.run
+
+        async def behind_training(*call: Any) -> Any:
+            if not IS_URGENT.get():
+                is_queued.set()
+                await has_trained.wait()
+            return await run(*call)
+
+        monkeypatch.setattr(compute, "run", behind_training)
+        assert await greedy(session, network, 4) == reference_text(4)
+        router = InferenceRouter(session, network, GRAPH)
+        writer = TextGenerator(router, ByteTokenizer(), background=True)
+        pieces = writer.text(encode(PROMPT).tolist(), Sampling(tokens=1), endless=True)
+        bulk = asyncio.ensure_future(anext(pieces))
+        await is_queued.wait()
+        assert await greedy(session, network, 4) == reference_text(4)
+        assert not bulk.done()
+        has_trained.set()
+        await bulk
+        await pieces.aclose()
