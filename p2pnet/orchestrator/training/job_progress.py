@@ -29,6 +29,10 @@ def steps_computed(begin: JobBegin, step: int, current: RoundStatus) -> float:
             if not each.why
         )
         reached = current.after_step + samples / max(1, begin.batch_size)
+        # `after_step` is rounded down, so the last round may seem to end short of the last step.
+        last_step = begin.after_step + begin.steps
+        if reached > last_step - 1 and all(each.done for each in current.trainers):
+            reached = last_step
     return float(min(max(0.0, reached - begin.after_step), begin.steps))
 
 

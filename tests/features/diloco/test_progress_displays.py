@@ -35,8 +35,8 @@ async def test_members_see_the_count_of_train_which_moves_within_rounds(tmp_path
             assert not job["setback"]
             counts.add(job["steps_done"])
             activities |= {(row.peer_id, row.activity) for row in progress.machines}
-            if 20 <= job["steps_done"] < 40:
-                ends.append(loop_time() + job["seconds_left"])
+            if job["steps_done"] >= 20:
+                ends.append(loop_time() + (job["seconds_left"] or 0))
         assert max(new - old for old, new in pairwise(sorted(counts))) <= len(swarm.nodes)
         assert {peer for peer, _ in activities} == {member}
         assert {kind for _, kind in activities} >= {"training", "verifying", "waiting"}
