@@ -43,7 +43,7 @@ from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
-HELD_OUT = 48  # samples
+HELD_OUT = 96  # samples
 OVERHEAD_SAMPLES = 1.0  # for the planner: a round's overhead, in the time of a sample
 
 

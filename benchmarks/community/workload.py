@@ -17,7 +17,7 @@ LENGTH, BATCH = 128, 8  # tokens per sample, samples per step
 VOCABULARY = 257  # the bytes, and an end token
 _HELD_OUT_EVERY = 10  # files
 _DOCUMENTED = re.compile(r'def (\w+\([^)\n]*\)):\s+"""(.*?)"""', re.DOTALL)
-_DOCSTRING_CHARS = range(200, 800)
+_DOCSTRING_CHARS = range(120, 500)
 
 
 def llama(width: int, hidden: int, layers: int, heads: int) -> dict[str, Any]:
