@@ -11,6 +11,7 @@ from p2pnet.graph.memory import host_bytes
 WEIGHT_BYTES = 4
 DELTA_BYTES = 1  # also of the mean of a round's updates, and of an update on the disk
 UPDATE_BYTES = 0.5  # on a link, where it is compressed
+COARSE_DELTA_BYTES = 0.6  # likewise, with a `delta_grain`
 
 DELTA_COPIES = 2  # that the aggregator uploads; other members serve the rest
 DELTAS_MAX = 3  # a peer that is further behind fetches the weights, which are no larger
@@ -49,6 +50,12 @@ def state_bytes(graph: CompiledGraph) -> int:
     return WEIGHT_BYTES * (3 if graph.has_gradient_rounds else 2)
 
 
+def sent_delta_bytes(graph: CompiledGraph) -> float:
+    """The most bytes per trained value that a delta has on a link."""
+    is_coarse = graph.rules.delta_grain > 1 and not graph.has_gradient_rounds
+    return COARSE_DELTA_BYTES if is_coarse else DELTA_BYTES
+
+
 def frozen_bytes(graph: CompiledGraph) -> int:
     """The size of the states that training does not change, such as an adapter's base model."""
     return sum(graph.node(vnode).state_bytes for vnode in graph.vnodes() if graph.is_frozen(vnode))
@@ -69,7 +76,8 @@ def volunteer_needs(graph: CompiledGraph) -> Needs:
     """The needs of a member that trains and verifies."""
     values, frozen = trained_values(graph), frozen_bytes(graph)
     start_bytes = WEIGHT_BYTES if graph.rules.publishes_weights else state_bytes(graph)
-    moved = graph.rules.round_bytes if graph.rounds else 0
+    saved = 2 * (DELTA_BYTES - sent_delta_bytes(graph))  # it fetches a delta, and passes one on
+    moved = graph.rules.round_bytes - saved if graph.rounds else 0
     return Needs(
         memory_bytes=host_bytes(graph),
         disk_bytes=frozen + _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES) * values,
@@ -94,7 +102,7 @@ def trusted_needs(graph: CompiledGraph, trainers: int, copies: int = 0, kept: in
     if trainers:
         pinned = UNCOMMITTED_MAX * (state_bytes(graph) + trainers * DELTA_BYTES)
         pinned += _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES)
-        moved = DELTA_COPIES * DELTA_BYTES + copies + (trainers - 1) * UPDATE_BYTES
+        moved = DELTA_COPIES * sent_delta_bytes(graph) + copies + (trainers - 1) * UPDATE_BYTES
     else:
         moved = pinned = state_bytes(graph)
     return Needs(

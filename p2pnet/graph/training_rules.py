@@ -44,6 +44,8 @@ class TrainingRules:
             neither skips nor repeats any.
         quantizes_outer_step: the outer step's change of the weights is rounded to int8, so that a
             peer with the old weights needs only that delta.
+        delta_grain: after inner loops, the delta's int8 values are stochastically rounded to
+            multiples of this, so that it can be compressed.
         quantizes_mean: the mean of a round's updates is rounded to int8, so that a trusted node
             with the old states needs only that mean to repeat the outer step.
         resets_momentum: the outer momentum begins anew with each job. A resumed job keeps it.
@@ -53,7 +55,7 @@ class TrainingRules:
         has_trials: in a community, a newcomer gains standing by a short inner loop that does not
             count. Otherwise it does so by its first update, which a trusted node replays.
         round_bytes: about what a volunteer downloads and uploads in a round, per trained value,
-            with the deltas that it passes on. It is only an estimate, on which no result depends.
+            with the uncompressed deltas that it passes on. No result depends on this estimate.
     """
 
     first_release: str
@@ -76,6 +78,7 @@ class TrainingRules:
     has_tiles: bool
     records_untrained: bool
     quantizes_outer_step: bool
+    delta_grain: int
     quantizes_mean: bool
     resets_momentum: bool
     publishes_weights: bool
@@ -106,6 +109,7 @@ RULES = {
         has_tiles=False,
         records_untrained=False,
         quantizes_outer_step=False,
+        delta_grain=1,
         quantizes_mean=False,
         resets_momentum=False,
         publishes_weights=False,
@@ -148,4 +152,5 @@ RULES[4] = replace(
     shrinks_rounds=True,
     defers_commits=True,
     rounds_by_bucket=True,
+    delta_grain=9,  # its noise has a quarter of the variance of an update's
 )

@@ -19,6 +19,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.errors import CancelledByUs, MalformedError
 from p2pnet.features.diloco.algorithm import inner_loop
 from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.features.diloco.algorithm.outer_step import (
     apply_outer_step,
     encode_pseudo_gradient,
@@ -27,7 +28,8 @@ from p2pnet.features.diloco.algorithm.outer_step import (
 )
 from p2pnet.features.diloco.algorithm.update_weights import weights_of
 from p2pnet.graph.draft import TARGET
-from p2pnet.hops.tensors import Array
+from p2pnet.graph.round_needs import sent_delta_bytes
+from p2pnet.hops.tensors import Array, compressed, quantize_int8
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
@@ -267,3 +269,17 @@ def test_the_outer_step_of_a_version_never_changes(version: int, digest: str) ->
         updates = {peer: (n, update(peer, here, states(n))) for n, peer in enumerate("abc", step)}
         here, _ = apply_outer_step(graph, here, updates, step, step - 3)
     assert sha256(b"".join(here.values())).hex()[:16] == digest
+
+
+def test_a_delta_is_as_small_as_planned_and_its_errors_cancel_over_rounds() -> None:
+    graph = replace(GRAPH, training_version=4, round_momentum=0.0)
+    mean = np.random.default_rng(0).standard_normal(1 << 16, np.float32)
+    quantized = np.frombuffer(quantize_int8(mean), np.uint8)
+    state, errors = encode_state({f"{PARAM}w": np.zeros_like(mean)}, 0), []
+    for step in range(1, 17):
+        state, delta = OuterOptimizer(graph, step - 1, step).apply("v", state, lambda _: quantized)
+        errors.append(np.std(decode_state(state)[0][f"{PARAM}w"] / step + mean))
+    sent = compressed(delta[f"v/{PARAM}w"].tobytes())
+    assert len(sent) / mean.size == pytest.approx(sent_delta_bytes(graph), abs=0.05)
+    assert errors[0] < 0.1
+    assert errors[-1] < errors[0] / 3

@@ -6,6 +6,7 @@ torch do not promise that.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -21,6 +22,7 @@ from p2pnet.graph.draft import MATRICES
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, encode_state, view_state
+from p2pnet.vnode.training.all_reduce import rounding_noise
 
 _ADAM_STEPS = f"{OPTIMIZER}step"
 _VELOCITY = "momentum_buffer"
@@ -65,11 +67,14 @@ class OuterOptimizer:
         optimize = self._adamw if self.takes_gradients else self._nesterov
         new = {name: own_mean(name) for name in old if name.startswith(BUFFER)}
         delta = dict(new)
+        grain = 1 if self.takes_gradients else rules.delta_grain  # such a step is one machine's
+        random = np.random.Philox(key=self.step << 32 | zlib.crc32(vnode.encode()))
         for bucket in buckets_of(old):
             mean = bucket.dequantize(own_mean) if rules.quantizes_mean else bucket.join(own_mean)
             change, kept = optimize(bucket, mean, old)
             if rules.quantizes_outer_step:
-                delta |= bucket.quantize(change)
+                noise = rounding_noise(random, bucket.size) if grain > 1 else None
+                delta |= bucket.quantize(change, noise, grain)
                 change = bucket.dequantize(delta.__getitem__)
             new |= bucket.split(bucket.join(old.__getitem__) - change) | kept
         return encode_state(new, self.step), {f"{vnode}/{name}": delta[name] for name in delta}

@@ -18,6 +18,7 @@ from p2pnet.graph.round_needs import (
     UNCOMMITTED_MAX,
     UPDATE_BYTES,
     frozen_bytes,
+    sent_delta_bytes,
     trained_values,
 )
 from p2pnet.orchestrator.placement.cost_model import (
@@ -112,6 +113,7 @@ class Workload:
         has_gradients: rounds of one step are possible, in which they share one batch too.
         waste_share: how much of the expected waste counts against longer rounds.
         shrinks: rounds may become shorter towards the end.
+        delta_bytes: see `sent_delta_bytes`.
     """
 
     samples: int
@@ -127,6 +129,7 @@ class Workload:
     waste_share: float = ADAPTER_WASTE_SHARE
     step_cost_s_max: float = math.inf
     shrinks: bool = False
+    delta_bytes: float = DELTA_BYTES
 
     @classmethod
     def of(
@@ -135,10 +138,19 @@ class Workload:
         """The workload of a network's job; `kind` describes a packed network's samples."""
         vnodes = graph.vnodes()
         steps = 0 if graph.plans_steps else graph.rounds
-        values = trained_values(graph)
+        values, delta_bytes = trained_values(graph), sent_delta_bytes(graph)
         if not graph.is_packed:
             slots = min(TRAINERS_MAX, max(1, batch_size // graph.micro_batches))
-            return cls(samples, batch_size, batch_size, slots, steps, values, is_divided=True)
+            return cls(
+                samples,
+                batch_size,
+                batch_size,
+                slots,
+                steps,
+                values,
+                is_divided=True,
+                delta_bytes=delta_bytes,
+            )
         length = min(kind.tokens, graph.max_length)
         fixed_ns, one_ns = (
             sum(VNODE_NS + packed_work(graph, v, tokens, kind) / USUAL_GFLOPS for v in vnodes)
@@ -166,6 +178,7 @@ class Workload:
             has_gradients=has_gradients,
             step_cost_s_max=STEP_COST_SLOWDOWN_MAX * fixed_ns / 1e9,
             shrinks=graph.rules.shrinks_rounds,
+            delta_bytes=delta_bytes,
         )
 
 
@@ -378,7 +391,7 @@ def _transfer_s(work: Workload, given: Conditions, trainers: float) -> float:
     if not given.has_aggregator:
         return update * others / min(up, down)
     updates_s = max(update / (given.trainer_up_bytes_per_s or up), update * others / down)
-    deltas_s = distribution_s(DELTA_BYTES * work.values, given)
+    deltas_s = distribution_s(work.delta_bytes * work.values, given)
     return (updates_s + deltas_s) * min(1.0, others) + given.copy_bytes * work.values / up
 
 
