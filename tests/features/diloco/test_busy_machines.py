@@ -24,6 +24,7 @@ from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress
 from p2pnet.features.diloco.community.orchestrator.coordinator import OUTGROWN
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.host.round_trainer import RoundTrainer
+from p2pnet.features.diloco.orchestrator.round_strategy import GATHER_S
 from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.verification import audit
 from p2pnet.graph.round_needs import DELTAS_MAX
@@ -57,6 +58,18 @@ async def test_invited_machines_train_the_first_round_which_nothing_overlaps(tmp
         assert (counted(swarm)[0], quarantined(swarm)) == ("axy", ["z"])
         assert not any("reason" in each for each in swarm.emitted("round_over"))
         assert len(swarm.emitted("standing_gained")) == 2
+
+
+async def test_invited_machines_do_not_wait_for_a_strangers_trial(tmp_path):
+    now = asyncio.get_running_loop().time
+    async with lab(tmp_path) as (swarm, base):
+        swarm.add("s", ip="9.9.9.9")
+        slow_down(swarm["s"], 2 * GATHER_S)
+        await (await base.adapter(2)).begin_job(texts(32), batch_size=4)
+        began = now()
+        await swarm.until(lambda: swarm.emitted("round_begun"))
+        assert now() - began < GATHER_S / 2
+        assert len(swarm.emitted("round_begun")[0]["hosts"]) == 4
 
 
 async def test_a_false_first_update_is_not_free_with_other_rounding(tmp_path, monkeypatch):

@@ -74,3 +74,5 @@ def test_stragglers_stop_once_half_have_finished_but_not_much_before_the_plan() 
     assert core.wrap_up_at == pytest.approx(110.0)
     core.finished("b", 1, 1, 1.0)
     assert core.wrap_up_at == pytest.approx(80.0)
+    clock.is_rough = True
+    assert core.wrap_up_at == pytest.approx(25.0), "the plan itself may be far too long"

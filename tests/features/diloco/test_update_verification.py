@@ -81,6 +81,19 @@ def test_free_outsiders_verify_an_invitations_updates() -> None:
     assert all(abs(refereed[peer] - 100) < 30 for peer in "abcd")
 
 
+@pytest.mark.parametrize(("slow_s", "awaited"), [(10.0, "uv"), (30.0, "uT")])
+def test_a_referee_relieves_only_a_verifier_that_would_end_much_later(
+    slow_s: float, awaited: str
+) -> None:
+    seconds = {"T": 10.0, "u": 10.0, "v": slow_s}
+    core = VerificationQueue("T", random.Random(1), REFEREE_S, replay_s=lambda p, _: seconds[p])
+    for author, verifier in ("au", "bv"):
+        core.draw([Task(result(author), 0, PATIENCE_S)], verifier, 1)
+    core.relieve_last_verifiers(0.0)
+    core.check()
+    assert "".join(peer for task in core for peer in task.awaited) == awaited
+
+
 def test_an_update_counts_once_all_verifiers_agree() -> None:
     core, task = opened(result("a"))
     assert answer(core, result("u")) == []

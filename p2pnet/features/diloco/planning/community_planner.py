@@ -166,7 +166,7 @@ def _plan_beside_replays(
     free_shares = _free_shares(job, community, able)
     free = able.without(Idle.LACKS_WEIGHTS, lambda each: not (each.has_weights or each.is_trusted))
     have_time = [peer for peer in free.machines if free_shares[peer] >= FREE_MIN]
-    if not (have_time and job.trains_after_replays):
+    if not (have_time and job.allows_for_replays):
         free = free.only(have_time, others=Idle.REPLAYING)
     ranked = _least_busy_first(job, community, free, free_shares, rng)
 
@@ -264,7 +264,7 @@ def _divide(
         for peer in speeds:
             speeds[peer] *= FIRST_SHARE if drawn.machines[peer].is_newcomer else 1
     plan = _plan_for(job, community, drawn, speeds)
-    if job.plans_gradients or job.trains_after_replays:
+    if job.allows_for_replays:
         without_backlog = [peer for peer, each in drawn.machines.items() if each.backlog_s is None]
         passed_over = tuple(peer for peer in without_backlog if peer not in plan.assignments)
         return Decision(plan, passed_over=passed_over)
@@ -282,7 +282,7 @@ def _plan_for(
 ) -> RoundPlan:
     """The plan in which the drawn machines have these speeds."""
     delays_s = {}
-    if job.plans_gradients or job.trains_after_replays:
+    if job.allows_for_replays:
         delays_s = {peer: drawn.machines[peer].backlog_s or 0.0 for peer in speeds}
     assignments = assign(job, speeds, {peer: delays_s[peer] * speeds[peer] for peer in delays_s})
     not_busy = (peer for peer in drawn.machines if peer in assignments or not delays_s.get(peer))

@@ -101,10 +101,25 @@ class JobView:
         """
         if not (self.graph.plans_steps and self.conditions.has_aggregator) or self.plans_gradients:
             return False
-        work, choice = self.work, self.choice
+        shares_batch = self.work.in_step_max <= self.work.batch_size
+        return self.is_ending or (shares_batch and not self.choice.takes_turns)
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the rest of the job would fill at most two rounds of the usual size."""
+        choice = self.choice
         in_round = choice.steps * choice.trainers * choice.batch
-        is_ending = self.steps_left * work.batch_size <= 2 * in_round
-        return is_ending or (work.in_step_max <= work.batch_size and not choice.takes_turns)
+        return self.steps_left * self.work.batch_size <= 2 * in_round
+
+    @property
+    def allows_for_replays(self) -> bool:
+        """Whether a trainer's share is less by what it must replay first."""
+        return self.plans_gradients or self.trains_after_replays
+
+    @property
+    def has_rough_speeds(self) -> bool:
+        """Whether the job has timed its machines only on single steps, with all their overhead."""
+        return self.work.has_gradients and self.was_gradient is not False
 
     def _choose(self, work: Workload, given: Conditions) -> Choice:
         return choose(work, given, self.measured_batch, was_gradient=self.was_gradient)

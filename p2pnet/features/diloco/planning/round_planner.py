@@ -49,8 +49,7 @@ def assign(job: JobView, speeds: Speeds, backlogs: Mapping[str, float]) -> Assig
     """Divides a round among peers. If it has few samples, the slowest ones may get none.
 
     Args:
-        backlogs: the samples that peers must replay first. Rounds of gradients allow for them, and
-            those that `JobView.trains_after_replays`.
+        backlogs: the samples that peers must replay first; see `JobView.allows_for_replays`.
     """
     if not job.graph.is_packed:
         return _assign_batch_shares(job, speeds)

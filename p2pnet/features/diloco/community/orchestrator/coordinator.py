@@ -372,8 +372,16 @@ class CommunityTraining(RoundStrategy):
         return self._slack.seconds(self._chain.aggregator, self._scheduler.prefetching)
 
     def _should_wait_for_peers(self) -> bool:
-        """Whether the job's first round should wait for peers that are still getting ready."""
-        return self._chain.last_begun is None and any(map(self._is_coming, self._roster.by_peer))
+        """Whether the job's first round should wait for peers that are still getting ready.
+
+        Invited machines do not wait for the trials of strangers.
+        """
+        if self._chain.last_begun is not None:
+            return False
+        peers = list(self._roster.by_peer)
+        if any(map(self._trust.is_admitted_by_seat, peers)):
+            peers = [peer for peer in peers if not self._trust.is_stranger(peer)]
+        return any(map(self._is_coming, peers))
 
     def _is_coming(self, peer: str) -> bool:
         """Whether a peer cannot train yet, but probably soon."""

@@ -221,6 +221,7 @@ class PendingRound:
         are_most_speeds_known = 2 * len(times) > len(self.assignments)
         if graph.rules.publishes_weights and len(self.assignments) > 1 and are_most_speeds_known:
             clock.planned_s = clock.expected_s
+            clock.is_rough = self.ledger.plan.job.has_rough_speeds
         return clock, UpdateCollector(
             {peer: each.samples for peer, each in self.assignments.items()},
             clock,
@@ -318,6 +319,8 @@ class PendingRound:
                 round_s=self.clock.round_s,
                 passed_screens=self._verification.screens.screen_round(self._sketches),
             )
+            if self._network.graph.plans_steps and self.ledger.plan.job.is_ending:
+                self._verification.queue.relieve_last_verifiers(self._network.now)
         return stragglers
 
     def _leave_out_absent_and_late(self) -> None:

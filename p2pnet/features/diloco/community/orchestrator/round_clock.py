@@ -22,6 +22,7 @@ REPLAY = 3.0
 # Multiples of the planned time. They can be tight, since the steps before a wrap-up still count.
 PLANNED_WRAP_UP = 1.1
 EARLIEST_WRAP_UP = 0.8  # once half of the trainers have finished
+EARLIEST_ROUGH_WRAP_UP = 0.25  # likewise, if the fast ones may be much faster than was measured
 
 
 @dataclass(slots=True)
@@ -32,6 +33,7 @@ class RoundClock:
         expected_s: the median trainer's time, according to earlier rounds; 0 if unknown.
         slack_s: the time that is allowed for one transfer of weights or of an update.
         planned_s: the time that the shares are sized for; infinite if too few speeds are known.
+        is_rough: `planned_s` follows from rough speeds.
         usual_s: the usual time for an inner loop; infinite until the clock is `set`.
     """
 
@@ -39,6 +41,7 @@ class RoundClock:
     expected_s: float = 0.0
     slack_s: float = 0.0
     planned_s: float = math.inf
+    is_rough: bool = False
     usual_s: float = math.inf
 
     @property
@@ -59,7 +62,8 @@ class RoundClock:
 
     def wrap_up_at(self, *, have_half_finished: bool) -> float:
         """When trainers should end their inner loops with the steps that they have done."""
-        share = EARLIEST_WRAP_UP if have_half_finished else PLANNED_WRAP_UP
+        earliest = EARLIEST_ROUGH_WRAP_UP if self.is_rough else EARLIEST_WRAP_UP
+        share = earliest if have_half_finished else PLANNED_WRAP_UP
         return self.began + min(WRAP_UP * self.usual_s + ROUND_GRACE_S, share * self.planned_s)
 
     @property

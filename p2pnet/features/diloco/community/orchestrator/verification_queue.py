@@ -37,6 +37,7 @@ from p2pnet.graph.attestations import may_compare
 SUBSTITUTES = {0.8: 2, 0.65: 3}
 REDRAWS_MAX = 4  # in one task, after which a referee steps in
 REFEREE_QUEUE_MAX = 2  # a referee with this many replays to do counts as busy
+RELIEF_GAIN_MIN = 1.25  # how much sooner a referee must finish a replay to take it over
 REPLAY_PATIENCE = 2.0  # a slow verifier gets this multiple of its expected time
 
 Backlogs = Mapping[str, list[float]]  # by peer, the seconds that each of its replays still needs
@@ -167,6 +168,32 @@ class VerificationQueue:
         """Whether a task's author and all these verifiers have seats of the same invitation."""
         invitation = self._invitation_of(task.update.peer)
         return bool(invitation) and {*map(self._invitation_of, verifiers)} == {invitation}
+
+    def relieve_last_verifiers(self, now: float) -> None:
+        """Gives referees the replays that would end last, as long as they would end much sooner.
+
+        Only referees take over, so accomplices gain nothing by being fast.
+        """
+        backlogs = self._backlogs(now)
+
+        def verifiers_s(task: Task) -> float:
+            return max(sum(backlogs[peer]) for peer in task.verifiers)
+
+        waiting = [
+            task
+            for task in self._tasks
+            if task.kind is Kind.REQUIRED and task.verifiers
+            if not (task.began or task.referee or task.unable or task.dropped or task.replaced)
+        ]
+        for task in sorted(waiting, key=verifiers_s, reverse=True):
+            ends_s = {
+                peer: sum(backlogs[peer]) + self._replay_s(peer, task) for peer in self._referees
+            }
+            referee = min(sorted(ends_s), key=ends_s.__getitem__, default="")
+            if not referee or RELIEF_GAIN_MIN * ends_s[referee] >= verifiers_s(task):
+                return
+            task.referee, task.verifiers = referee, ()
+            backlogs = self._backlogs(now)
 
     def clear(self) -> None:
         """Drops all tasks without a ruling."""
