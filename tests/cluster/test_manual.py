@@ -36,7 +36,7 @@ IN_FOLDER = (  # a prelude that runs a program in the given folder
 
 @dataclass
 class Reader:
-    """Runs a page's commands in its own folder, through the first of two nodes."""
+    """Runs a page's commands in its own folder, through the swarm's first node."""
 
     swarm: Swarm
     folder: Path
@@ -97,9 +97,9 @@ def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
 
 
 @pytest.fixture(scope="module")
-def tutorial(reader: Reader) -> list[tuple[Command, Result]]:
-    """The tutorial, whose network the other pages use."""
-    return list(reader.read("tutorial.md"))
+def swarm_tutorial(reader: Reader) -> list[tuple[Command, Result]]:
+    """The tutorial on digits, whose network the other pages use."""
+    return list(reader.read("swarm_tutorial.md"))
 
 
 def masked(text: str) -> list[str]:
@@ -107,18 +107,49 @@ def masked(text: str) -> list[str]:
     return re.sub(r"[0-9a-f]{8,}…?|\d[\d.,]*", "#", text).splitlines()
 
 
-def test_the_tutorial_shows_the_real_output(
-    reader: Reader, tutorial: list[tuple[Command, Result]]
+def missing_lines(command: Command, done: Result) -> list[str]:
+    """The lines that the page shows, but the command did not print. " …" stands for any text."""
+    seen = masked(done.out + done.err)
+
+    def was_printed(line: str) -> bool:
+        pattern = ".*".join(map(re.escape, line.split(" …")))
+        return any(re.fullmatch(pattern, each) for each in seen)
+
+    return [line for line in masked(command.output) if line and not was_printed(line)]
+
+
+def test_the_tutorial_ends_with_a_release(tmp_path: Path) -> None:
+    """A tiny model stands in for SmolLM2, so its replies are not those of the page."""
+    page = DOCS / "tutorial.md"
+    published(tmp_path / "published", scale=4.0, layers=1)
+    [table] = blocks(page, "text")
+    (tmp_path / "club.csv").write_text(table)
+    [join] = (each.words for each in commands(page) if "join" in each.words)
+    with Swarm(tmp_path) as swarm:
+        node = swarm.join(*join[2:], "127.0.0.1:0")  # a free port for the final --dashboard
+        reader = Reader(swarm, tmp_path, {"HuggingFaceTB/SmolLM2-135M-Instruct": "published"})
+        replies = []
+        for command, done in reader.read(page.name):
+            if command.words[1] == "chat":
+                replies.append(done.out)
+            else:
+                assert missing_lines(command, done) == [], done
+        assert len(node.client.releases()) == 1
+    before, after, _ = replies
+    assert before != after
+
+
+def test_the_swarm_tutorial_shows_the_real_output(
+    reader: Reader, swarm_tutorial: list[tuple[Command, Result]]
 ) -> None:
-    assert len(tutorial) == 4
-    for command, done in tutorial:
-        seen = masked(done.out + done.err)
-        assert [line for line in masked(command.output) if line and line not in seen] == []
+    assert len(swarm_tutorial) == 4
+    for command, done in swarm_tutorial:
+        assert missing_lines(command, done) == []
     read = np.load(reader.folder / "y.npy").argmax(axis=1)
     assert (read == open_data("digits:test")[1]).mean() > 0.85
 
 
-@pytest.mark.usefixtures("tutorial")
+@pytest.mark.usefixtures("swarm_tutorial")
 def test_programs_of_the_python_page(reader: Reader) -> None:
     first, charter, second = blocks(DOCS / "python.md", "python")
     assert reader.python(first).out.startswith("[")
@@ -137,7 +168,7 @@ model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(360
     assert "Sequential" in reader.python(f"{given}{program}\nprint(type(model).__name__)").out
 
 
-@pytest.mark.usefixtures("tutorial")
+@pytest.mark.usefixtures("swarm_tutorial")
 def test_hosts_are_registered_and_tickets_used(reader: Reader) -> None:
     shown = [c for c in commands(DOCS / "permissions.md") if c.words[1] in ("trust", "ticket")]
     assert len([done for command in shown if (done := reader.type(command))]) == 6
