@@ -88,7 +88,7 @@ def test_a_tiny_model_learns_to_begin_with_a_digit(tmp_path: Path) -> None:
     """Its weights are random, so it could not learn colors so soon."""
     reward = "pattern:^[0-9]"
     words = {SMOL: str(write_model(tmp_path / "model")), REWARD: reward}
-    words |= {"r=8,lr=0.0005,rounds=4": "r=8,lr=0.0025,rounds=4"}  # twice that may overshoot
+    words |= {"r=8,lr=0.0005": "r=8,lr=0.0025,rounds=4"}  # twice that may overshoot
     words |= {"held_out.jsonl": "held_out.jsonl[:16]"}
     before, after = follow_guide(tmp_path, 0, words)
     assert after >= before + GAIN
