@@ -30,6 +30,7 @@ from test_community_rounds import (
 from test_packed_rounds import data as tokens
 from test_packed_rounds import packed, slow_down
 
+from p2pnet.base import clock
 from p2pnet.features.diloco.community.orchestrator import (
     backoff,
     notices,
@@ -359,3 +360,23 @@ async def test_a_slow_trusted_node_does_not_train_alone_with_batches_of_one(
     swarm = await job_on(tmp_path, {"a": 4.0, "x": 1.0, "y": 1.0}, 1, batch_size=1, epochs=1)
     assert "xy" in counted(swarm)
     assert "a" not in counted(swarm)
+
+
+@virtual
+@pytest.mark.more
+@pytest.mark.parametrize("chats", [True, False])
+async def test_a_volunteer_that_is_late_because_it_chats_is_not_at_fault(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chats: bool
+) -> None:
+    async with community(tmp_path, "a", "x") as swarm:
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
+        await train(network, 2)
+        noted = set[str]()
+        for kind in ("missed", "interrupted"):
+            monkeypatch.setattr(Backoffs, kind, lambda *_, kind=kind: noted.add(kind))
+        slow_down(swarm["a"], 0.1)
+        slow_down(swarm["x"], 1000.0)
+        if chats:
+            swarm["x"].host.compute.preempted_at = clock.now()
+        await train(network, 2)
+        assert noted == {"interrupted" if chats else "missed"}

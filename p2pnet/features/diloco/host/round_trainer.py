@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache
 from importlib import metadata
 
-from p2pnet.base import keys, source_code
+from p2pnet.base import clock, keys, source_code
 from p2pnet.base.tasks import all_of, for_each
 from p2pnet.base.units import CPU
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, UsageError
@@ -39,6 +39,7 @@ logger = logging.getLogger(__name__)
 
 FETCHED_AT_ONCE = 4
 SMALL_STATE_BYTES = 1 << 20
+PREEMPTED_S = 600.0  # for which a reply may be the reason that work is late
 
 
 @cache
@@ -246,6 +247,7 @@ class RoundTrainer:
             seconds=progress.seconds,
             fingerprint=self._inner_loop.fingerprint,
             software=self.software,
+            preempted=clock.now() < self._compute.preempted_at + PREEMPTED_S,
         )
 
 

@@ -36,6 +36,7 @@ class Participant:
     why: str = ""  # why it does not take part
     code: int = 0  # that refusal's code
     has_failed: bool = False  # since its last update
+    is_preempted: bool = False  # by its own word; see `RoundReply.preempted`
 
 
 class Participants:

@@ -485,6 +485,7 @@ class CommunityTraining(RoundStrategy):
         if reply.ready:
             worker.ready = True
             self._roster.declares(peer, reply.software)
+        worker.is_preempted = reply.preempted
         self._roster.weights_held[peer] = reply.has_base[: rounds.DIGEST_BYTES]
 
         if request.HasField("replay"):

@@ -331,7 +331,7 @@ class PendingRound:
         for peer in filter(self.was_asked, trainers.tick(now)):
             if roster.lacks_weights(peer, self.start.base) or peer in self._updates:
                 self._interrupted_transfers += 1
-            roster.missed(roster.trust.group_of(peer))
+            roster.late(peer)
             if peer not in self._updates:
                 samples = self.assignments[peer].samples_in(max(1, trainers.parts[peer].steps))
                 roster.too_slow(

@@ -220,6 +220,13 @@ class Roster(Participants):
         for worker in self.by_peer.values():
             worker.heard_at += seconds
 
+    def late(self, peer: str) -> None:
+        """Notes that a peer has missed a deadline. Its owner's chatting counts like a pause."""
+        if peer in self.by_peer and self.by_peer[peer].is_preempted:
+            self.interrupted(self.trust.group_of(peer))
+        else:
+            self.missed(self.trust.group_of(peer))
+
     def missed(self, group: str) -> None:
         """Notes that a group's work was late or unusable."""
         if self.round > self._excused_until:

@@ -95,7 +95,7 @@ class Trials:
         for peer, trial in list(self.running.items()):
             if now >= trial.due or peer not in roster.by_peer:
                 del self.running[peer]
-                roster.missed(roster.trust.group_of(peer))
+                roster.late(peer)
             elif trial.is_fetching and not roster.lacks_weights(peer, trial.start.base):
                 self.running[peer] = replace(trial, is_fetching=False, due=now + trial.patience_s)
         if roster.round != self._round:

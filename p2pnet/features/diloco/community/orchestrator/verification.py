@@ -310,7 +310,7 @@ class CommunityVerification:
                 case DroppedOut(peer, is_gone=True):
                     self._roster.interrupted(self._trust.group_of(peer))
                 case DroppedOut(peer):
-                    self._roster.missed(self._trust.group_of(peer))
+                    self._roster.late(peer)
                 case Ruling(task) if task.kind is Kind.SPOT_CHECK:
                     self.penalties.spot_checked(effect)
                 case Ruling():
