@@ -107,9 +107,12 @@ def measure_small(directory: Path, run: Run) -> Results:
     mean, sigma = run.size(400, 20), 0.6
     quantiles = (statistics.NormalDist(-(sigma**2) / 2, sigma).inv_cdf(n / 8) for n in (1, 3, 5, 7))
     lengths = [round(mean * math.exp(quantile)) for quantile in quantiles]
-    mixed, equal = _data(directory / "mixed", lengths), _data(directory / "equal", [mean] * 4)
+    mixed, equal = (
+        write_data(directory / "mixed", lengths),
+        write_data(directory / "equal", [mean] * 4),
+    )
     chat = run.size(150, 18)
-    chats = _data(directory / "chats", [chat] * 8 * _ROUND_STEPS, 8, common=chat * 2 // 3)
+    chats = write_data(directory / "chats", [chat] * 8 * _ROUND_STEPS, 8, common=chat * 2 // 3)
     in_rounds = "--adapter", f"r={RANK},rounds={_ROUND_STEPS},name=chats"
     with Processes(directory) as processes:
         rival = _rival(processes, model, RANK)
@@ -138,7 +141,7 @@ def measure_small(directory: Path, run: Run) -> Results:
 def measure_1b(directory: Path, run: Run) -> Results:
     """An adapter of a model in int4: on a node with ample memory, and on one that recomputes."""
     model = models.stand_in(run.size(models.LLAMA_1B, models.TINY), directory)
-    data = _data(directory / "data", [run.size(1024, 20)])
+    data = write_data(directory / "data", [run.size(1024, 20)])
     with Processes(directory) as processes:
         rival = _rival(processes, model, RANK)
         ours = {}
@@ -165,7 +168,7 @@ def measure_1b(directory: Path, run: Run) -> Results:
 def measure_8b(directory: Path, run: Run, nodes: int = 1) -> Results:
     """One step of an adapter, including the loading of the model."""
     model = models.stand_in_gguf(run.size(models.LLAMA_8B, models.TINY), directory)
-    data = _data(directory / "data", [run.size(512, 20)])
+    data = write_data(directory / "data", [run.size(512, 20)])
     # `--memory` does not count the node's process and the client.
     gib, goal = (7.5, Goal(value_max=8.0)) if nodes == 1 else (4, None)
     with Processes(directory) as processes:
@@ -191,7 +194,7 @@ def measure_full(directory: Path, run: Run) -> Results:
     """Pre-training. Three rounds include a snapshot, which p2pnet takes every 20 steps."""
     model = models.stand_in(run.size(models.LLAMA_20M, models.TINY), directory)
     lengths = [run.size(256, 20)] * 8 * run.size(7, 1)
-    data = _data(directory / "data", lengths, batch_size=8, prompts=False)
+    data = write_data(directory / "data", lengths, batch_size=8, prompts=False)
     with Processes(directory) as processes:
         rival = _rival(processes, model, 0)
         swarm = Trainers(processes, directory, 1, 8)
@@ -217,7 +220,7 @@ def smol(directory: Path, run: Run) -> tuple[Path, str]:
     return model, f"Random weights in the shape of {models.SMOL}, which was not downloaded."
 
 
-def _data(
+def write_data(
     stem: Path,
     lengths: Sequence[int],
     batch_size: int = 0,
