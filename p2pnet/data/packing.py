@@ -44,11 +44,16 @@ def pack(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Array]]:
             f"{graph.max_length} (its max_length): shorten it"
         )
     capacity = min(PACK_TOKENS, graph.max_length, -(-sum(lengths) // graph.lanes))
-    bins = _first_fit_decreasing(lengths, capacity)
-    bins += [[] for _ in range(-len(bins) % graph.lanes if bins else graph.lanes)]
-    dealt = [rows for shard in range(graph.lanes) for rows in bins[shard :: graph.lanes]]
-    names = next(iter(graph.inputs)), POSITIONS, TARGET
-    return [dict(zip(names, _concatenate(x, y, rows, lengths), strict=True)) for rows in dealt]
+    return _packs_of(graph, x, y, _first_fit_decreasing(lengths, capacity))
+
+
+def pack_sharing(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Array]]:
+    """Like `pack`, but `with_shared_prefixes`. Only this process may train on these packs."""
+    choices = [pack(graph, x, y)]  # which fills packs better, if there is little to share
+    if graph.rules.packs_by_prefix:
+        choices.append(_packs_of(graph, x, y, _bins_by_prefix(x, y, graph.max_length)))
+    shared = ([with_shared_prefixes(graph, each) for each in packs] for packs in choices)
+    return min(shared, key=lambda packs: sum(each[TARGET].size for each in packs))
 
 
 def with_shared_prefixes(graph: CompiledGraph, packed: dict[str, Array]) -> dict[str, Array]:
@@ -62,15 +67,39 @@ def with_shared_prefixes(graph: CompiledGraph, packed: dict[str, Array]) -> dict
     samples.sort(key=lambda sample: tokens[sample].tolist())
     kept = samples[:1]
     for before, sample in pairwise(samples):
-        ours, theirs = sample[: len(before)], before[: len(sample)]
-        is_trained = (targets[ours] != IGNORED) | (targets[theirs] != IGNORED)
-        # The shorter one's last token is trained, so some token is not shared.
-        shared = np.argmax(is_trained | (tokens[ours] != tokens[theirs]))
-        kept.append(sample[shared:])
+        both = np.stack([sample[: len(before)], before[: len(sample)]])
+        kept.append(sample[_shared_length(tokens[both], targets[both]) :])
     columns = np.concatenate(kept)
     if len(columns) == len(tokens):
         return packed
     return {name: array[:, columns] for name, array in packed.items()}
+
+
+def _shared_length(x: Array, y: Array) -> int:
+    """The length of the common untrained start of two samples, given as [2, tokens]."""
+    # The shorter one's last token is trained, so some token is not shared.
+    return int(np.argmax((y != IGNORED).any(axis=0) | (x[0] != x[1])))
+
+
+def _bins_by_prefix(x: Array, y: Array, max_length: int) -> list[list[int]]:
+    """Next-fit bin packing in lexicographic order, in which common prefixes are adjacent.
+
+    Layers that mix tokens repeat the shared ones. So the complete samples of a bin must fit into
+    `max_length`, for which memory is reserved.
+    """
+    lengths, bins = sample_lengths(y), list[list[int]]()
+    rows = sorted(np.flatnonzero(lengths).tolist(), key=lambda row: x[row, : lengths[row]].tolist())
+    complete = computed = 0
+    for row in rows:
+        if bins:
+            both = [bins[-1][-1], row]
+            complete += lengths[row]
+            computed += lengths[row] - _shared_length(x[both], y[both])
+        if not bins or complete > max_length or computed > PACK_TOKENS:
+            bins.append([])
+            complete = computed = lengths[row]
+        bins[-1].append(row)
+    return bins
 
 
 def _first_fit_decreasing(lengths: list[int], capacity: int) -> list[list[int]]:
@@ -87,6 +116,16 @@ def _first_fit_decreasing(lengths: list[int], capacity: int) -> list[list[int]]:
         bins[place].append(row)
         room[place] -= lengths[row]
     return bins
+
+
+def _packs_of(
+    graph: CompiledGraph, x: Array, y: Array, bins: list[list[int]]
+) -> list[dict[str, Array]]:
+    """Deals bins to the data-parallel shards, and concatenates the samples of each."""
+    bins = bins + [[] for _ in range(-len(bins) % graph.lanes if bins else graph.lanes)]
+    dealt = [rows for shard in range(graph.lanes) for rows in bins[shard :: graph.lanes]]
+    names, lengths = (next(iter(graph.inputs)), POSITIONS, TARGET), sample_lengths(y).tolist()
+    return [dict(zip(names, _concatenate(x, y, rows, lengths), strict=True)) for rows in dealt]
 
 
 def _concatenate(x: Array, y: Array, rows: list[int], lengths: list[int]) -> list[Array]:

@@ -33,6 +33,9 @@ class TrainingRules:
             faster than seeding it for each tensor.
         has_wsd: a job may have the schedule `wsd`, which is the default of a packed network.
         shares_prefixes: in rounds, the samples of a pack compute a common prompt once.
+        packs_by_prefix: samples with a common prompt go into the same pack, in whose size that
+            prompt counts once. Otherwise packs are filled before anything is shared.
+        shares_queries: on a CPU, attention computes a common prompt's queries once, too.
         fuses_products: in rounds, a short pack is multiplied by quantized weights in a CPU kernel
             that also dequantizes them. Its last bits differ from those of torch.
         has_objectives: a job may train by DPO or GRPO.
@@ -71,6 +74,8 @@ class TrainingRules:
     rounds_by_bucket: bool
     has_wsd: bool
     shares_prefixes: bool
+    packs_by_prefix: bool
+    shares_queries: bool
     fuses_products: bool
     has_objectives: bool
     has_rehearsal: bool
@@ -102,6 +107,8 @@ RULES = {
         rounds_by_bucket=False,
         has_wsd=False,
         shares_prefixes=False,
+        packs_by_prefix=False,
+        shares_queries=False,
         fuses_products=False,
         has_objectives=False,
         has_rehearsal=False,
@@ -146,6 +153,8 @@ RULES[4] = replace(
     RULES[3],
     first_release="0.5.0",
     has_rehearsal=True,
+    packs_by_prefix=True,
+    shares_queries=True,
     clips_once=True,
     limits_by_size=True,
     seeds_by_position=True,

@@ -33,13 +33,18 @@ class SharedPrefixes:
 
     Attributes:
         lengths: of the complete samples.
+        shared_lengths: how many tokens each of them shares.
+        shares_queries: see `TrainingRules`.
     """
 
-    def __init__(self, positions: Tensor, device: torch.device) -> None:
+    def __init__(self, positions: Tensor, device: torch.device, shares_queries: bool) -> None:
+        self.shares_queries = shares_queries and device.type == "cpu"
+        self.shared_lengths: list[int] = []
         row, samples = positions[0].numpy(), [np.arange(0)]
         for own in np.split(np.arange(len(row)), np.flatnonzero(np.diff(row) != 1) + 1):
             if not 0 <= row[own[0]] <= len(samples[-1]):
                 raise ValueError("a sample shares more tokens than the last one has")
+            self.shared_lengths.append(int(row[own[0]]))
             samples.append(np.concatenate([samples[-1][: row[own[0]]], own]))
         self.lengths, every = [*map(len, samples[1:])], np.concatenate(samples)
         indices = every, np.unique(every, return_index=True)[1]
@@ -67,7 +72,12 @@ def forward_tokens(module: nn.Module, inputs: Sequence[Tensor]) -> Tensor:
 
 
 def forward_packed(
-    module: nn.Module, inputs: Sequence[Tensor], positions: Tensor, *, may_share: bool = False
+    module: nn.Module,
+    inputs: Sequence[Tensor],
+    positions: Tensor,
+    *,
+    may_share: bool = False,
+    shares_queries: bool = False,
 ) -> Tensor:
     """A module's output for a pack; raises ValueError for invalid positions.
 
@@ -81,7 +91,7 @@ def forward_packed(
         raise ValueError("each token must have a position")
     if not may_share:
         return _forward_samples(module, inputs, lengths_of(positions))
-    shared = SharedPrefixes(positions, inputs[0].device)
+    shared = SharedPrefixes(positions, inputs[0].device, shares_queries)
     if getattr(module, "shares_prefixes", False):
         output: Tensor = cast(Any, module).forward_packed(shared.lengths, *inputs, shared=shared)
         return output

@@ -14,6 +14,7 @@ Networks that are not packed keep all activations.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,6 +23,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.packable import mixes_tokens
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.packed_memory import checkpoint_bytes, saved_bytes
 from p2pnet.graph.training_mode import mode_of
@@ -49,6 +51,7 @@ class _Segment:
     done: tuple[str, ...] = ()  # values that nothing after it needs
     checkpoint_bytes: int = 0
     saved_bytes: int = 0  # in addition to that; 0: it is never recomputed
+    mixing_share: float = 0.0  # of `saved_bytes`, in the layers that repeat shared tokens
 
 
 @dataclass(slots=True)
@@ -164,7 +167,8 @@ class Recomputation:
         room = min(spare_bytes - self.held_bytes, spare_bytes // self._in_flight[run.ops[0].node])
         longest = self._graph.max_length
         tokens = max(max(t.shape[1:2], default=1) for t in pack.outside.values())
-        tokens = min(longest, tokens + _shared_tokens(run, pack.outside))
+        repeated = _shared_tokens(run, pack.outside) * max(s.mixing_share for s in segments)
+        tokens = min(longest, tokens + math.ceil(repeated))
         pack.is_long = tokens >= TRIMMED_LENGTH_SHARE * longest
         size = 0 if is_oldest else sum(s.checkpoint_bytes for s in segments) * tokens // longest
         pack.is_dropped = size > max(0, room)
@@ -201,7 +205,9 @@ def _segments(graph: CompiledGraph, run: StagePlan) -> Iterator[_Segment]:
         is_end = any(op.node in (graph.head, graph.loss.id) for op in ops)
         is_reached = any(op.is_reached for op in ops)
         saved = saved if is_reached and not is_end else 0
-        yield _Segment(ops, tuple(inputs), tuple(done), checkpoints, saved)
+        mixing = sum(saved_bytes(graph, node) for node in nodes if mixes_tokens(graph.node(node)))
+        share = min(1.0, mixing / saved) if saved else 0.0
+        yield _Segment(ops, tuple(inputs), tuple(done), checkpoints, saved, share)
 
 
 def _shared_tokens(run: StagePlan, outside: Outside) -> int:

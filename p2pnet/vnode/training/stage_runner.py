@@ -312,6 +312,7 @@ class StageRunner(InferenceRunner):
             soft_cap=op.soft_cap,
             weights=self.token_weights[micro_batch] if self.token_weights else None,
             shares_prefixes=self.shares_prefixes,
+            shares_queries=self.graph.rules.shares_queries,
         )
         if not (keep and op.is_reached):
             component.discard(key)

@@ -21,7 +21,7 @@ from p2pnet.base import clock
 from p2pnet.base.driver import loop_time
 from p2pnet.base.units import CPU
 from p2pnet.data.batching import batching_of
-from p2pnet.data.packing import with_shared_prefixes
+from p2pnet.data.packing import pack_sharing
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.assignments import Assignment
@@ -345,11 +345,10 @@ def _terms(start: RoundStart, assignment: Assignment, number: int) -> TrainingTe
 
 
 def _micro_batches(graph: CompiledGraph, data: Data, rows: Array) -> list[dict[str, Array]]:
-    batch = {next(iter(graph.inputs)): data[0][rows], TARGET: data[1][rows]}
-    micro_batches = batching_of(graph).split(batch)
+    x, y = data[0][rows], data[1][rows]
     if graph.is_packed and graph.rules.shares_prefixes:
-        return [with_shared_prefixes(graph, each) for each in micro_batches]
-    return micro_batches
+        return pack_sharing(graph, x, y)
+    return batching_of(graph).split({next(iter(graph.inputs)): x, TARGET: y})
 
 
 @contextmanager

@@ -130,20 +130,38 @@ class RotaryAttention(Fusable):
             query, gate = query[:, ::2], query[:, 1::2]
         if self.q_norm is not None and self.k_norm is not None:
             query, key = rms_norm(self.q_norm, query), rms_norm(self.k_norm, key)
-        if shared is not None:
+        if shared is None or shared.shares_queries:
+            output = self._attend_packed(lengths, query, key, value, shared)
+        else:
             query, key, value = (shared.expand(each, 0) for each in (query, key, value))
-        if self.rope is not None:
-            cos, sin = pack_angles(self.rope, tuple(lengths), x.device)
-            query, key = rotate(query, cos, sin), rotate(key, cos, sin)
-        if self.scales_queries:
-            scales = self.query_scales(torch.cat([torch.arange(length) for length in lengths]))
-            query = query * scales.to(x.device)[:, None, None]
-        output = attend(query, key, value, lengths, self.window, sinks=self.sinks)
-        if shared is not None:
-            output = shared.compact(output, 0)
+            output = shared.compact(self._attend_packed(lengths, query, key, value, None), 0)
         if gate is not None:
             output = output * gate.sigmoid()
         return project(output.flatten(1)[None], [Projection.of(self.o_proj, out)])[0]
+
+    def _attend_packed(
+        self,
+        lengths: Sequence[int],
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        shared: SharedPrefixes | None,
+    ) -> Tensor:
+        """Of `shared` tokens, only the keys and values are repeated."""
+
+        def compact(by_token: Tensor) -> Tensor:
+            return by_token if shared is None else shared.compact(by_token, 0)
+
+        if self.rope is not None:
+            cos, sin = map(compact, pack_angles(self.rope, tuple(lengths), query.device))
+            query, key = rotate(query, cos, sin), rotate(key, cos, sin)
+        if self.scales_queries:
+            scales = self.query_scales(torch.cat([torch.arange(length) for length in lengths]))
+            query = query * compact(scales.to(query.device))[:, None, None]
+        if shared is not None:
+            key, value = shared.expand(key, 0), shared.expand(value, 0)
+        skipped = () if shared is None else shared.shared_lengths
+        return attend(query, key, value, lengths, self.window, sinks=self.sinks, skipped=skipped)
 
 
 def rotated(

@@ -15,7 +15,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import accumulate, pairwise
+from itertools import zip_longest
 from typing import Any
 
 import torch
@@ -68,8 +68,14 @@ def attend(
     *,
     scale: float = 0.0,
     sinks: Tensor | None = None,
+    skipped: Sequence[int] = (),
 ) -> Tensor:
-    """`causal` within each sample of a pack. Tensors are [tokens, heads, values]."""
+    """`causal` within each sample of a pack. Tensors are [tokens, heads, values].
+
+    Args:
+        skipped: by sample, how many of its first tokens `query` and the result leave out. Only for
+            a CPU.
+    """
     if not query.is_cpu:
         split = (torch.split(x.transpose(0, 1)[None], [*lengths], 2) for x in (query, key, value))
         samples = (
@@ -77,7 +83,7 @@ def attend(
             for q, k, v in zip(*split, strict=True)
         )
         return torch.cat([sample[0].transpose(0, 1) for sample in samples])
-    shape = lengths, window, key.shape[1], query.shape[1] // key.shape[1]
+    shape = list(_samples(lengths, skipped)), window, key.shape[1], query.shape[1] // key.shape[1]
     work = sum(length**2 for length in lengths) * query.shape[1] * query.shape[2]
     learns_sinks = sinks is not None and sinks.requires_grad  # all samples add to their gradient
     if TILE_WORKERS.get() and work >= len(lengths) * TILE_WORK_MIN // 4 and not learns_sinks:
@@ -127,30 +133,46 @@ def _past(tokens: int, keys: int) -> Tensor:
     return torch.full((tokens, keys), -math.inf).tril(keys - tokens)[:, None]
 
 
-def _spans(start: int, stop: int, window: int, size: int) -> Iterator[tuple[slice, slice]]:
-    """The queries of each block of a sample, and the keys that they see."""
-    for begin in range(start, stop, size):
-        end = min(begin + size, stop)
-        yield slice(begin, end), slice(max(start, begin - window + 1) if window else start, end)
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """The rows of a sample's keys, and of its queries, which are those of its last tokens."""
+
+    keys: range
+    queries: range
+
+    def spans(self, window: int, size: int) -> Iterator[tuple[slice, slice]]:
+        """The queries of each block, and the keys that they see."""
+        start, shift = self.keys.start, self.keys.stop - self.queries.stop
+        for begin in self.queries[::size]:
+            end = min(begin + size, self.queries.stop)
+            first_key = max(start, begin + shift - window + 1) if window else start
+            yield slice(begin, end), slice(first_key, end + shift)
 
 
-def _blocks(lengths: Sequence[int], window: int, kv_heads: int, group: int) -> Iterator[_Block]:
-    for ends in pairwise(accumulate(lengths, initial=0)):
-        for queries, keys in _spans(*ends, window, _QUERIES):
+def _samples(lengths: Sequence[int], skipped: Sequence[int]) -> Iterator[_Sample]:
+    keys = queries = range(0)
+    for length, skip in zip_longest(lengths, skipped, fillvalue=0):
+        keys = range(keys.stop, keys.stop + length)
+        queries = range(queries.stop, queries.stop + length - skip)
+        yield _Sample(keys, queries)
+
+
+def _blocks(samples: Sequence[_Sample], window: int, kv_heads: int, group: int) -> Iterator[_Block]:
+    for sample in samples:
+        for queries, keys in sample.spans(window, _QUERIES):
             scores = (queries.stop - queries.start) * group * (keys.stop - keys.start)
             for head in range(0, kv_heads, heads := max(1, _SCORES // scores)):
                 yield _Block(queries, keys, slice(head, head + heads), window)
 
 
 def _tiles(
-    lengths: Sequence[int], window: int, kv_heads: int, group: int
+    samples: Sequence[_Sample], window: int, kv_heads: int, group: int
 ) -> Iterator[list[_Block]]:
     """The tiles, those of the longest sample first."""
-    samples = pairwise(accumulate(lengths, initial=0))
-    for start, stop in sorted(samples, key=lambda ends: ends[0] - ends[1]):
-        scores = _QUERIES * group * min(stop - start, window or stop)
+    for sample in sorted(samples, key=lambda each: -len(each.keys)):
+        scores = _QUERIES * group * min(len(sample.keys), window or len(sample.keys))
         for head in range(0, kv_heads, heads := max(1, _TILE_SCORES // scores)):
-            spans = _spans(start, stop, window, _QUERIES if heads > 1 else _ONE_HEAD_QUERIES)
+            spans = sample.spans(window, _QUERIES if heads > 1 else _ONE_HEAD_QUERIES)
             yield [_Block(*span, slice(head, head + heads), window) for span in spans]
 
 

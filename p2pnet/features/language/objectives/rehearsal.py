@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pnet.data.packing import pack, with_shared_prefixes
+from p2pnet.data.packing import pack_sharing
 from p2pnet.data.token_samples import Array
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.targets import batch_samples
@@ -71,8 +71,7 @@ class Rehearsal(Objective):
 
 
 def _packs(graph: CompiledGraph, data: tuple[Array, Array], rows: Array) -> list[dict[str, Array]]:
-    packs = pack(graph, data[0][rows], data[1][rows]) if len(rows) else []
-    return [with_shared_prefixes(graph, each) for each in packs]
+    return pack_sharing(graph, data[0][rows], data[1][rows]) if len(rows) else []
 
 
 class _EqualWeights(TokenWeights):

@@ -9,6 +9,7 @@ from p2pnet.features.language.layers import packed_attention
 from p2pnet.features.language.layers.attention import pack_angles
 from p2pnet.vnode.layers.components import InferenceComponent
 from p2pnet.vnode.layers.packed import forward_packed, forward_tokens
+from p2pnet.vnode.parallel import tiling
 from p2pnet.vnode.quantization import KINDS, quantize
 from p2pnet.vnode.state import PARAM
 
@@ -64,6 +65,24 @@ def test_output_and_gradients_equal_those_of_each_sample_alone(kind, config):
         with_gradients(output, [*inputs, *module.parameters()])
         for output in (packed(module, inputs), alone)
     )
+    torch.testing.assert_close(found, wanted, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("tile_workers", [0, 1])
+@pytest.mark.parametrize("config", [config for kind, config in CASES if kind == "RotaryAttention"])
+def test_shared_queries_give_the_gradients_of_repeated_ones(config, tile_workers, monkeypatch):
+    monkeypatch.setattr(packed_attention, "TILE_WORK_MIN", 1)
+    module = InferenceComponent("layer", "RotaryAttention", config, seed=0).module
+    positions = torch.tensor([[*range(20), *range(13, 31), 17, *range(2, 9), *range(4)]])
+    inputs = [torch.randn(*positions.shape, WIDTH, requires_grad=True), *inputs_of(module)[1:]]
+    with tiling(tile_workers):
+        found, wanted = (
+            with_gradients(
+                forward_packed(module, inputs, positions, may_share=True, shares_queries=shares),
+                [*inputs, *module.parameters()],
+            )
+            for shares in (True, False)
+        )
     torch.testing.assert_close(found, wanted, rtol=1e-4, atol=1e-4)
 
 

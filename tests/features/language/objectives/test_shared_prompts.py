@@ -9,8 +9,9 @@ import pytest
 import torch
 from model_families import MODELS, saved
 from random_adapters import adapted_runner, random_state
+from tiny_language import language_graph
 
-from p2pnet.data.packing import pack
+from p2pnet.data.packing import pack, pack_sharing, trained_tokens
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.data.preferences import Completion
 from p2pnet.features.language.objectives import packs
@@ -50,17 +51,42 @@ def test_gradients_equal_those_of_separate_samples(name: str, tmp_path: Path) ->
         tokens, targets = inputs_and_targets(each)
         x[row, : len(tokens)], y[row, : len(tokens)] = tokens, targets
 
-    def gradient(micro_batches: Any, weights: Any) -> Any:
-        trainer = LocalTrainer(graph, states, 0, frozen=loaded)
+    def gradient(micro_batches: Any, weights: Any, version: int) -> Any:
+        trainer = LocalTrainer(replace(graph, training_version=version), states, 0, frozen=loaded)
         list(trainer.passes(micro_batches, token_weights=weights))
         after = {v: decode_state(state)[0] for v, state in trainer.states(list(states)).items()}
         before = [(v, *each) for v in states for each in decode_state(states[v])[0].items()]
         return np.concatenate([(array - after[v][key]).ravel() for v, key, array in before])
 
-    shared = [each.arrays for each in pack_items(graph, ITEMS)]
-    found, wanted = gradient(shared, [Ones() for _ in shared]), gradient(pack(graph, x, y), ())
+    wanted = gradient(pack(graph, x, y), (), 3)
     assert np.linalg.norm(wanted) > 0
-    assert np.linalg.norm(found - wanted) < 1e-4 * np.linalg.norm(wanted)
+    in_order = [each.arrays for each in pack_items(graph, ITEMS)]
+    by_prefix = pack_sharing(replace(graph, training_version=4), x, y)
+    for version, shared in ((3, in_order), (4, in_order), (4, by_prefix)):
+        found = gradient(shared, [Ones() for _ in shared], version)
+        assert np.linalg.norm(found - wanted) < 1e-4 * np.linalg.norm(wanted)
+
+
+@pytest.mark.parametrize(
+    ("version", "max_length", "prompts", "sizes"),
+    [
+        (3, 2048, [0] * 8, [400, 200]),
+        (4, 2048, [0] * 8, [500]),
+        (4, 1024, [0] * 8, [400, 200]),  # memory is reserved for no more complete samples
+        (4, 600, [0, 1] * 4, [300, 300]),
+        (4, 8192, [0] * 20, [1000, 200]),
+        (4, 2048, range(8), [900, 300]),
+    ],
+)
+def test_a_common_prompt_counts_once_in_a_packs_size(
+    version: int, max_length: int, prompts: Any, sizes: list[int]
+) -> None:
+    graph = replace(language_graph(), max_length=max_length, training_version=version)
+    x = np.array([[prompt] * 100 + [row] * 50 for row, prompt in enumerate(prompts)])
+    y = np.where(np.arange(150) < 100, IGNORED, x)
+    targets = [each["y"] for each in pack_sharing(graph, x, y)]
+    assert [each.size for each in targets] == sizes
+    assert sum(map(trained_tokens, targets)) == 50 * len(x)
 
 
 def test_each_prompt_is_in_a_pack_once() -> None:
@@ -86,3 +112,28 @@ def test_only_local_packs_share_and_only_what_is_there(positions: Any, may_share
     inputs = [torch.zeros(1, 3, 2)]
     with pytest.raises(ValueError, match=r"count up|shares more"):
         forward_packed(torch.nn.Identity(), inputs, torch.tensor([positions]), may_share=may_share)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("name", ["qwen3.5, a mixture", "gpt2", "gemma4 E2B", "gpt-oss", "lfm2"])
+def test_the_spare_memory_covers_the_tokens_that_layers_repeat(name: str, tmp_path: Path) -> None:
+    saved(tmp_path, *MODELS[name])
+    loaded = adapted_runner(open_checkpoint(tmp_path))
+    graph = replace(loaded.graph, training_version=4)
+    x = np.ones((4, graph.max_length // 4), np.int64)
+    y = np.full_like(x, IGNORED)
+    y[:, -2:] = 1
+    (arrays,) = pack_sharing(graph, x, y)
+    runner, storages = LocalTrainer(graph, {}, 0, frozen=loaded).runner, {}
+    runner.shares_prefixes, runner.recomputation.spare_bytes = True, 1 << 40
+
+    def note(tensor: torch.Tensor) -> torch.Tensor:
+        storages[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
+        runner.do_forward(0, 1, 0, [arrays[e.source] for e in runner.stages[0].inputs], 8, 1)
+    for vnode in graph.vnodes():
+        for weight in runner.component(vnode).module.parameters():
+            storages.pop(weight.untyped_storage().data_ptr(), None)
+    assert 0.4 < sum(storages.values()) / runner.recomputation.held_bytes <= 1
