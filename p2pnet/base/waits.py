@@ -2,6 +2,7 @@
 
 Code that may wait for a peer, a store or a server does so inside `waiting`, or keeps a `Wait`.
 Reports go to this module's logger at level INFO, which the command line shows on standard error.
+A web page gets those of its own request with `reported_to`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import re
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from p2pnet.base import clock
 from p2pnet.base.core import keep_latest
@@ -43,12 +45,38 @@ class Reporter:
 
 
 _LOGGED = Reporter(logger.info)
+_LISTENER: ContextVar[Callable[[str], object] | None] = ContextVar("wait listener", default=None)
+
+
+@contextmanager
+def reported_to(listener: Callable[[str], object]) -> Iterator[None]:
+    """Also gives `listener` every report from this block and its tasks, at any log level."""
+    token = _LISTENER.set(listener)
+    try:
+        yield
+    finally:
+        _LISTENER.reset(token)
+
+
+def tell_listener(text: str) -> None:
+    """Passes a report to the listener of `reported_to`, if there is one."""
+    if listener := _LISTENER.get():
+        listener(text)
+
+
+def announce(text: str) -> None:
+    """Reports at once what some long work is doing."""
+    logger.info("%s", text)
+    tell_listener(text)
 
 
 def report(what: str, why: str, since: float) -> None:
     """Reports a long wait that its caller times, such as one across several downloads."""
-    if clock.now() >= since + REPORT_AFTER_S and logger.isEnabledFor(logging.INFO):
-        _LOGGED.report(f"waiting for {what}: {why}")
+    if clock.now() >= since + REPORT_AFTER_S:
+        text = f"waiting for {what}: {why}"
+        tell_listener(text)
+        if logger.isEnabledFor(logging.INFO):
+            _LOGGED.report(text)
 
 
 class WorkCount:
@@ -63,7 +91,7 @@ class WorkCount:
         self._done += 1
         if clock.now() >= self._reported_at + REPORT_AFTER_S:
             self._reported_at = clock.now()
-            logger.info("%s: %d of %d", self._what, self._done, self._total)
+            announce(f"{self._what}: {self._done} of {self._total}")
 
 
 class Wait:
@@ -88,7 +116,8 @@ class Wait:
         self._what = what
         self._explain = explain
         self._reporter = _LOGGED if say is None else Reporter(say)
-        self._is_enabled = say is not None or logger.isEnabledFor(logging.INFO)
+        self._listener = _LISTENER.get()  # the watching thread has another context
+        self._is_enabled = bool(say or self._listener) or logger.isEnabledFor(logging.INFO)
         self._due = 0.0
         self._stop: Callable[[], object] | None = None
 
@@ -128,7 +157,10 @@ class Wait:
         """Reports the wait, unless there was progress since `due` was set."""
         if due == self._due:
             self._due = clock.now() + REPORT_AFTER_S
-            self._reporter.report(f"waiting for {self._what}{self.why and ': '}{self.why}")
+            text = f"waiting for {self._what}{self.why and ': '}{self.why}"
+            self._reporter.report(text)
+            if self._listener:
+                self._listener(text)
 
 
 @contextmanager

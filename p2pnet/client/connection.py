@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.progress_shell import progress_timeout
+from p2pnet.base.waits import tell_listener
 from p2pnet.errors import UnreachableError
 from p2pnet.hops import refusals
 from p2pnet.records.policy import Policy
@@ -62,6 +63,7 @@ class RetryBudget:
             raise UnreachableError(
                 f"waited {self._limit_s:g} s for {self._what} without success: {why}"
             ) from why
+        tell_listener(f"waiting for {self._what}: {why}")
         retry_s = self._backoff.failed()
         if waited_s + retry_s >= LOG_AFTER_S and not self._is_logged:
             self._is_logged = True

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pnet.api.async_network import AsyncNetwork
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import announce, waiting
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.releases import find_release
@@ -93,7 +93,7 @@ async def _replies(
     tokenizer = await new.tokenizer()
     if not (tokenizer.writes and tokenizer.converses):
         return None
-    logger.warning("comparing the replies of %s and %s", candidate.name, other.name)
+    announce(f"comparing the replies of {candidate.name} and {other.name}")
     found = await _network_of(client, state, other) if isinstance(other, Release) else other
     taught: list[str] = []
     for release in earlier[-JOBS_READ_MAX:]:
