@@ -32,7 +32,8 @@ class Governor:
     def propose(self, *ids: str, compare: Any, release: Any = None, **more: Any) -> dict[str, Any]:
         if compare:
             compare(WORSE)
-        self.signed.append(release)
+        if not more.get("compare_only"):
+            self.signed.append(release)
         return DECIDED
 
     sign = propose
@@ -42,6 +43,20 @@ class Governor:
 
     def choose_charter(self, charter: str) -> None:
         pass
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+@pytest.mark.parametrize("line", ["propose --release latest", "sign 1c99"])
+def test_compare_only_neither_asks_nor_signs(
+    monkeypatch: pytest.MonkeyPatch, line: str, is_terminal: bool
+) -> None:
+    governor, (command, *args) = Governor(), line.split()
+    monkeypatch.setattr(CommonOptions, "connect", lambda self: nullcontext(governor))
+    monkeypatch.setattr(releases, "is_interactive", lambda: is_terminal)
+    done = CliRunner().invoke(getattr(proposals, command), [*args, "--compare-only"], input="y")
+    assert (done.exit_code, governor.signed) == (0, [])
+    assert "w3-9 is worse" in done.stderr
+    assert done.stdout.startswith("Nothing was signed")
 
 
 @pytest.mark.parametrize(

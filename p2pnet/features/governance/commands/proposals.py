@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -49,8 +49,21 @@ def _parse_step(text: str) -> int | str:
     return int(text)
 
 
+_compare_only_option = click.option(
+    "--compare-only", is_flag=True,
+    help="Compare a new release with the current one, and sign nothing.",
+)  # fmt: skip
+
+
+def _compare_only(common: CommonOptions, compare: bool, call: Callable[..., object]) -> None:
+    row = None
+    with suppress(WorseReleaseError):  # there is nothing to ask; never raised with --json
+        row = call(compare=compare and shown_comparison(common), compare_only=True)
+    common.print(row, "Nothing was signed: to sign, omit --compare-only.")
+
+
 _PROPOSE_SECTIONS = {
-    "Releases": "--release --of --as --compare --validate --allow --release-key",
+    "Releases": "--release --of --as --compare --compare-only --validate --allow --release-key",
     "Training data": "--add-data --remove-data --member-data --train-on --train-on-any",
     "Trusted nodes and governors": (
         "--add-trusted --remove-trusted --add-governor --remove-governor --fingerprint --threshold"
@@ -66,6 +79,7 @@ _PROPOSE_SECTIONS = {
               help="Release the weights of this step or of the best validation score (without "
               "one, the latest), or roll back to a release.")  # fmt: skip
 @comparison_options
+@_compare_only_option
 @click.option("--of", default="", metavar="NETWORK",
               help="The network for --release and --train-on. Default: as last time.")  # fmt: skip
 @click.option(
@@ -151,6 +165,7 @@ def propose(
     access: AccessLists,
     fingerprints: tuple[str, ...],
     compare: bool,
+    compare_only: bool,
     charter_id: str,
     common: CommonOptions,
     **changes: Any,
@@ -167,7 +182,7 @@ def propose(
     `candidate`, `current`, `base` (a first release's base model) and `best` (a better commit of its
     job) are null or {"name", "step", "loss", "accuracy"}, after grpo with "reward". `worse_than`
     lists those that beat the candidate, and `worse` is whether `current` does. `problem` says why a
-    comparison failed.
+    comparison failed. With --compare-only: {"name", "step", "release_number", "comparison"}.
     """
     if train_on and any_data:
         raise UsageError("--train-on-any allows all data: use either it or --train-on")
@@ -189,6 +204,9 @@ def propose(
             return send(compare=False, **changes | {"validation": ()})
 
     with common.connect() as client:
+        if compare_only:
+            _compare_only(common, compare, partial(client.propose, charter_id, **changes))
+            return
         row = confirmed(act, fingerprints, as_json=common.as_json)
     common.print(row, proposal_text(row))
 
@@ -225,6 +243,7 @@ def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
 @click.argument("proposal", metavar="[ID]", default="")
 @fingerprint_option
 @comparison_options
+@_compare_only_option
 @charter_option
 @client_options
 def sign(
@@ -232,6 +251,7 @@ def sign(
     fingerprints: tuple[str, ...],
     validation: tuple[str, ...],
     compare: bool,
+    compare_only: bool,
     charter_id: str,
     common: CommonOptions,
 ) -> None:
@@ -261,6 +281,10 @@ def sign(
             click.echo("\n".join(map(printable, proposal_text(rows[0]))), err=True)
 
     with common.connect() as client:
+        if compare_only:
+            call = partial(client.sign, proposal, charter_id, validation=validation)
+            _compare_only(common, compare, call)
+            return
         row = confirmed(act, fingerprints, as_json=common.as_json, before_asking=show)
         client.choose_charter(row["charter"])
     common.print(row, proposal_text(row))
