@@ -6,6 +6,7 @@ tls/           the gRPC certificate and its key
 lock           held while a node runs
 control.path   the path of the control socket
 dashboard.url  the address of the node's dashboard, while it serves one
+dashboard.token  that dashboard's token
 peers          known members, as signed member records, for rejoining
 ports          the free ports that the node picked, to reuse them
 join.json      the flags that `join` remembers from its last run

@@ -12,6 +12,7 @@ from p2pnet.client.replicated_logs import ReplicatedLog
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import access_in
+from p2pnet.log.frozen import pin_of
 from p2pnet.log.history import History
 from p2pnet.records.access import Access
 from p2pnet.records.policy import Policy
@@ -80,6 +81,12 @@ def belongs_to(policy: Policy, network: NetworkInfo) -> bool:
 def runs_in(policy: Policy, network: NetworkInfo) -> bool:
     """Like `belongs_to`, for a network that has not ended."""
     return not policy.why_ended(network.manifest or common_pb2.Signed())
+
+
+def is_pinned(network: NetworkInfo) -> bool:
+    """Whether a network was made as a release, even if no governor has signed that."""
+    payload = b"" if network.manifest is None else network.manifest.payload
+    return pin_of(records_pb2.Manifest.FromString(payload)) is not None
 
 
 def check_owner(network: NetworkInfo, owner: KeyPair, what: str, more: str = "") -> None:

@@ -1,35 +1,58 @@
 """Takes the manual's screenshots: `python tests/cluster/screenshots.py`.
 
-It needs Chromium, and downloads a small language model.
+It needs Chromium, and trains a small language model.
 """
 
 from __future__ import annotations
 
-import shutil
+import io
 import sys
 import tempfile
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
+sys.path.extend(
+    str(Path(__file__).parents[1] / folder)
+    for folder in (
+        "support",
+        "support/in_memory",
+        "support/language",
+        "support/models",
+        "cluster/features",
+    )
+)
 
+from browser import open_page
 from digits import DIGITS, digits_batches
-from PIL import Image
-from playwright.sync_api import Page, expect, sync_playwright
+from PIL import Image, ImageOps
+from playwright.sync_api import Page, expect
 from swarm import Swarm
+from test_corrections_story import FACTS, JOB_MS, PHONE, Story
+
+from p2pnet.features.language.checkpoints import hub
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 QUESTION = "Why do volunteers share their computers? Answer in two sentences."
-OFFLINE = ("--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
 ANSWER_MS = 300_000
 
 
-def take(page: Page, name: str) -> None:
-    """Saves a screenshot with a small palette, which needs a third of the bytes."""
-    file = IMAGES / name
-    page.screenshot(path=file)
-    Image.open(file).convert("RGB").quantize(128).save(file, optimize=True)
-    print(f"wrote {file}")  # noqa: T201
+def screenshot(page: Page) -> Image.Image:
+    return Image.open(io.BytesIO(page.screenshot()))
+
+
+def save(image: Image.Image, name: str) -> None:
+    """Saves an image with a small palette, which needs a third of the bytes."""
+    small = image.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, kmeans=2)
+    small.save(IMAGES / name, optimize=True)
+    print(f"wrote {IMAGES / name}")  # noqa: T201
+
+
+def side_by_side(phones: list[Image.Image]) -> Image.Image:
+    width, gap = PHONE["width"] + 2, 20
+    joined = Image.new("RGB", (len(phones) * (width + gap) - gap, PHONE["height"] + 2), "white")
+    for at, phone in enumerate(phones):
+        joined.paste(ImageOps.expand(phone, 1, "gray"), (at * (width + gap), 0))
+    return joined
 
 
 def dashboard(page: Page, swarm: Swarm) -> None:
@@ -44,36 +67,28 @@ def dashboard(page: Page, swarm: Swarm) -> None:
     for x, y in digits_batches(40):
         network.train_step(x, y)
     expect(page.get_by_text("KiB/s").first).to_be_visible()
-    take(page, "dashboard.png")
+    save(screenshot(page), "dashboard.png")
 
 
 def community(page: Page, swarm: Swarm) -> None:
-    """A volunteer's view of a community that trains its next release."""
-    founder = swarm.join("--name", "attic")
-    link = founder.client.create_community("digits-club", by="ann")["link"]
-    node = swarm.join(link, "--name", "laptop", "--dashboard", "127.0.0.1:0")
-    other = swarm.join(link, "--name", "workstation")
-
-    def govern(*command: str) -> None:
-        done = swarm.cli(*command, node=founder)
-        assert done.rc == 0, done
-
-    node.client.register_data("postcodes", "digits:train[:900]")
-    other.client.register_data("cheques", "digits:train[900:]")
-    govern("propose", "--add-data", "postcodes", "--add-data", "cheques")
-    spec = {key: value for key, value in DIGITS.items() if key != "cut_every"}
-    founder.client.submit(spec | {"rounds": {"steps": 15}})
-    train = "train", "digits", "--validate", "digits:test"
-    for why in ("a first try", "two more epochs"):
-        govern(*train, "--epochs", "2")
-        govern("propose", "--release", "latest", "--of", "digits", "--why", why)
-    govern("propose", "--add-governor", other.client.owner().peer_id, "--threshold", "2")
-    page.goto(swarm.cli("dashboard", "--no-browser", "--json", node=node).json["controls"])
-    govern(*train, "--epochs", "20", "--detach")
-    expect(page.locator("#in-training progress")).to_be_visible(timeout=ANSWER_MS)
-    expect(page.locator("#data li")).to_have_count(2, timeout=ANSWER_MS)
-    expect(page.locator("#trainers li")).to_have_count(3, timeout=ANSWER_MS)
-    take(page, "community.png")
+    """A community's week: the governor's view of the job, and three steps on a phone."""
+    desktop, phones = page.viewport_size, {}
+    story = Story(
+        swarm, page, FACTS[:4], lambda page, name: phones.update({name: screenshot(page)})
+    )
+    story.invite(hub.download(MODEL), 512)
+    story.correct()
+    story.accept()
+    story.train({})
+    page.set_viewport_size(desktop)
+    page.wait_for_selector("#in-training .plot", timeout=JOB_MS)
+    save(screenshot(page), "community.png")
+    page.set_viewport_size(PHONE)
+    story.release()
+    save(
+        side_by_side([phones[name] for name in ("correct", "review", "comparison")]),
+        "corrections.png",
+    )
 
 
 def chat(page: Page, swarm: Swarm) -> None:
@@ -87,21 +102,19 @@ def chat(page: Page, swarm: Swarm) -> None:
     page.keyboard.press("Enter")
     expect(page.get_by_role("button", name="Stop")).to_be_visible()
     expect(page.get_by_role("button", name="Send")).to_be_visible(timeout=ANSWER_MS)
-    take(page, "chat.png")
+    save(screenshot(page), "chat.png")
 
 
 def main() -> None:
     """Takes each screenshot with its own swarm."""
-    path = shutil.which("chromium") or shutil.which("google-chrome")
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=path, args=OFFLINE)
-        for capture, height in ((dashboard, 930), (community, 1240), (chat, 400)):
-            with tempfile.TemporaryDirectory() as folder, Swarm(Path(folder)) as swarm:
-                page = browser.new_page(viewport={"width": 1100, "height": height})
-                page.set_default_timeout(60_000)
-                capture(page, swarm)
-                page.close()
-        browser.close()
+    for capture, height in ((dashboard, 930), (community, 1350), (chat, 400)):
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            Swarm(Path(folder)) as swarm,
+            open_page() as page,
+        ):
+            page.set_viewport_size({"width": 1100, "height": height})
+            capture(page, swarm)
 
 
 if __name__ == "__main__":

@@ -98,9 +98,9 @@ def test_the_wheel_contains_the_runtime_files_and_nothing_else(wheel: Path) -> N
         "p2pnet/v1/vnode_pb2.py",
         "p2pnet/bootstrap_peers.txt",
         "p2pnet/py.typed",
-        "p2pnet/features/dashboard/dashboard.html",
-        "p2pnet/features/dashboard/dashboard.css",
-        "p2pnet/features/dashboard/dashboard.js",
+        "p2pnet/features/dashboard/static/dashboard.html",
+        "p2pnet/features/dashboard/static/dashboard.css",
+        "p2pnet/features/dashboard/static/dashboard.js",
     ):
         assert needed in names
     assert not [name for name in names if name.endswith("_pb2_grpc.py")]

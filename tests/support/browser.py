@@ -29,11 +29,11 @@ def open_page() -> Iterator[browsers.Page]:
         browser = playwright.chromium.launch(
             executable_path=path, chromium_sandbox=not is_root, args=OFFLINE_FLAGS
         )
-        page, errors = browser.new_page(), []
-        page.on("pageerror", lambda error: errors.append(error.stack))
-        page.set_default_timeout(TIMEOUT_MS)
+        context, errors = browser.new_context(), []
+        context.on("weberror", lambda event: errors.append(event.error.stack))
+        context.set_default_timeout(TIMEOUT_MS)
         browsers.expect.set_options(timeout=TIMEOUT_MS)
-        yield page
+        yield context.new_page()
         browser.close()
     assert not errors, errors
 

@@ -1,9 +1,9 @@
 """Polls a member's community into the view model. Outside a community its parts are absent.
 
 `community` comes from the local node alone, so the page opens on it at once. The other parts need
-peers: `community/decisions`, `/networks`, `/trainers` and `/data`. While one of these cannot be
-updated it keeps its value, and `problem/community/NAME` says why. `community/state` is what
-`p2pnet status` prints.
+peers: `community/decisions`, `/networks`, `/trainers`, `/data` and `/timeline`. While one of these
+cannot be updated it keeps its value, and `problem/community/NAME` says why. `community/state` is
+what `p2pnet status` prints.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import dataset_json
+from p2pnet.client.inspection.job_timeline import job_timeline, timeline_json
 from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import runs_in
 from p2pnet.client.session import Session
@@ -26,8 +27,10 @@ from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard import community_view
 from p2pnet.features.dashboard.community_state import CommunityState
 from p2pnet.features.dashboard.local_view import REST, pick, repeat
+from p2pnet.features.dashboard.view_model import jobs_shown
 from p2pnet.features.dashboard.watcher import Board
 from p2pnet.features.governance import charters, communities, credits, stored_comparisons
+from p2pnet.features.governance.trusted_overview import UNDER_WAY
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
@@ -37,23 +40,31 @@ LOCAL_EVERY_S = 2.0
 INPUTS_EVERY_S = 0.5
 DECISIONS_EVERY_S = 10.0
 CONTRIBUTORS_EVERY_S = 60.0  # unless a commit or a decision has changed them
+TIMELINE_EVERY_S = 10.0
 FETCH_S = 60.0
 NO_TRUSTED = "no trusted node can be reached"
 
 
 class CommunityPoller:
-    """Fills the community's parts of a board."""
+    """Fills the community's parts of a board.
 
-    def __init__(self, session: Session, board: Board) -> None:
+    Args:
+        actions_done: counts the user's actions, after each of which peers are asked at once.
+    """
+
+    def __init__(
+        self, session: Session, board: Board, actions_done: Callable[[], int] = lambda: 0
+    ) -> None:
+        self._actions_done = actions_done
         self._session, self._board = session, board
         self._community: Community | None = None
         self._me = ""
 
-    async def run(self) -> None:
+    async def run(self, *, with_timeline: bool = False) -> None:
         """Polls until cancelled."""
         board = self._board
         parts = (
-            ("decisions", self._decisions, tuple, DECISIONS_EVERY_S),
+            ("decisions", self._decisions, self._actions_done, DECISIONS_EVERY_S),
             ("networks", self._networks, lambda: board.get("networks"), CONTRIBUTORS_EVERY_S),
             ("trainers", self._trainers, self._commits, CONTRIBUTORS_EVERY_S),
             ("data", self._data, self._proposed_data, CONTRIBUTORS_EVERY_S),
@@ -63,6 +74,8 @@ class CommunityPoller:
             group.create_task(repeat(self._poll_state))
             for part in parts:
                 group.create_task(self._keep_current(*part))
+            if with_timeline:
+                await self._keep_current("timeline", self._timeline, tuple, TIMELINE_EVERY_S)
 
     async def _poll_local_node(self) -> None:
         now = asyncio.get_running_loop().time
@@ -74,10 +87,17 @@ class CommunityPoller:
             await asyncio.sleep(max(LOCAL_EVERY_S, REST * (now() - began)))
 
     async def _poll_state(self) -> None:
-        state = CommunityState(self._session)
+        state, read_for = CommunityState(self._session), self._job_states()
         while True:
+            if (jobs := self._job_states()) != read_for:  # else it could be idle for minutes
+                state, read_for = CommunityState(self._session), jobs
             self._board.put("community/state", await state.read())
             await asyncio.sleep(LOCAL_EVERY_S)
+
+    def _job_states(self) -> dict[str, str]:
+        own = self._board.get("community/networks") or ()
+        shown = filter(None, (self._board.get(f"network/{each}") for each in own))
+        return {each["id"]: each["training"]["state"] for each in shown if each["training"]}
 
     async def _keep_current(
         self,
@@ -115,7 +135,8 @@ class CommunityPoller:
         if community.charter is None:
             return known | {"found": False}
         live = await self._session.live_member_records()
-        invitation = pick(await communities.invite(self._session), "link scope")
+        row = await communities.invite(self._session)
+        invitation = pick(row, "link scope private") | {"join": community_view.join_command(row)}
         return known | invitation | community_view.summary_of(community, live, self._me, wall_ms())
 
     async def _decisions(self, community: Community) -> dict[str, Any]:
@@ -132,7 +153,9 @@ class CommunityPoller:
         for release in shown:
             if comparison := compared.get(release["model_digest"]):
                 release["comparison"] = comparison["text"]
-        return {"releases": releases, "proposals": proposals}
+                release["counts"] = community_view.counts_of(comparison)
+        has_new_data = community_view.has_new_data(versions)
+        return {"releases": releases, "proposals": proposals, "has_new_data": has_new_data}
 
     async def _networks(self, community: Community) -> list[str] | None:
         """The ids of its current networks. Anybody can name a network like one of them."""
@@ -161,6 +184,18 @@ class CommunityPoller:
 
     async def _trainers(self, community: Community) -> dict[str, Any]:
         return community_view.trainers_of(await credits.community_credits(self._session), self._me)
+
+    async def _timeline(self, community: Community) -> dict[str, Any] | None:
+        """That of the running job, or else of the last one, which is fetched only once."""
+        jobs = jobs_shown(self._board.get("community/state"))
+        if not jobs:
+            return None
+        job = next((each for each in jobs if each["state"] == "running"), jobs[0])
+        about, known = pick(job, "network_id state step"), self._board.get("community/timeline")
+        if known and job["state"] not in UNDER_WAY and about.items() <= known.items():
+            return dict(known)
+        network = await self._session.find(job["network_id"])
+        return about | (timeline_json(await job_timeline(self._session, network, spans=True)) or {})
 
     def _proposed_data(self) -> list[str]:
         proposals = (self._board.get("community/decisions") or {}).get("proposals", ())

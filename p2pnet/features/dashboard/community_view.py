@@ -1,6 +1,6 @@
 """The parts of the view model that describe a member's community. Sans-I/O.
 
-`community.js` depends on these keys.
+The scripts in `static/` depend on these keys.
 """
 
 from __future__ import annotations
@@ -14,7 +14,12 @@ from p2pnet.client.inspection.dataset_json import count_of
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import changes_text
 from p2pnet.features.governance.credits import shares_of
+from p2pnet.features.language.quality.comparison_text import QUESTION_KINDS
+from p2pnet.platforms.terminal import command_line
 from p2pnet.records.community import Community
+from p2pnet.records.member_keys import user_of
+from p2pnet.records.release_numbers import numbered
+from p2pnet.records.service import Service
 from p2pnet.v1.gossip_pb2 import Advert
 
 CONTRIBUTORS_MAX = 100
@@ -33,6 +38,11 @@ def summary_of(
         "found": True,
         "name_in_commands": name_in_commands(community),
         "governors": [{"id": key, "name": names.get(key, "")} for key in community.governors],
+        "governors_machines": [
+            peer
+            for peer in sorted(offers)
+            if user_of(peer, offers[peer].user) in community.governors
+        ],
         "threshold": community.charter.threshold,
         "trusted": [{"id": peer, "name": names.get(peer, "")} for peer in community.trusted],
         **pick(community.access.shown(), "infer export"),
@@ -47,11 +57,34 @@ def name_in_commands(community: Community) -> str:
     return community.name if _SHELL_WORD.fullmatch(community.name) else community.community_id
 
 
+def join_command(invitation: Row) -> str:
+    """The one command that a new member runs, given the result of `p2pnet invite --json`."""
+    return command_line("p2pnet", "join", invitation["link"], *invitation["flags"], "--dashboard")
+
+
+def has_new_data(versions: Sequence[Service]) -> bool:
+    """Whether the mix has gained a dataset since the last trained release; newest version first."""
+    trained = [each.decision for each in numbered(versions) if each.release.step]
+    now, then = Community.of(versions[0]), Community.of(trained[-1] if trained else None)
+    return now is not None and any(then is None or each not in then.mix for each in now.mix)
+
+
+def counts_of(comparison: Row) -> dict[str, Any]:
+    """How many questions of each kind two models got right, and whether the new one is worse."""
+    rows = [
+        pick(comparison[kind], "asked before after") | {"title": title}
+        for kind, title in QUESTION_KINDS.items()
+        if comparison[kind]["asked"]
+    ]
+    return {"against": comparison["against"], "rows": rows, "is_worse": bool(comparison["worse"])}
+
+
 def release_of(release: Row) -> dict[str, Any]:
     """Flattens a release's score. JSON has no infinity, which governors could sign."""
     score = release.get("score") or {"loss": math.nan, "accuracy": None}
     return {
         **pick(release, "name network_id step model_digest"),
+        "of": release.get("of"),
         "loss": score["loss"] if math.isfinite(score["loss"]) else None,
         "accuracy": score["accuracy"],
     }
@@ -69,7 +102,9 @@ def proposal_of(proposal: Row) -> dict[str, Any]:
         if {*changes["networks"]["is"]} ^ {*changes["networks"]["would_be"]} <= implied:
             del changes["networks"]
     return {
-        **pick(proposal, "id why proposer lapses_at_ms signatures missing objections"),
+        "added_governors": _added(changes.get("governors")),
+        "added_trusted": _added(changes.get("trusted")),
+        **pick(proposal, "id decision why proposer lapses_at_ms signatures missing objections"),
         "release": release and release_of(release),
         "added_data": [each for each in after if each not in before],
         "removed_data": [each for each in before if each not in after],
@@ -79,6 +114,10 @@ def proposal_of(proposal: Row) -> dict[str, Any]:
         ],
         "migrates": proposal.get("migrates", False),
     }
+
+
+def _added(change: Row | None) -> list[str]:
+    return sorted({*change["would_be"]} - {*(change["is"] or ())}) if change else []
 
 
 def trainers_of(credits: Sequence[Row], me: str) -> dict[str, Any]:

@@ -7,25 +7,29 @@ import socket
 from contextlib import suppress
 
 from p2pnet.client.http_role import HttpRole
-from p2pnet.features.dashboard.controls import with_token
-from p2pnet.features.dashboard.server import URL_FILE, listen_on_loopback, serve
+from p2pnet.features.dashboard.controls import new_token, with_token
+from p2pnet.features.dashboard.server import TOKEN_FILE, URL_FILE, listen_on_loopback, serve
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Roles
 
 
 class DashboardRole(HttpRole):
-    """Serves the dashboard, and leaves its URL in the data dir for `p2pnet dashboard`."""
+    """Serves the dashboard, and leaves its URL and token in the data dir for `p2pnet dashboard`."""
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         super().__init__(node, "dashboard", listen_on_loopback(node.config.dashboard))
         self._data_dir = node.directory
-        node.urls["controls"] = with_token(self.url, node.directory)
-        node.cleanup.callback((node.directory / URL_FILE).unlink, missing_ok=True)
+        self._token = new_token(node.directory)
+        node.urls["controls"] = with_token(self.url, self._token)
+        for name in (URL_FILE, TOKEN_FILE):
+            node.cleanup.callback((node.directory / name).unlink, missing_ok=True)
 
     async def serve(self, listener: socket.socket) -> None:
-        await serve(self._data_dir, listener, asyncio.Event(), in_node=True)
+        await serve(self._data_dir, listener, self._token, asyncio.Event(), in_node=True)
 
     def start(self) -> None:
         super().start()
         with suppress(OSError):  # the disk is full
+            (self._data_dir / TOKEN_FILE).touch(mode=0o600)
+            (self._data_dir / TOKEN_FILE).write_text(self._token)
             (self._data_dir / URL_FILE).write_text(self.url)

@@ -1,7 +1,7 @@
-"""The HTTP server for a node's dashboard, metrics and health checks.
+"""The HTTP server for a node's dashboard, chat, metrics and health checks.
 
-It listens on loopback only, and refuses cross-origin requests. Only the routes of `controls` change
-anything.
+It listens on loopback only, and refuses cross-origin requests. Whatever changes anything, or uses
+the owner's key, also needs the token of `controls`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from urllib.parse import quote, urlsplit
 
 from aiohttp import web
 
+from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import DataDir
 from p2pnet.client.http_server import listen, parse_address, rejection_reason, run_app
 from p2pnet.client.inspection.explain import explain
@@ -27,35 +28,44 @@ from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
 from p2pnet.features.dashboard import metrics, view_model
 from p2pnet.features.dashboard.community_poller import CommunityPoller, waiting_datasets
-from p2pnet.features.dashboard.controls import Controls
-from p2pnet.features.dashboard.watcher import Watcher, node_session
+from p2pnet.features.dashboard.controls import Controls, token_of
+from p2pnet.features.dashboard.governing.routes import GoverningRoutes
+from p2pnet.features.dashboard.governing.runner import ActionRunner
+from p2pnet.features.dashboard.watcher import Board, Watcher, node_session
 from p2pnet.features.governance import charters
 from p2pnet.features.governance import credits as credited
-from p2pnet.features.language.feedback.chat_address import announced_url, owner_url
+from p2pnet.features.language.api.access import Access
+from p2pnet.features.language.api.examples import ExampleRoutes
+from p2pnet.features.language.api.server import HTTP_BODY_BYTES_MAX, Api
+from p2pnet.features.language.feedback.chat_address import announced_url, owner_token, owner_url
 from p2pnet.net import identity
 from p2pnet.net.multiaddr import is_loopback
+from p2pnet.records.member_keys import fingerprint
 from p2pnet.v1 import control_pb2
 
 if TYPE_CHECKING:
     from p2pnet.features.dashboard.dataset_review import DatasetReviewer
 
-URL_FILE = "dashboard.url"  # in the data dir
+URL_FILE, TOKEN_FILE = "dashboard.url", "dashboard.token"  # in the data dir
 VIEWERS_MAX = 16  # concurrent event streams
 HEALTH_S = 2.0
 HEALTH_BYTES_MAX = 4096
 FIRST_VIEW_S = 30.0
 PING_EVERY_S = 10.0  # heartbeat interval, to detect closed pages
 
-_SCRIPTS = "dashboard", "common", "community", "machine", "networks", "review"
+_SCRIPTS = (
+    "actions", "common", "community", "comparison", "dashboard", "forms", "machine", "machines",
+    "networks", "owner", "releases", "review", "tabs", "training",
+)  # fmt: skip
 _FILES = {
     "/": ("dashboard.html", "text/html"),
-    "/dashboard.css": ("dashboard.css", "text/css"),
+    **{f"/{name}.css": (f"{name}.css", "text/css") for name in ("dashboard", "controls")},
     **{f"/{name}.js": (f"{name}.js", "text/javascript") for name in _SCRIPTS},
 }
 _HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "connect-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; "
-    "frame-ancestors 'none'",
+    "frame-src 'self'; frame-ancestors 'none'",
     "Cross-Origin-Resource-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
@@ -65,20 +75,30 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Dashboard:
-    """The request handlers. `in_node` is whether they run in the node's process."""
+    """The request handlers.
 
-    def __init__(self, session: Session, data_dir: Path, *, in_node: bool) -> None:
+    Args:
+        session: has the node's key, and reads what anybody on this machine may see.
+        client: has the owner's key.
+        in_node: whether they run in the node's process.
+    """
+
+    def __init__(
+        self, session: Session, client: AsyncClient, data_dir: Path, token: str, *, in_node: bool
+    ) -> None:
+        self._client = client
+        self._runner = ActionRunner(lambda: AsyncClient(data_dir=data_dir))
         self._data_dir = data_dir
         self._in_node = in_node
         self._session = session
-        self._watch = Watcher(session, lambda board: CommunityPoller(session, board).run())
+        self._watch = Watcher(session, self._poll_community)
         self._pages = 0
-        self._controls = Controls(session, data_dir)
+        self._controls = Controls(session, data_dir, token)
         self._reviewer: DatasetReviewer | None = None
 
     def app(self) -> web.Application:
         """The server's routes."""
-        app = web.Application(middlewares=[_guard])
+        app = web.Application(client_max_size=HTTP_BODY_BYTES_MAX, middlewares=[_guard])
         for path in _FILES:
             app.router.add_get(path, _file)
         app.router.add_get("/metrics", self.metrics)
@@ -93,12 +113,29 @@ class Dashboard:
         app.router.add_get("/contributions/{id}", self.review)
         app.router.add_post("/pause", self._controls.pause)
         app.router.add_post("/resume", self._controls.resume)
+        app.router.add_get("/owner", self.owner)
+        governing = GoverningRoutes(self._client, self._runner, self._controls, self._data_dir)
+        app.add_subapp("/governing", governing.app())
+        chat = Api(self._client, Access(owner_token(self._data_dir), prefix="/chat")).app()
+        ExampleRoutes(self._client, self._data_dir).add_to(chat)
+        app.add_subapp("/chat", chat)
 
         async def close(app: web.Application) -> None:
             self._watch.close()
+            await self._runner.close()
 
         app.on_cleanup.append(close)
         return app
+
+    async def _poll_community(self, board: Board) -> None:
+        poller = CommunityPoller(self._session, board, lambda: self._runner.finished)
+        await poller.run(with_timeline=True)
+
+    async def owner(self, request: web.Request) -> web.Response:
+        """GET /owner: the owner's public key and its fingerprint, and the address of the chat."""
+        self._controls.check_token(request)
+        key, chat = self._client.owner().peer_id, owner_url("chat", self._data_dir)
+        return web.json_response({"key": key, "fingerprint": fingerprint(key), "chat": chat})
 
     async def metrics(self, request: web.Request) -> web.Response:
         """GET /metrics, for Prometheus."""
@@ -171,7 +208,7 @@ class Dashboard:
         return web.Response(text=credited.as_csv(rows), content_type="text/csv", headers=header)
 
     async def chat(self, request: web.Request) -> web.Response:
-        """GET /chat: the chat page's URL, or null. Only the owner gets its token."""
+        """GET /chat: the URL of a running `p2pnet api`, or null. Only the owner gets its token."""
         url = announced_url(self._data_dir)
         if url and self._controls.is_owner(request):
             url = owner_url(url, self._data_dir)
@@ -214,7 +251,8 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     except TimeoutError:
         return _error(503, "the node does not answer in time")
     if not response.prepared:
-        response.headers.update(_HEADERS)
+        for name, value in _HEADERS.items():
+            response.headers.setdefault(name, value)  # the chat page has its own policy
     return response
 
 
@@ -224,7 +262,9 @@ def _error(status: int, message: str) -> web.Response:
 
 async def _file(request: web.Request) -> web.Response:
     name, kind = _FILES[request.path]
-    text = resources.files("p2pnet.features.dashboard").joinpath(name).read_text("utf-8")
+    text = (
+        resources.files("p2pnet.features.dashboard").joinpath(f"static/{name}").read_text("utf-8")
+    )
     return web.Response(text=text, content_type=kind)
 
 
@@ -240,16 +280,29 @@ def listen_on_loopback(address: str) -> socket.socket:
 
 
 async def serve(
-    data_dir: Path, listener: socket.socket, stop: asyncio.Event, *, in_node: bool = False
+    data_dir: Path,
+    listener: socket.socket,
+    token: str,
+    stop: asyncio.Event,
+    *,
+    in_node: bool = False,
 ) -> None:
     """Serves the dashboard of the node in `data_dir` on a listening socket, until `stop` is set.
 
     Raises:
         UsageError: no node runs there.
     """
-    async with node_session(data_dir) as session:
-        dashboard = Dashboard(session, DataDir(data_dir).path, in_node=in_node)
+    async with node_session(data_dir) as session, AsyncClient(data_dir=data_dir) as client:
+        dashboard = Dashboard(session, client, DataDir(data_dir).path, token, in_node=in_node)
         await run_app(dashboard.app(), listener, stop)
+
+
+def running_token(data_dir: Path) -> str:
+    """Returns the token of the dashboard at `running_url`."""
+    try:
+        return (data_dir.expanduser() / TOKEN_FILE).read_text()
+    except OSError:  # the node runs 0.4.0 or earlier
+        return token_of(data_dir)
 
 
 def running_url(data_dir: Path) -> str:

@@ -87,7 +87,7 @@ def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         return None
     begin = begun(reply.job.begin)
     return {
-        **pick(job, "state epochs steps seconds_left"),
+        **pick(job, "state epochs steps seconds_left steps_done progress setback advice"),
         "after_step": int(begin.after_step),
         "scores": [
             (score["step"], _number(score["loss"]), score["accuracy"]) for score in job["scores"]

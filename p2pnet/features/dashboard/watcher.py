@@ -28,6 +28,7 @@ from p2pnet.client.inspection.event_messages import ROUTINE, with_names
 from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.inspection.timeline import CLOCK_READ, NodeEvent, parse_event
 from p2pnet.client.inspection.trace import events, since_of
+from p2pnet.client.networks import is_pinned
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.features.dashboard import local_view, view_model
@@ -318,7 +319,7 @@ class _Network:
         drawn = view_model.graph_of(graph)
         self._board.put(f"graph/{self._id}", drawn)
         while True:
-            shown = view_model.network_of(status, graph)
+            shown = view_model.network_of(status, graph) | {"is_release": is_pinned(network)}
             self._logged = view_model.logged_steps(status)
             self._board.put(f"network/{self._id}", shown)
             if self._suspects and graph.check_mode != OFF:

@@ -31,7 +31,7 @@ def test_a_volunteer_sees_the_community_and_pauses(tmp_path: Path) -> None:
         expect(page.get_by_role("heading", level=1)).to_have_text("club")
         expect(page.get_by_role("banner")).to_contain_text("2 members online. Governed by ann")
         expect(section("The model")).to_contain_text("No release yet")
-        expect(section("Invite others")).to_contain_text(f"p2pnet join {link[:30]}")
+        expect(page.locator("#link")).to_contain_text(f"p2pnet join {link[:30]}")
 
         # The open page follows the community's work.
         volunteer.client.register_data(f"{MARKUP}x", "digits:train")
@@ -47,13 +47,14 @@ def test_a_volunteer_sees_the_community_and_pauses(tmp_path: Path) -> None:
         other = volunteer.client.owner().peer_id
         founder.client.propose(add_governors=[other], threshold=2, why="two eyes more")
         expect(section("The model")).to_contain_text("p2pnet export club")
-        expect(section("Releases").get_by_role("row", name=release["name"])).to_contain_text(MARKUP)
-        loss = page.locator("#releases .loss").inner_text()
+        row = section("Releases").get_by_role("listitem").filter(has_text=release["name"])
+        expect(row).to_contain_text(MARKUP)
+        loss = row.inner_text().partition("Validation loss ")[2].partition(",")[0]
         assert float(loss) == pytest.approx(release["score"]["loss"], rel=0.01)
         expect(section("Open proposals")).to_contain_text(f"Add the governor {MARKUP}")
         expect(page.get_by_role("heading", name="two eyes more")).to_have_count(1)
         expect(section("Who trained it")).to_contain_text("attic")
-        data = section("Who contributed data").get_by_role("listitem")
+        data = section("Accepted data").get_by_role("listitem")
         expect(data).to_contain_text(f"{MARKUP} …{volunteer.peer_id[-8:]}")
         expect(data.get_by_text("you", exact=True)).to_be_visible()
         expect(page.locator("img")).to_have_count(0)

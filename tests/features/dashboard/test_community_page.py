@@ -15,6 +15,7 @@ pytestmark = pytest.mark.more
 
 URL = "http://127.0.0.1:8010/"  # never dialled: `show` answers every request
 TEXT = "<img/src=x>" + "W" * 53  # markup, and the longest name
+GOVERNOR = {"owner": {"key": B}, "governing/runs": []}
 
 
 def community(text: str) -> dict[str, Any]:
@@ -25,8 +26,22 @@ def community(text: str) -> dict[str, Any]:
         "id": "1a2b", "why": text, "proposer": B, "lapses_at_ms": 1, "signatures": [B],
         "missing": "1 more must sign", "objections": {B: text}, "release": release,
         "added_data": ["new", "lost"], "removed_data": [], "others": [text], "migrates": True,
+        "decision": "1a2b3c", "added_governors": [], "added_trusted": [],
     }  # fmt: skip
+    job = {
+        "network": text, "network_id": NET, "steps": 2000, "steps_done": 1210, "detail": text,
+        "progress": "step 1,210 of 2,000 (60%), about 19 min left", "setback": text,
+        "advice": "more machines would help",
+    }  # fmt: skip
+    spans = [{"activity": "training", "why": text, "start_s": at, "seconds": 10} for at in (0, 30)]
     return VIEW | {
+        "community/state": {
+            "jobs": [job], "text": {}, "machines": [{"peer_id": A, "text": f"waits: {text}"}],
+        },
+        "community/timeline": {
+            "network_id": NET, "seconds": 40, "activities": {"training": 20},
+            "machines": [{"peer_id": B, "spans": spans}],
+        },
         "members": [member(A, me=True, name=text, hosting=True), member(B, name=text)],
         f"network/{NET}": VIEW[f"network/{NET}"] | {
             "name": text, "detail": text, "errors": {}, "trainable": True, "round": [B],
@@ -38,8 +53,8 @@ def community(text: str) -> dict[str, Any]:
         "community": {
             "id": NET, "name": text, "name_in_commands": NET, "found": True, "members": 2,
             "governors": [{"id": B, "name": text}], "threshold": 1, "may_host": False,
-            "trusted": [{"id": B, "name": text}], "infer": "anyone",
-            "export": "owner", "link": "p2pnet:" + "x" * 300, "mix": [["old", 2], ["lost", 1]],
+            "trusted": [{"id": B, "name": text}], "infer": "anyone", "governors_machines": [B],
+            "export": "owner", "join": "p2pnet:" + "x" * 300, "mix": [["old", 2], ["lost", 1]],
         },
         "community/networks": [NET],
         "community/decisions": {
@@ -73,13 +88,14 @@ def show(page: browsers.Page, view: dict[str, Any], replies: dict[str, Any] | No
         elif replies and path in replies:
             route.fulfill(json=replies[path])
         elif "." in path:
-            route.fulfill(path=str(resources.files("p2pnet.features.dashboard") / path))
+            route.fulfill(path=str(resources.files("p2pnet.features.dashboard") / "static" / path))
         else:
             route.fulfill(status=403, json={"error": "not now"})
 
     page.unroute_all()
     page.route("**", answer)
-    page.goto(URL)
+    page.goto("about:blank")
+    page.goto(f"{URL}#token=secret" if replies else URL)
 
 
 @pytest.fixture(scope="module")
@@ -97,18 +113,19 @@ def test_a_reviewed_dataset_stays_text_and_fits_a_phone(page: browsers.Page) -> 
     first = {"number": 0, "fields": [{"name": TEXT, "text": f"{TEXT}\u202e"}]}
     second = first | {"number": 1, "repeats": 0, "in_validation": TEXT}
     about = {"dataset_id": "d", "unit": "record", "total": 2, "summary": summary}
-    replies = {
+    replies = GOVERNOR | {
+        "governing/commands/accept": {"command": "p2pnet propose --add-data d"},
         "contributions": [row],
         "contributions/d?start=0": about | {"shown": [first]},
         "contributions/d?start=1": about | {"shown": [second]},
     }
     page.set_viewport_size({"width": 320, "height": 640})
     show(page, community(TEXT), replies)
-    page.get_by_role("button", name="Read").click()
+    page.get_by_role("button", name="Review").first.click()
     page.get_by_role("button", name="Show more").click()
     review = page.locator("#review")
     browsers.expect(review.locator("dd")).to_have_text([TEXT + r"\u{202e}"] * 2)
-    browsers.expect(review).to_contain_text(f"Duplicate of record 0. Overlaps with {TEXT}.")
+    browsers.expect(review).to_contain_text(f"Duplicate of example 1. Overlaps with {TEXT}.")
     browsers.expect(review).to_contain_text("p2pnet propose --add-data d")
     assert page.locator("img").count() == 0
     assert review.evaluate("it => it.scrollWidth == it.clientWidth")
@@ -118,14 +135,16 @@ def test_strangers_text_stays_text_and_fits_a_phone(page: browsers.Page) -> None
     page.set_viewport_size({"width": 320, "height": 640})
     show(page, community(TEXT))
     for section, text in (
-        ("Training", "Step 1,204 of 2,000, on 1 machine, about 19 min left."),
+        ("Training", "Step 1,210 of 2,000 (60%), about 19 min left."),
+        ("Training", f"waits: {TEXT}"),
+        ("Training", "More machines would help."),
         ("This machine", "It is in quarantine until"),
         ("Releases", TEXT),
-        ("Open proposals", f"Train on {TEXT} (1 record, 9 B) from {TEXT} …BBBBBBBB"),
+        ("Open proposals", f"Train on 1 example from {TEXT} …BBBBBBBB ({TEXT}, 9 B)"),
         ("Who trained it", "And 100 more. 1 machine in quarantine"),
-        ("Who contributed data", "an anonymous member"),
-        ("Who contributed data", "no online trusted node has it"),
-        ("Who contributed data", f"This may be out of date: {TEXT}"),
+        ("Accepted data", "an anonymous member"),
+        ("Accepted data", "no online trusted node has it"),
+        ("Accepted data", f"This may be out of date: {TEXT}"),
     ):
         shown = page.get_by_role("region", name=section)
         browsers.expect(shown).to_contain_text(text)
@@ -135,6 +154,79 @@ def test_strangers_text_stays_text_and_fits_a_phone(page: browsers.Page) -> None
     assert page.locator("img").count() == 0
     assert page.evaluate("document.documentElement.scrollWidth") == 320
     check_accessibility(page)
+
+
+def test_the_timeline_is_drawn_to_scale(page: browsers.Page) -> None:
+    show(page, community("plain"))
+    browsers.expect(page.locator(".track span").last).to_have_attribute(
+        "style", "left: 75%; width: 25%;"
+    )
+    browsers.expect(page.locator("progress")).to_have_attribute("value", "1210")
+
+
+def test_a_worse_models_replies_stay_text_and_its_compared_step_is_released(
+    page: browsers.Page,
+) -> None:
+    change = {"kind": "lost", "question": TEXT, "before": TEXT, "after": f"{TEXT}\u202e"}
+    result = {
+        "step": 60,
+        "against": TEXT,
+        "counts": [],
+        "changes": [change],
+        "warnings": [TEXT],
+        "notes": [],
+    }
+    run = {"id": "1", "kind": "compare", "subject": TEXT, "state": "done", "warnings": [TEXT]}
+    run |= {"values": {"model": "week1", "release": "latest"}, "result": result}
+    page.set_viewport_size({"width": 320, "height": 640})
+    show(page, community(TEXT), GOVERNOR | {"governing/runs": [run]})
+    page.get_by_role("button", name="Show").click()
+    dialog = page.get_by_role("dialog")
+    browsers.expect(dialog.locator(".after")).to_have_text(TEXT + r"\u{202e}")
+    assert page.locator("img").count() == 0
+    assert dialog.evaluate("it => it.scrollWidth == it.clientWidth")
+    with page.expect_request("**/actions/release") as sent:
+        dialog.get_by_role("button", name="Release anyway").click()
+    assert sent.value.post_data_json["values"] == {"model": "week1", "release": 60}
+    browsers.expect(dialog.get_by_role("alert")).to_have_text("Not now.")
+
+
+def test_an_earlier_release_is_rolled_back_to_by_its_number(page: browsers.Page) -> None:
+    view = community("plain")
+    releases = view["community/decisions"]["releases"]
+    releases[0]["number"] = 2
+    releases.append(releases[0] | {"number": 1, "current": False, "proposed_at_ms": 0})
+    show(page, view, GOVERNOR)
+    page.get_by_role("button", name="Roll back").click()
+    with page.expect_request("**/actions/release") as sent:
+        page.get_by_role("button", name="Switch").click()
+    assert sent.value.post_data_json["values"] == {"release": "v1"}
+
+
+def test_a_governor_with_an_earlier_runs_token_is_told_what_to_do(page: browsers.Page) -> None:
+    show(page, community("plain"), {"owner": {"key": B}})
+    browsers.expect(page.get_by_text("The node has restarted")).to_contain_text("p2pnet dashboard")
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_only_a_link_that_admits_is_offered(page: browsers.Page, is_private: bool) -> None:
+    view = community(TEXT)
+    view["community"]["private"] = is_private
+    page.set_viewport_size({"width": 320, "height": 640})
+    show(page, view)
+    page.get_by_role("link", name="Machines").click()
+    browsers.expect(page.get_by_role("region", name="Machines")).to_contain_text(f"Waits: {TEXT}")
+    assert page.get_by_role("button").all_inner_texts() == ([] if is_private else ["Copy"])
+    assert page.evaluate("document.documentElement.scrollWidth") == 320
+
+
+@pytest.mark.parametrize(("state", "style"), [("training", "detail quiet"), ("lost", "detail")])
+def test_only_a_fault_is_red(page: browsers.Page, state: str, style: str) -> None:
+    view = community("plain")
+    view[f"network/{NET}"] |= {"state": state, "round": []}
+    show(page, view)
+    page.get_by_role("link", name="Swarm").click()
+    browsers.expect(page.locator("#networks .detail")).to_have_class(style)
 
 
 def test_a_language_model_is_offered_for_chat(page: browsers.Page) -> None:

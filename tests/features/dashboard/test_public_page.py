@@ -31,7 +31,8 @@ def view_of(text: str, *, running: bool = True, released: bool = True) -> dict[s
     """A view model with `text` wherever a member chooses the text."""
     job = {
         "network": text, "network_id": NET, "state": "running" if running else "done",
-        "detail": PRIVATE, "step": 120, "steps": 400, "seconds_left": 4000 if running else None,
+        "detail": PRIVATE, "step": 100, "steps_done": 120, "steps": 400,
+        "seconds_left": 4000 if running else None,
     }  # fmt: skip
     releases = [
         {

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from memory_wire import keypair_of
 
+from p2pnet.client.networks import NetworkInfo
 from p2pnet.errors import UsageError
 from p2pnet.features.dashboard.watcher import LINGER_S, VIEW_RETRY_S, Board, Watcher
 from p2pnet.graph.spec import load_spec
@@ -148,11 +149,11 @@ class LargeSwarm:
         """See `Session`."""
         return [{"network_id": self.status_reply.network_id}]
 
-    async def find(self, network_id: str) -> str:
+    async def find(self, network_id: str) -> NetworkInfo:
         """See `Session`."""
-        return network_id
+        return NetworkInfo(network_id, "", "", (), 0, "")
 
-    async def status(self, network: str) -> orchestrator_pb2.StatusReply:
+    async def status(self, network: NetworkInfo) -> orchestrator_pb2.StatusReply:
         """See `Session`."""
         return self.status_reply
 

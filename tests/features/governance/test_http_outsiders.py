@@ -16,9 +16,10 @@ pytestmark = pytest.mark.runs_on("asyncio")
 FOREIGN = {"Origin": "https://site.example"}, {"Host": "site.example"}
 
 
-async def answered(app, headers):
+async def answered(app, headers, under="/"):
     """The paths at which a request with these headers reaches a handler."""
     routes = [(route.method, route.resource.canonical) for route in app.router.routes()]
+    routes = [(method, path) for method, path in routes if path.startswith(under)]
     found = set()
     async with TestClient(TestServer(app)) as client:
         for method, path in routes:
@@ -32,14 +33,22 @@ async def answered(app, headers):
 @pytest.mark.parametrize("headers", FOREIGN, ids=["other origin", "other host"])
 async def test_servers_on_loopback_refuse_other_sites(tmp_path, headers):
     identity.load_or_create(tmp_path / "identity")
-    assert not await answered(Dashboard(None, tmp_path, in_node=True).app(), headers)
+    assert not await answered(Dashboard(None, None, tmp_path, "token", in_node=True).app(), headers)
     assert not await answered(Api(None, Access()).app(), headers)
+
+
+async def test_the_dashboards_chat_needs_the_owners_token(tmp_path):
+    identity.load_or_create(tmp_path / "identity")
+    app = Dashboard(None, None, tmp_path, "token", in_node=True).app()
+    static = {"/chat/", "/chat/chat.js", "/chat/examples.js", "/chat/health"}
+    assert await answered(app, {}, under="/chat/") == static
 
 
 async def test_without_the_api_key_only_static_pages_are_served():
     app = Api(None, Access("secret")).app()
     assert await answered(app, {"Authorization": "Bearer guess"}) == {
         "/",
+        "/chat.js",
         "/examples.js",
         "/health",
     }

@@ -1,4 +1,4 @@
-"""`p2pnet dashboard`: the swarm in a browser."""
+"""`p2pnet dashboard`: the community, its chat and the swarm in a browser."""
 
 from __future__ import annotations
 
@@ -24,38 +24,44 @@ from p2pnet.cli.terminal import stop_event
 @data_dir_option
 @json_option
 def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> None:
-    """Open the dashboard of the local node in a browser.
+    """Open the local node's dashboard and chat in a browser.
 
     If the node does not serve it (`p2pnet join --dashboard`), this command does, until Ctrl-C.
     JSON: {"event": "ready", "dashboard", "metrics", "controls"}. `controls` is the dashboard's
-    address with the token that lets a page pause and resume the node.
+    address with the token that lets a page chat, pause the node, and sign as you: do not share it.
     """
     import asyncio
 
     from p2pnet.base.datadir import DataDir
     from p2pnet.client.http_server import url_of
-    from p2pnet.features.dashboard.controls import with_token
-    from p2pnet.features.dashboard.server import listen_on_loopback, running_url, serve
+    from p2pnet.features.dashboard.controls import new_token, with_token
+    from p2pnet.features.dashboard.server import (
+        listen_on_loopback,
+        running_token,
+        running_url,
+        serve,
+    )
 
     DataDir(data_dir).socket()  # raises if no node runs there
 
-    def show(url: str) -> None:
-        controls = with_token(url, data_dir)
+    def show(url: str, token: str) -> None:
+        controls = with_token(url, token)
         urls = {"dashboard": url, "metrics": f"{url}/metrics", "controls": controls}
-        print_result({"event": "ready", **urls}, as_json, f"Watch the swarm at {controls}")
+        text = f"Chat and dashboard, for you only: {controls}"
+        print_result({"event": "ready", **urls}, as_json, text)
         if not no_browser:
             click.launch(controls)
 
     async def run() -> None:
-        stop = stop_event(as_json)
+        stop, token = stop_event(as_json), new_token(data_dir)
         with listen_on_loopback(address) as listener:
-            show(url_of(listener))
+            show(url_of(listener), token)
             if not as_json:
                 click.echo("Press Ctrl-C to stop.")
-            await serve(data_dir, listener, stop)
+            await serve(data_dir, listener, token, stop)
 
     if url := running_url(data_dir):
-        show(url)
+        show(url, running_token(data_dir))
     else:
         source_code.pin()
         asyncio.run(run())

@@ -48,7 +48,7 @@ def render(view: Row, now_ms: int, *, about: str = "", source: str = "") -> str:
     files = resources.files("p2pnet.features.dashboard")
     template, *styles = (
         (files / name).read_text("utf-8")
-        for name in ("page/page.html", "dashboard.css", "page/page.css")
+        for name in ("page/page.html", "static/dashboard.css", "page/page.css")
     )
     return environment.from_string(template).render(
         content_of(view), about=about, source=source, now_ms=now_ms,
@@ -105,7 +105,8 @@ def _job(job: Row, view: Row) -> dict[str, Any]:
 
     trained = [point for point in losses(view.get(f"steps/{job['network_id']}") or ()) if point[0]]
     return {
-        **pick(job, "network state step steps seconds_left"),
+        **pick(job, "network state steps seconds_left"),
+        "step": job["steps_done"],
         "machines": len(network.get("round", ())),
         "curve": curve_of(trained, losses(training["scores"])),
     }

@@ -17,7 +17,7 @@ PREFLIGHT_S = 600  # how long a browser may cache a preflight response
 _OPAQUE = "null"  # the origin of local files, but also of any site's sandboxed frames
 _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://[^/?#@*,\s]+")
 _DEFAULT_PORT = re.compile(r"^(http://.+):80$|^(https://.+):443$")  # browsers omit these
-_PUBLIC_PATHS = ("/", "/examples.js", "/health")
+_PUBLIC_PATHS = ("/", "/chat.js", "/examples.js", "/health")
 
 
 class Access:
@@ -26,12 +26,14 @@ class Access:
     Args:
         token: the API key; with "", none is needed and only local programs are served.
         origins: the origins whose pages may call the server.
+        prefix: the path under which another server has these routes.
 
     Raises:
         UsageError: an origin is invalid, or matches every site although there is no key.
     """
 
-    def __init__(self, token: str = "", origins: Collection[str] = ()) -> None:
+    def __init__(self, token: str = "", origins: Collection[str] = (), prefix: str = "") -> None:
+        self._public = [prefix + path for path in _PUBLIC_PATHS]
         self._token = token
         self._origins = {_origin(given, token) for given in origins}
 
@@ -46,7 +48,7 @@ class Access:
             if not is_loopback(request.url.host or ""):  # as from a container
                 reason += ", or start it with an API key (--token or P2PNET_API_TOKEN)"
             return (403, reason) if reason else None
-        if request.path in _PUBLIC_PATHS or is_preflight(request):  # preflights never carry a key
+        if request.path in self._public or is_preflight(request):  # preflights never carry a key
             return None
         headers = request.headers
         keys = (headers.get("Authorization", "").removeprefix("Bearer "), headers.get("X-Api-Key"))

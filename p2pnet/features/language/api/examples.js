@@ -1,12 +1,13 @@
 // Lets the node's owner save replies as training examples, review them, and contribute them
-// (examples.py). It uses the helpers of page.html. No text is ever parsed as HTML.
+// (examples.py). It uses the helpers of chat.js. No text is ever parsed as HTML.
 
 const COMPARE_TEMPERATURE = 1;  // a model's default may be greedy, which repeats the first reply
+const isInDashboard = !!window.frameElement && parent == top;  // another site's frame element is null
 let ownerToken = null;
 
 /** Takes the token from the address's fragment, or from an earlier visit. */
 function takeOwnerToken() {
-  if (window.top != window) return;  // a page that frames this one could trick the user into clicks
+  if (window.top != window && !isInDashboard) return;  // a site that frames this page could trick the user into clicks
   const given = new URLSearchParams(location.hash.slice(1)).get("owner");
   if (given) history.replaceState(null, "", location.pathname);
   ownerToken = given ?? ownerToken;
@@ -76,7 +77,7 @@ function offerFeedback(line, prompt, message) {
     write(line, message.content = reply);
     message.isCutOff = false;
     save();
-    showButtons("Saved on your machine.");
+    showButtons("Saved on your machine. Contribute it under Examples.");
   }
 
   function edit() {
@@ -89,7 +90,7 @@ function offerFeedback(line, prompt, message) {
     if (running) return setStatus(status, "Wait for the current reply, or stop it.");
     const texts = [message.content, ""], lines = [box("text"), box("text", "…")];
     const choices = [0, 1].map(at => button("This is better", () => store(texts[at], texts[1 - at])));
-    const controller = busy();
+    const controller = busy(), wait = showWait(lines[1]);
     choices.forEach(choice => choice.disabled = true);
     write(lines[0], texts[0]);
     showInstead(
@@ -97,7 +98,7 @@ function offerFeedback(line, prompt, message) {
       button("Cancel", () => { controller.abort(); showButtons(); }));
     try {
       let isCutOff = true;
-      for await (const chunks of generate(prompt, controller.signal, {temperature: COMPARE_TEMPERATURE})) {
+      for await (const chunks of generate(prompt, controller.signal, wait, {temperature: COMPARE_TEMPERATURE})) {
         write(lines[1], texts[1] += textOf(chunks));
         if (hasEnd(chunks)) isCutOff = false;
       }
@@ -110,6 +111,7 @@ function offerFeedback(line, prompt, message) {
       if (error.name == "AbortError") showButtons();
       else showButtons(error.message, true);
     }
+    wait.stop();
     if (running == controller) idle();
   }
 }
@@ -143,9 +145,9 @@ function contributionText(last) {
   if (!last) return "";
   const done = `You have contributed ${examplesCount(last.records)} as ${last.name}.`;
   if (!last.community) return `${done} To train on them, use --data ${last.name}.`;
-  if (last.in_mix) return `${done} They are in the training mix.`;
+  if (last.in_mix) return `${done} A governor has accepted them.`;
   const until = last.expires_at_ms ? ` until ${new Date(last.expires_at_ms).toLocaleDateString()}` : "";
-  return `${done} A governor can add them to the training mix${until}.`;
+  return `${done} A governor can accept them for training${until}.`;
 }
 
 function drawExamples() {
@@ -200,6 +202,7 @@ async function contribute() {
 }
 
 function startExamples() {
+  document.body.classList.toggle("in-dashboard", isInDashboard);
   takeOwnerToken();
   addEventListener("hashchange", takeOwnerToken);
   $("open-review").onclick = () => {

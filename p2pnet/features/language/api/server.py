@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from importlib import resources
+from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,7 +27,7 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.core import keep_latest
 from p2pnet.base.tasks import all_of
 from p2pnet.client.http_server import run_app, url_of
-from p2pnet.client.networks import runs_in
+from p2pnet.client.networks import is_pinned, runs_in
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.features.language.api import inference, sse
 from p2pnet.features.language.api.access import Access, is_preflight
@@ -43,6 +44,7 @@ from p2pnet.features.language.api.errors import Failure, failure_of
 from p2pnet.features.language.api.examples import ExampleRoutes
 from p2pnet.features.language.api.inference import Generation
 from p2pnet.features.language.api.openai import ChatRequest, CompletionRequest
+from p2pnet.features.language.api.request_waits import RequestWaits
 from p2pnet.features.language.api.responses import Response, ResponsesRequest
 from p2pnet.features.language.feedback.chat_address import announced
 from p2pnet.features.language.generation.generator import TextGenerator
@@ -74,15 +76,20 @@ class Api:
         self._used_at: dict[str, float] = {}  # of `_networks`, least recent first
         self._listed: tuple[float, list[dict[str, Any]]] = (-LIST_S, [])
         self._notices: list[str] = []
+        self._waits = RequestWaits()
 
     def app(self) -> web.Application:
         """The server's routes."""
-        app = web.Application(client_max_size=HTTP_BODY_BYTES_MAX, middlewares=[self._guard])
+        app = web.Application(
+            client_max_size=HTTP_BODY_BYTES_MAX, middlewares=[self._guard, self._waits.track]
+        )
         app.on_response_prepare.append(self._access.add_cors_headers)
         app.router.add_get("/", _page)
+        app.router.add_get("/chat.js", _script)
         app.router.add_get("/examples.js", _script)
         app.router.add_get("/health", _health)
         app.router.add_get("/community", self.community)
+        app.router.add_get("/waits/{id}", self._waits.read)
         for base in ("/v1", "", "/v1/v1"):  # clients differ in whether the base URL includes /v1
             app.router.add_get(f"{base}/models", self.models)
             app.router.add_get(f"{base}/models/{{name}}", self.model)
@@ -141,12 +148,22 @@ class Api:
         if read_at + LIST_S <= time.monotonic():
             networks = [] if self._releases_only else await self._client.networks()
             found = [row["name"] for row in networks[:NETWORKS_MAX]]
+            is_base = await asyncio.gather(*map(self._is_base_model, found))
+            found = [*compress(found, is_base), *found]
             if (community := await self._client.session.community()) and community.release:
                 found.insert(0, community.name)
             known = await asyncio.gather(*map(self._model, dict.fromkeys(found)))
             rows = [row for row in known if row]
             self._listed = time.monotonic(), rows
         return rows
+
+    async def _is_base_model(self, name: str) -> bool:
+        """Clients preselect the first model, which must not be untrained or an unsigned release."""
+        with suppress(P2PNetError):
+            network = self._networks.get(name) or await self._client.network(name)
+            graph = await self._remember(name, network).graph()
+            return not (graph.trainable or is_pinned(network.info))
+        return False
 
     async def _model(self, name: str) -> dict[str, Any]:
         """A model's entry in the list; empty if the network is not a language model."""
@@ -339,14 +356,14 @@ async def _health(request: web.Request) -> web.Response:
 
 async def _page(request: web.Request) -> web.Response:
     text = resources.files("p2pnet.features.language.api").joinpath("page.html").read_text("utf-8")
-    policy = "default-src 'self'; style-src 'unsafe-inline'; script-src 'self' 'unsafe-inline'"
+    policy = "default-src 'self'; style-src 'unsafe-inline'; base-uri 'none'"
     return web.Response(
         text=text, content_type="text/html", headers={"Content-Security-Policy": policy}
     )
 
 
 async def _script(request: web.Request) -> web.Response:
-    file = resources.files("p2pnet.features.language.api").joinpath("examples.js")
+    file = resources.files("p2pnet.features.language.api").joinpath(request.url.name)
     return web.Response(text=file.read_text("utf-8"), content_type="text/javascript")
 
 

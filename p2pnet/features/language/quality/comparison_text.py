@@ -24,7 +24,7 @@ def comparison_lines(row: Comparison) -> Iterator[str]:
             yield f"    {title:<20}{_counts_text(row[kind])}"
     if row["drift"] is not None:
         yield f"    {'drift':<20}{row['drift']:.2f} (KL divergence per token, on other subjects)"
-    yield from _remarks(row)
+    yield from remarks(row)
     for change in row["changes"]:
         yield f"{change['kind'].capitalize()}: {_one_line(change['question'])}"
         yield f"    before  {_one_line(change['before'])}"
@@ -43,7 +43,8 @@ def _counts_text(counts: Comparison) -> str:
     return text
 
 
-def _remarks(row: Comparison) -> Iterator[str]:
+def remarks(row: Comparison) -> Iterator[str]:
+    """What the counts mean, and what they leave out."""
     yield "An example's reply must be nearly word for word. Ordinary questions are model-labelled."
     if row["shortened"]:
         yield "The model is large, so it got fewer questions, and a small loss may go unnoticed."

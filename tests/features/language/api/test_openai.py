@@ -42,6 +42,13 @@ ANSWERS = {
 TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}]
 
 
+def stub_network(writer: Any, *, trainable: bool = False, manifest: Any = None) -> Any:
+    async def graph() -> Any:
+        return SimpleNamespace(trainable=trainable)
+
+    return SimpleNamespace(writer=writer, graph=graph, info=SimpleNamespace(manifest=manifest))
+
+
 class Swarm:
     """A stub for the parts of `AsyncClient` that the server uses."""
 
@@ -56,8 +63,8 @@ class Swarm:
             raise UsageError("digits is not a language model")
 
         self._networks = {
-            "lm": SimpleNamespace(writer=the_writer),
-            "digits": SimpleNamespace(writer=no_writer),
+            "lm": stub_network(the_writer),
+            "digits": stub_network(no_writer),
         }
 
     @property

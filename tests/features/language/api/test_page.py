@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -9,11 +10,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+import aiohttp
 import pytest
 from lazy_imports import lazy_import
-from test_openai import ANSWERS, ENDLESS, Swarm, run, server
+from test_openai import ANSWERS, ENDLESS, Swarm, run, server, stub_network
 
+from p2pnet.base import waits
 from p2pnet.features.language.api import sse
+from p2pnet.v1.common_pb2 import Signed
+from p2pnet.v1.records_pb2 import Manifest
 
 api = lazy_import("playwright.async_api")
 
@@ -40,6 +45,46 @@ async def opened() -> AsyncIterator[tuple[api.Page, Swarm]]:
 async def send_message(page: api.Page, text: str) -> None:
     await page.get_by_placeholder("Say something").fill(text)
     await page.get_by_role("button", name="Send").click()
+
+
+def test_an_imported_model_is_listed_before_adapters_and_unsigned_releases() -> None:
+    async def use() -> None:
+        async with server() as (swarm, url), aiohttp.ClientSession() as http:
+            writer = swarm._networks["lm"].writer
+            pinned = Signed(payload=Manifest(nonce=bytes(64)).SerializeToString())
+            swarm._networks = {
+                "docs": stub_network(writer, trainable=True),
+                "docs-60": stub_network(writer, manifest=pinned),
+                **swarm._networks,
+            }
+            listed = await (await http.get(f"{url}/v1/models")).json()
+            assert [row["id"] for row in listed["data"]] == ["lm", "docs", "docs-60"]
+
+    run(use())
+
+
+@pytest.mark.more
+def test_a_page_that_waits_says_for_what(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waits, "REPORT_AFTER_S", 0.1)
+
+    async def use() -> None:
+        async with opened() as (page, swarm):
+            await api.expect(page.get_by_label("model")).to_have_value("lm")
+            writer, loaded = swarm._networks["lm"].writer, asyncio.Event()
+
+            async def slow_writer() -> Any:
+                with waits.waiting("this machine to load lm"):
+                    await loaded.wait()
+                return await writer()
+
+            swarm._networks["lm"].writer = slow_writer
+            await send_message(page, "Hi")
+            await page.locator("[data-waiting^='Waiting for this machine to load lm']").wait_for()
+            loaded.set()
+            await api.expect(page.locator(".assistant")).to_have_text(ANSWERS["Hi"])
+            await api.expect(page.locator("[data-waiting]")).to_have_count(0)
+
+    run(use())
 
 
 @pytest.mark.more

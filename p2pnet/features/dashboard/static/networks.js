@@ -3,6 +3,7 @@
 import {$, an, capitalized, copyOf, figure, hue, isGone, name, part, plural, read, reconcile, setText, size, view} from "./common.js";
 
 const HOSTS_NAMED = 16;  // more colours cannot be told apart
+const FAULTS = ["recovering", "lost", "no orchestrator"];
 
 export function drawNetworks() {
   const rank = id => part("network", id).state == "training" ? 0 : 1;  // a stable order, with networks in training first
@@ -18,11 +19,12 @@ function drawNetwork(card, id) {
   const network = part("network", id), graph = part("graph", id), find = kind => card.querySelector(kind);
   const hosts = [...new Set(graph.flatMap(vnode => network.hosts[vnode.id] ?? []))];
   setText(find("h3"), network.name);
-  setText(find(".facts"), `${capitalized(network.state)}: step ${network.step}, committed up to `
+  const progress = network.training?.state == "running" ? network.training.progress : `step ${network.step}`;
+  setText(find(".facts"), `${capitalized(network.state)}: ${progress}, committed up to `
     + `${network.committed_step}. ${plural(graph.length, "VNode")} on ${plural(hosts.length, "host")}, `
     + `orchestrated by ${name(network.orchestrator)}${isGone(network.orchestrator) ? ", which is gone" : ""}.`);
   setText(find(".detail"), network.detail);
-  find(".detail").classList.toggle("quiet", network.state == "training" && network.round.length > 0);  // a round's progress
+  find(".detail").classList.toggle("quiet", !FAULTS.includes(network.state));  // else it is loading, or a round's progress
   setText(find(".quarantine"), (part("quarantine", id) ?? []).map(entry =>
     `${name(entry.peer_id)} returned a wrong result in step ${entry.step}, and is in quarantine until step ${entry.until_step}.`
   ).join(" "));

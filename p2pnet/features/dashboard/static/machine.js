@@ -1,15 +1,16 @@
 // Draws the panel for this machine, and pauses and resumes its node (controls.py).
 
-import {$, capitalized, date, duration, me, part, plural, read, setLines, setText, size, view} from "./common.js";
+import {$, capitalized, date, duration, me, part, plural, reason, sentence, setLines, setText, size, view} from "./common.js";
+import {hasToken, readAsOwner} from "./owner.js";
 
 const ROLES = {
-  trusted: "It is a trusted node: it orchestrates, stores the community's weights and data, and answers prompts.",
+  trusted: "It is a trusted node: it directs the training, stores the community's models and data, and answers in the chat.",
   host: "It has a governor's credential: it hosts and trains the model, and answers prompts.",
   trainer: "It trains the community's model when a job runs, and works for nobody else.",
   router: "It contributes no memory, so it only routes and relays for peers.",
 };
 const STANDINGS = {
-  standing: "It has standing, so it also verifies others' updates",
+  standing: "It also verifies other machines' work",
   newcomer: "It is a newcomer",
   none: "It does not train yet",
   suspended: "It is suspended",
@@ -38,9 +39,13 @@ export function drawMachine() {
     !isOff && !text.left_out && text.machine && `${capitalized(text.machine)}.`,
     text.warning && `Warning: ${text.warning}.`,
     text.left_out && `Left out: ${text.left_out}.`,
+    penalty && !text.left_out && standingText(standing),
+  ]);
+  setLines($("machine-details"), "p", [
     !isOff && !penalty && view.community?.found && ROLES[role(member, view.community)],
-    standing && !text.left_out && (penalty || !isOff) && standingText(standing),
+    standing && !text.left_out && !penalty && !isOff && standingText(standing),
     member.memory_bytes && `${member.name} offers ${plural(member.cpus, "CPU")} and ${size(member.memory_bytes)}.`,
+    text.cost && sentence(text.cost),
     mine.traffic && `Traffic: ${mine.traffic}.`,
     mine.hosted.length && `It hosts ${mine.hosted.map(each => each.network).join(", ")}.`,
   ]);
@@ -52,8 +57,8 @@ export function drawMachine() {
   setText($("switch"), isOff ? "Resume" : "Pause");
   $("switch").value = isOff ? "resume" : "pause";
   $("pause-for").hidden = isOff;
-  $("controls").hidden = !token;
-  $("no-controls").hidden = !!token;
+  $("controls").hidden = !hasToken();
+  $("no-controls").hidden = hasToken();
 }
 
 function role({id, memory_bytes}, {trusted, may_host}) {
@@ -77,25 +82,6 @@ function standingText(row) {
   return `${STANDINGS[row.standing]}${row.until_ms ? ` until ${date(row.until_ms)}` : ""}${row.why && `: ${row.why}`}.`;
 }
 
-// The token comes in the fragment of the address that `p2pnet dashboard` opens.
-
-let token = null;
-
-/** The options of `read` for a request as the node's owner. */
-export const authorization = () => ({headers: {Authorization: `Bearer ${token}`}});
-
-function takeToken() {
-  token = new URLSearchParams(location.hash.slice(1)).get("token") ?? token;
-  if (location.hash.startsWith("#token=")) history.replaceState(null, "", location.pathname);
-  try {
-    if (token) localStorage.setItem("token", token);
-    token ??= localStorage.getItem("token");
-  } catch {
-    // The browser blocks storage, so the token lasts until the page is closed.
-  }
-  drawMachine();
-}
-
 let isSwitching = false;
 
 async function switchNode() {
@@ -106,14 +92,12 @@ async function switchNode() {
   say(isPause ? "Pausing…" : "Resuming…");
   try {
     const path = isPause ? `pause${seconds && `?for_s=${seconds}`}` : "resume";
-    const {left} = await read(path, {method: "POST", ...authorization()});
-    say(left ? `${plural(left, "VNode")} must wait for another host, or until you resume.` : "");
+    const {left} = await readAsOwner(path, {method: "POST"});
+    say(left ? `${plural(left, "part")} of a model must wait for another machine, or until you resume.` : "");
   } catch (error) {
-    say(`That failed: ${error instanceof TypeError ? "the node does not answer" : error.message}.`);
+    say(`That failed: ${reason(error)}.`);
   }
   isSwitching = false;
 }
 
 $("switch").onclick = switchNode;
-addEventListener("hashchange", takeToken);
-takeToken();

@@ -2,10 +2,11 @@
 // which replaces its predecessor.
 
 import {$, an, copyOf, date, hue, indexMembers, isGone, me, name, part, plural, read, reconcile, setText, size, time, view} from "./common.js";
+import {drawActions} from "./actions.js";
 import {drawCommunity} from "./community.js";
 import {drawMachine} from "./machine.js";
 import {drawNetworks} from "./networks.js";
-import {drawChatLink} from "./review.js";
+import {drawTabs} from "./tabs.js";
 
 // Members and events
 
@@ -89,7 +90,8 @@ function fillTerm(row, what, ...values) {
     const lines = [value ?? "none"].flat().map(item => `${item.name ?? item}`);
     reconcile(row.children[column + 1], lines.length ? lines : ["none"], item => item, an("div"), (line, item) => {
       const named = part("community", "data")?.[item] ?? part("network", item);
-      setText(line, /^\w{32,}$/.test(item) ? name(item, named?.name) : item);
+      const text = item == "anyone" && view.community?.private ? "any member" : item;
+      setText(line, /^\w{32,}$/.test(item) ? name(item, named?.name) : text);
       line.title = item;
     });
   });
@@ -100,9 +102,11 @@ function fillTerm(row, what, ...values) {
 function draw() {
   indexMembers();
   drawLive();
+  drawTabs();
   drawCommunity();
-  drawChatLink();
+  drawActions();
   drawMachine();
+  if ($("swarm-tab").hidden) return;
   drawMembers();
   drawEvents();
   drawNetworks();
@@ -139,5 +143,6 @@ changes.onerror = () => {
   drawLive();
 };
 $("routine").onchange = draw;
+addEventListener("redraw", drawSoon);
 addEventListener("resize", drawSoon);
 drawCharter();

@@ -15,6 +15,15 @@ export const time = ms => new Date(ms).toLocaleTimeString();
 export const date = ms => new Date(ms).toLocaleString([], {dateStyle: "medium", timeStyle: "short"});
 export const percent = share => `${+(100 * share).toPrecision(3)}%`;
 export const capitalized = text => text.charAt(0).toUpperCase() + text.slice(1);
+export const redraw = () => dispatchEvent(new Event("redraw"));
+export const ownNetworks = () => (part("community", "networks") ?? []).map(id => part("network", id)).filter(Boolean);
+
+/** Makes a sentence of a node's message. A name at its start, such as week1, keeps its case. */
+export const sentence = text => (/^[a-z']+[ ,:]/.test(text) ? capitalized(text) : text) + (/[.?!]$/.test(text) ? "" : ".");
+
+// Control characters and invisible ones, except for those of ordinary text and emoji.
+const INVISIBLE = /(?![\n\t\u200c\u200d\ufe0f])[\p{Cc}\p{Cf}\p{Default_Ignorable_Code_Point}]/gu;
+export const visible = text => text.replace(INVISIBLE, char => `\\u{${char.codePointAt(0).toString(16)}}`);
 
 export function duration(seconds) {
   const minutes = Math.round(seconds / 60);
@@ -41,6 +50,9 @@ export const me = () => view.members?.find(member => member.me);
 
 /** A peer's label, with the name that it has `chosen` for the credits. Names are not unique, so the id is always there. */
 export const name = (id, chosen) => chosen ? `${chosen} ${short(id)}` : labels.get(id) ?? short(id);
+
+/** Puts machines' labels in place of the short ids in a node's message. */
+export const withNames = text => text.replace(/peer (…\w{8})/g, (whole, end) => [...labels.values()].find(label => label.endsWith(end)) ?? whole);
 
 /** Updates `name` and `isGone` from the view model. Names in the charter take precedence. */
 export function indexMembers() {
@@ -72,9 +84,69 @@ export function setLines(parent, tag, lines) {
   reconcile(parent, [...lines.filter(Boolean).entries()], ([at]) => `${at}`, an(tag), (child, [, line]) => setText(child, line));
 }
 
+/** Shows a command, whose lines break between its words and not at a flag's hyphens. */
+export function setCode(code, command) {
+  if (code.textContent == command) return;
+  code.replaceChildren(...command.split(/( )/).map(word => word == " " ? word : Object.assign(an("span")(), {textContent: word})));
+}
+
+/** Makes buttons, each {label, onclick, style, type}, the children of `parent`. False ones are left out. */
+export function setButtons(parent, buttons) {
+  reconcile(parent, buttons.filter(Boolean), ({label}) => label, an("button"), (button, {label, onclick = null, style = "", type = "button"}) => {
+    setText(button, label);
+    Object.assign(button, {onclick, type, className: style});
+  });
+}
+
+/** Fills a list with rows, each {key, name, tooltip, badges, details, buttons}. */
+export function setRows(list, rows) {
+  reconcile(list, rows, row => row.key, copyOf("a-row"), (item, {name, tooltip = "", badges = [], details, buttons}) => {
+    const find = kind => item.querySelector(kind);
+    const [, words, id = ""] = name.match(/^(.*?)(?: (…\w{8}))?$/s);
+    setText(find("bdi"), words);
+    setText(find(".id"), id);
+    find(".name").title = tooltip;
+    reconcile(find(".badges"), badges.filter(Boolean), text => text, copyOf("a-badge"), setText);
+    setLines(find(".quiet"), "p", details);
+    setButtons(find(".buttons"), buttons);
+  });
+}
+
+/** Says why a part of the community is missing or out of date, or that it is `empty`. */
+export function drawNote(id, partName, isLoaded, empty) {
+  const problem = part("problem/community", partName);
+  setText($(id), problem ? `${isLoaded ? "This may be out of date" : "This cannot be read now"}: ${problem}.` : isLoaded ? empty : "Asking peers…");
+}
+
 /** Fetches JSON from the node. */
 export async function read(path, options) {
   const reply = await fetch(path, options), body = await reply.json();
-  if (!reply.ok) throw new Error(body.error);
+  if (!reply.ok) throw Object.assign(new Error(body.error.replace(/^\/\S*: /, "")), {status: reply.status});
   return body;
+}
+
+/** Why `read` failed. */
+export const reason = error => error instanceof TypeError ? "the node does not answer" : error.message;
+
+const REFRESH_EVERY_MS = 10_000;
+
+/** Repeats `load` while the page is visible, and after each action. Returns a function that also does so when its arguments change. */
+export function keepCurrent(load) {
+  let timer, loadedFor, isLoading = false, isOutdated = false;
+  async function refresh() {
+    isOutdated = isLoading;
+    if (isLoading) return;
+    clearTimeout(timer);
+    isLoading = true;
+    if (!document.hidden) await load();
+    isLoading = false;
+    timer = setTimeout(refresh, isOutdated ? 0 : REFRESH_EVERY_MS);
+    redraw();
+  }
+  addEventListener("acted", refresh);
+  addEventListener("visibilitychange", refresh);
+  return (...inputs) => {
+    if (loadedFor != `${inputs}`) refresh();
+    loadedFor = `${inputs}`;
+  };
 }

@@ -1,0 +1,214 @@
+// The dialog in which a governor starts and follows an action (governing/routes.py), and the
+// notices for the actions that it does not show. The node keeps them, so a reload loses nothing.
+
+import {$, an, copyOf, duration, part, reason, reconcile, redraw, sentence, setButtons, setCode, setLines, setText, withNames} from "./common.js";
+import {drawComparison} from "./comparison.js";
+import {FORMS} from "./forms.js";
+import {isGovernor, owner, readAsOwner} from "./owner.js";
+
+const POLL_EVERY_MS = 1000;
+
+export let runs = [];
+let changes = 0;  // that this page has made to `runs`; an older listing lacks them
+let problem = "";  // why `runs` cannot be read
+let draft = null;  // the form in the dialog: {kind, subject, values, compared}
+let shownId = null;  // or else the run that it shows
+let choices = {};  // of the last form, by field
+
+const formOf = ({kind, subject, values}) => FORMS[kind](subject, values);
+const isComparison = run => run.kind.startsWith("compare");
+const post = (path, body) => readAsOwner(`governing/${path}`, {method: "POST", body: JSON.stringify(body)});
+export const commandOf = async (kind, values) => (await post(`commands/${kind}`, {values})).command;
+
+function isCurrentComparison(run) {
+  const current = part("community", "decisions")?.releases.find(release => release.current);
+  return isComparison(run) && run.state == "done" && (!current || current.name == run.result.against);
+}
+
+/** Opens an action's form, with `values` filled in. `options` has the choices of a field. */
+export function openAction(kind, subject, values, options = {}) {
+  const same = runs.find(run => run.kind == kind && run.subject == subject && (run.state == "running" || isCurrentComparison(run)));
+  if (same) return showRun(same);
+  choices = options;
+  showForm({kind, subject, values});
+  if (!formOf(draft).button) start();
+}
+
+// The form
+
+function showForm(wanted) {
+  [draft, shownId] = [wanted, null];
+  const form = formOf(draft), fields = (form.fields ?? []).filter(Boolean), {compared} = draft;
+  const hasWarnings = !!compared?.result.warnings.length;
+  showDialog(form);
+  setText($("action-about"), form.about ?? "");
+  drawComparison(compared?.result);
+  setLines($("action-warnings"), "li", (compared ? warningsOf(compared) : []).map(sentence));
+  $("action-fields").replaceChildren(...fields.filter(field => !field.isAdvanced).map(inputFor));
+  $("action-more-fields").replaceChildren(...fields.filter(field => field.isAdvanced).map(inputFor));
+  $("action-more").hidden = !fields.some(field => field.isAdvanced);
+  setButtons($("action-buttons"), [
+    {label: compared ? "Not now" : "Cancel", onclick: () => $("action").close()},
+    {label: `${form.button ?? "Start"}${hasWarnings ? " anyway" : ""}`, style: form.isDangerous || hasWarnings ? "danger" : "primary", type: "submit"},
+  ]);
+  showCommand();
+}
+
+function showDialog({title, hasRoutineNotes}) {
+  setText($("action-title"), title);
+  for (const id of ["about", "status", "detail", "error", "warnings", "fields", "more-fields"]) $(`action-${id}`).replaceChildren();
+  $("action-more").hidden = $("action-join").hidden = true;
+  $("action-status").className = "";
+  $("action-notes").open = !hasRoutineNotes;
+  drawComparison(null);
+  if (!$("action").open) $("action").showModal();
+  $("action-title").focus();
+}
+
+function inputFor({name, label, min, placeholder = "", hint = "", isRequired = false}) {
+  const row = copyOf("a-field")(), input = an(choices[name] ? "select" : "input")();
+  if (choices[name]) input.append(...choices[name].map(choice => new Option(choice)));
+  else Object.assign(input, {placeholder, autocomplete: "off"}, min == null ? {maxLength: 200} : {type: "number", min});
+  Object.assign(input, {name, required: isRequired, value: draft.values[name] ?? ""});
+  row.firstElementChild.append(label, input);
+  setText(row.lastElementChild, hint);
+  return row;
+}
+
+function enteredValues() {
+  const values = {...draft.values};
+  for (const {name, type, value, required} of $("action-form").querySelectorAll("input, select")) {
+    if (value.trim() || required) values[name] = type == "number" ? +value : value.trim();
+    else delete values[name];
+  }
+  return values;
+}
+
+let commandsAsked = 0;
+
+async function showCommand() {
+  const asked = ++commandsAsked;
+  const command = await commandOf(draft.kind, enteredValues()).catch(() => "");  // `start` says why
+  if (asked == commandsAsked && draft) setCommand(command);
+}
+
+function setCommand(command) {
+  setCode($("action-command"), command);
+  $("action-terminal").hidden = !command;
+}
+
+async function start() {
+  const started = draft;
+  if (!started || started.isStarting) return;
+  started.isStarting = true;
+  try {
+    const run = await post(`actions/${started.kind}`, {values: enteredValues(), subject: started.subject});
+    runs = [...runs.filter(({id}) => id != run.id), run];
+    changes++;
+    if (started.compared) dismiss(started.compared);
+    if (draft == started) showRun(run);
+  } catch (error) {
+    if (draft == started) setText($("action-error"), sentence(reason(error)));
+  }
+  started.isStarting = false;
+}
+
+// A run
+
+const warningsOf = run => run.warnings.filter(text => !run.result?.warnings?.includes(text));
+
+function statusOf(run) {
+  const form = formOf(run);
+  return run.state == "done" ? form.done(run.result) : run.state == "failed" ? `${form.doing} failed.` : `${form.doing}…`;
+}
+
+const progressOf = run => `${run.waiting && `${sentence(withNames(run.waiting))} `}Running for ${duration(run.seconds)}.`;
+
+function showRun(run) {
+  [draft, shownId] = [null, run.id];
+  showDialog(formOf(run));
+  drawActions();
+}
+
+function drawRun(run) {
+  const form = formOf(run), {state, result, subject, values} = run;
+  if (state == "done" && isComparison(run)) {
+    return showForm(values.proposal ? {kind: "sign", subject: `release ${subject}`, values, compared: run}
+      : {kind: "release", subject, values: {model: values.model, release: result.step}, compared: run});
+  }
+  setText($("action-about"), (state == "running" && form.meanwhile) || "");
+  setText($("action-status"), statusOf(run));
+  $("action-status").className = `status ${state}`;
+  setText($("action-detail"), state == "running" ? progressOf(run) : (result && form.details?.(result)) || "");
+  setText($("action-error"), run.error ? sentence(run.error) : problem);
+  setLines($("action-warnings"), "li", warningsOf(run).map(sentence));
+  $("action-join").hidden = !result?.join;
+  setText($("action-join").firstElementChild, result?.join ?? "");
+  setCommand(run.command);
+  const close = () => $("action").close();
+  setButtons($("action-buttons"), {
+    running: [
+      (isComparison(run) || run.kind == "train") && {label: "Cancel", onclick: () => { close(); dismiss(run); }},
+      {label: "Continue in the background", onclick: close},
+    ],
+    failed: [{label: "Close", onclick: close}, {label: "Try again", style: "primary", onclick: () => { dismiss(run); showForm(run); }}],
+    done: [{label: "Done", style: "primary", onclick: close}],
+  }[state]);
+}
+
+async function dismiss(run) {
+  runs = runs.filter(({id}) => id != run.id);
+  changes++;
+  redraw();
+  await readAsOwner(`governing/runs/${run.id}`, {method: "DELETE"}).catch(() => {});  // it then reappears
+  changes++;
+}
+
+export function drawActions() {
+  const shown = runs.find(run => run.id == shownId);
+  if (shown) drawRun(shown);
+  else if (shownId) $("action").close();  // another tab has dismissed it
+  setText($("actions-problem"), isGovernor() ? problem : "");
+  const others = runs.filter(run => run != shown && run.id != draft?.compared?.id);
+  reconcile($("runs"), others, run => run.id, copyOf("a-run"), (row, run) => {
+    const status = row.querySelector(".status");
+    status.className = `status ${run.state}`;
+    setText(status, statusOf(run));
+    setText(row.querySelector(".quiet"), run.state == "running" ? progressOf(run) : "");
+    setButtons(row.querySelector(".buttons"), [
+      {label: "Show", onclick: () => showRun(run)},
+      run.state != "running" && {label: "Dismiss", onclick: () => dismiss(run)},
+    ]);
+  });
+}
+
+async function poll() {
+  if (owner && !document.hidden && (isGovernor() || runs.length)) {
+    const before = changes, running = runs.filter(run => run.state == "running");
+    try {
+      const listed = await readAsOwner("governing/runs");
+      if (changes == before) runs = listed;
+      problem = "";
+    } catch (error) {
+      problem = error.status == 403 ? "The node has restarted. To use the governors' buttons, open the address that it printed, or run `p2pnet dashboard`."
+        : running.length ? sentence(reason(error)) : "";
+    }
+    if (runs.some(run => run.state != "running" && running.some(({id}) => id == run.id))) dispatchEvent(new Event("acted"));
+    redraw();
+  }
+  setTimeout(poll, POLL_EVERY_MS);
+}
+
+$("action-form").oninput = showCommand;
+$("action-form").onsubmit = event => {
+  event.preventDefault();
+  start();
+};
+$("action").onclose = () => {
+  if ($("action").open) return;  // it was reopened before this event
+  const seen = runs.find(run => run.id == shownId && run.state != "running");
+  draft = shownId = null;
+  if (seen) dismiss(seen);
+  redraw();
+};
+poll();

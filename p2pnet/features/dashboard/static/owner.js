@@ -1,0 +1,35 @@
+// The owner's token (controls.py), which comes in the fragment of the address that the node prints.
+
+import {read, redraw, view} from "./common.js";
+
+const RETRY_MS = 5000;
+let token = null;
+
+/** Once the node has accepted the token: the owner's `key`, its `fingerprint`, and the `chat` address. */
+export let owner = null;
+export const hasToken = () => !!token;
+export const isGovernor = () => !!view.community?.governors?.some(({id}) => id == owner?.key);
+
+/** Like `read`, as the node's owner. */
+export const readAsOwner = (path, options = {}) => read(path, {...options, headers: {Authorization: `Bearer ${token}`}});
+
+async function takeToken() {
+  token = new URLSearchParams(location.hash.slice(1)).get("token") ?? token;
+  if (location.hash.startsWith("#token=")) history.replaceState(null, "", location.pathname);
+  try {
+    if (token) localStorage.setItem("token", token);
+    token ??= localStorage.getItem("token");
+  } catch {
+    // The browser blocks storage, so the token lasts until the page is closed.
+  }
+  try {
+    owner = token && await readAsOwner("owner");
+  } catch (error) {
+    owner = null;
+    if (error.status != 403) setTimeout(takeToken, RETRY_MS);
+  }
+  redraw();
+}
+
+addEventListener("hashchange", () => { if (location.hash.startsWith("#token=")) takeToken(); });
+takeToken();

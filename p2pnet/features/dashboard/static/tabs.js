@@ -1,0 +1,26 @@
+// Shows the tab that the address names, as in #/chat. The chat is the API's page, in a frame.
+
+import {$, part, redraw, view} from "./common.js";
+import {owner} from "./owner.js";
+
+export const canChat = () => (view.networks ?? []).some(id => part("network", id)?.is_language_model);
+
+export function drawTabs() {
+  const isMember = !!view.community?.found, frame = $("chat-frame");
+  const exists = {overview: true, chat: canChat() || !!frame.src, machines: isMember, swarm: isMember};
+  const wanted = location.hash.slice(2), current = exists[wanted] === true ? wanted : "overview";
+  for (const link of $("tabs").children) {
+    const tab = link.hash.slice(2);
+    link.hidden = !exists[tab];
+    link.ariaCurrent = tab == current ? "page" : null;
+    $(`${tab}-tab`).hidden = tab != current;
+  }
+  if (!isMember) $("swarm-tab").hidden = current != "overview";  // then the swarm is the overview
+  $("tabs").hidden = !isMember && !exists.chat;
+  document.body.dataset.tab = current;
+  frame.hidden = !owner;
+  $("no-chat").hidden = !!owner;
+  if (current == "chat" && owner && !frame.src) frame.src = owner.chat;
+}
+
+addEventListener("hashchange", redraw);

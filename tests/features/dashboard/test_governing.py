@@ -1,0 +1,234 @@
+"""Governors' buttons do what their commands do, in the background, and only for the owner."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import shlex
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import click
+import pytest
+from aiohttp.test_utils import TestClient, TestServer
+from click.core import ParameterSource
+
+from p2pnet.api.async_client import AsyncClient
+from p2pnet.api.async_network import AsyncNetwork
+from p2pnet.base.waits import waiting
+from p2pnet.cli import cli
+from p2pnet.errors import UsageError
+from p2pnet.features.dashboard import server
+from p2pnet.features.dashboard.controls import new_token, token_of
+from p2pnet.features.dashboard.governing import actions
+from p2pnet.features.dashboard.governing.runner import KEPT_ACTIONS_MAX, ActionRunner
+from p2pnet.features.governance import charters
+from p2pnet.features.language.feedback.chat_address import owner_token
+from p2pnet.net import identity
+
+on_asyncio, in_virtual_time = pytest.mark.runs_on("asyncio"), pytest.mark.runs_on("virtual asyncio")
+
+COMMUNITY = "c" * 32
+NOTE = "--json; it's $(new)"
+ONE_CALL = [
+    ("accept", {"dataset": "d1"}),
+    ("reject", {"dataset": "d1"}),
+    ("remove", {"dataset": "d1"}),
+    ("compare", {"model": "week1", "release": "best"}),
+    ("release", {"model": "week1", "release": 60, "why": NOTE}),
+    ("release", {"release": "v1"}),
+    ("compare-proposal", {"proposal": "1a2b"}),
+    ("sign", {"proposal": "1a2b", "fingerprints": "12-34, 56-78"}),
+    ("object", {"proposal": "1a2b", "why": NOTE}),
+    ("invite", {"machines": 3, "name": NOTE}),
+    ("revoke", {"invitation": "1a2b"}),
+    ("ban", {"machine": "12D3"}),
+    ("ban", {"machine": "12D3", "lift": True}),
+    ("appoint", {"machine": "12D3", "fingerprint": "12-34", "threshold": 2}),
+]
+METHODS = {"drop": "drop_data", "object": "object_to", "revoke": "revoke_invitation"}
+
+
+def recording_client() -> Any:
+    client = AsyncMock(spec=AsyncClient)
+    for method in ("propose", "sign", "invite", "ban", *METHODS.values()):
+        getattr(client, method).return_value = defaultdict(str, comparison=None)
+    client.session = SimpleNamespace(
+        info=AsyncMock(return_value=SimpleNamespace(community=COMMUNITY))
+    )
+    return client
+
+
+def parsed(words: list[str]) -> click.Context:
+    command: Any = cli
+    while isinstance(command, click.Group):
+        name, *words = words
+        command = command.get_command(click.Context(command), name)
+    return command.make_context(name, words)
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+@on_asyncio
+@pytest.mark.parametrize(("kind", "values"), ONE_CALL)
+async def test_an_action_calls_the_client_with_its_commands_arguments(kind, values) -> None:
+    action, client = actions.ACTIONS[kind](**values), recording_client()
+    await action.run(client)
+    ((method, args, kwargs),) = client.method_calls
+    called = inspect.signature(getattr(AsyncClient, method)).bind(client, *args, **kwargs).arguments
+    del called["self"]
+    if kind == "revoke":
+        called["invitation"] = called.pop("name")
+    context = parsed(action.command())
+    assert method == METHODS.get(context.info_name, context.info_name)
+    assert called == {name: context.params[name] for name in called}
+    for name in context.params.keys() - called.keys():
+        assert context.get_parameter_source(name) is not ParameterSource.COMMANDLINE
+
+
+@on_asyncio
+async def test_training_has_the_commands_defaults_and_can_be_stopped(monkeypatch) -> None:
+    assert {kind for kind, _ in ONE_CALL} | {"train", "stop"} == set(actions.ACTIONS)
+    client, network = recording_client(), AsyncMock(spec=AsyncNetwork)
+    client.training_mix.return_value = ["d1"]
+    client.network.return_value = network.adapter.return_value = network
+    monkeypatch.setattr(actions, "for_small_job", AsyncMock(side_effect=lambda *args: args[2]))
+    train = actions.Train(model="smol", name="week1")
+    await train.run(client)
+    assert " ".join(train.command()) == "train smol --adapter r=8 --name week1 --detach"
+    assert network.adapter.call_args.kwargs.items() >= {("rank", 8), ("name", "week1")}
+    assert network.begin_job.call_args.kwargs == {"epochs": "auto", "rehearsal": "auto"}
+
+    train = actions.Train(model="digits", epochs=3, rehearsal=0)
+    await train.run(client)
+    assert network.adapter.call_count == 1
+    assert network.begin_job.call_args.kwargs.items() <= parsed(train.command()).params.items()
+
+    await (stop := actions.Stop(model="week1")).run(client)
+    client.network.assert_awaited_with(parsed(stop.command()).params["name"])
+    network.stop_job.assert_awaited_once()
+
+
+# The runner
+
+
+@in_virtual_time
+async def test_a_run_reports_its_wait_its_own_warnings_and_its_error() -> None:
+    logger, client = logging.getLogger("p2pnet.test"), recording_client()
+
+    async def propose(**changes: object) -> None:
+        logger.warning("its own")
+        with waiting("a trusted node"):
+            await asyncio.sleep(10)
+        raise UsageError("you are no governor")
+
+    client.propose = propose
+    runner = ActionRunner(lambda: nullcontext(client))
+    run = runner.start(actions.Accept(dataset="d1"), {})
+    assert runner.start(actions.Accept(dataset="d1"), {}) is run
+    with pytest.raises(UsageError, match="still being signed"):
+        runner.start(actions.Accept(dataset="d2"), {})
+    await asyncio.sleep(6)
+    logger.warning("the node's")
+    assert (run.to_json()["state"], run.waiting) == ("running", "waiting for a trusted node")
+    await asyncio.sleep(6)
+    assert (run.error, run.warnings) == ("you are no governor", ["its own"])
+
+
+@in_virtual_time
+async def test_runs_are_limited_and_can_be_interrupted() -> None:
+    client = recording_client()
+    client.drop_data = lambda name: asyncio.Event().wait()
+    runner = ActionRunner(lambda: nullcontext(client))
+    stuck = [runner.start(actions.Reject(dataset=name), {}) for name in "abcd"]
+    with pytest.raises(UsageError, match="4 actions are running"):
+        runner.start(actions.Reject(dataset="e"), {})
+    await runner.dismiss(stuck.pop().id)
+    for _ in range(2 * KEPT_ACTIONS_MAX):
+        runner.start(actions.Ban(machine="12D3"), {})
+        await asyncio.sleep(1)
+    assert (len(runner.runs), list(runner.runs.values())[:3]) == (KEPT_ACTIONS_MAX, stuck)
+    await runner.close()
+    assert {run.error for run in stuck} == {"it was interrupted"}
+
+
+# The routes
+
+
+@asynccontextmanager
+async def served(data_dir: Path, monkeypatch: Any) -> AsyncIterator[tuple[Any, Any, str]]:
+    identity.load_or_create(data_dir / "identity")
+    client, token = recording_client(), new_token(data_dir)
+    monkeypatch.setattr(server, "AsyncClient", lambda data_dir: nullcontext(client))
+    app = server.Dashboard(client.session, client, data_dir, token, in_node=True).app()
+    async with TestClient(TestServer(app)) as http:
+        yield http, client, token
+
+
+@on_asyncio
+async def test_only_this_runs_token_from_this_site_governs(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("P2PNET_API_TOKEN", "api-key")
+    async with served(tmp_path, monkeypatch) as (http, client, token):
+        chat, earlier_run = owner_token(tmp_path), new_token(tmp_path)
+        others = [
+            {},
+            *map(bearer, ("", "é", "api-key", chat, token_of(tmp_path), earlier_run, f"{token}0")),
+            {"X-Api-Key": token, "X-Owner-Token": chat, "Cookie": f"token={token}"},
+            bearer(token) | {"Origin": "http://127.0.0.1:1"},
+            bearer(token) | {"Origin": "null"},
+            bearer(token) | {"Host": "rebound.example"},
+        ]
+        routes = [(each.method, each.resource.canonical) for each in http.app.router.routes()]
+        routes = [(method, path) for method, path in routes if path.startswith("/governing/")]
+        assert ("POST", "/governing/actions/{kind}") in routes
+        body = {"values": {"machine": "12D3"}}
+        for method, path in routes:
+            for headers in others:
+                url = path.format(kind="ban", id="1")
+                reply = await http.request(method, url, headers=headers, json=body)
+                assert reply.status == 403, (path, headers)
+                assert "Access-Control-Allow-Origin" not in reply.headers
+        assert (await http.get("/owner", headers=bearer(chat))).status == 403
+        assert (await http.get("/chat/v1/models", headers=bearer("api-key"))).status == 401
+        assert "frame-ancestors 'none'" in (await http.get("/")).headers["Content-Security-Policy"]
+        assert client.method_calls == []
+
+        await http.post("/governing/actions/ban", headers=bearer(token), json=body)
+        (run,) = await (await http.get("/governing/runs", headers=bearer(token))).json()
+        client.ban.assert_awaited_once_with("12D3", lift=False)
+        assert run["state"] == "done"
+        assert shlex.split(run["command"])[1:] == [
+            "community",
+            "ban",
+            "12D3",
+            "--data-dir",
+            str(tmp_path),
+        ]
+
+
+@on_asyncio
+async def test_bad_input_gets_a_sentence_and_starts_nothing(tmp_path, monkeypatch) -> None:
+    async with served(tmp_path, monkeypatch) as (http, client, token):
+        charters.choose(tmp_path, "f" * 32, COMMUNITY)
+        for kind, values, status, words in (
+            ("accept", {"dataset": "./notes.txt"}, 400, "the dataset must be one word"),
+            ("train", {"model": "smol", "name": "week 1"}, 400, "the name must be one word"),
+            ("train", {"model": "--help"}, 400, "the model must be one word"),
+            ("invite", {"machines": 0}, 400, "check the machines"),
+            ("invite", {"machines": 1, "registered": True}, 400, "check the registered"),
+            ("invite", [], 400, "check the values"),
+            ("purge", {}, 404, "no such action"),
+            ("accept", {"dataset": "d1"}, 409, f"charter show {COMMUNITY}"),
+        ):
+            path, body = f"/governing/actions/{kind}", {"values": values}
+            reply = await http.post(path, headers=bearer(token), json=body)
+            assert (reply.status, words in (await reply.json())["error"]) == (status, True)
+        assert client.method_calls == []
