@@ -240,7 +240,7 @@ TINY_SETTINGS = {"LoRA adapter": "r=16,lr=0.005", "epochs": "120", "Rehearsed": 
 @pytest.mark.more
 def test_a_tiny_model_learns_a_members_corrections(tmp_path: Path) -> None:
     model = write_model(tmp_path / "model")
-    (model / "generation_config.json").write_text('{"do_sample": true, "top_k": 1}')  # greedy
+    (model / "generation_config.json").write_text('{"do_sample": false}')
     with Swarm(tmp_path) as swarm, open_page() as page:
         Story(swarm, page, TINY_FACTS).tell(model, 128, TINY_SETTINGS)
 

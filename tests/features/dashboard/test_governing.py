@@ -23,10 +23,12 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.waits import waiting
 from p2pnet.cli import cli
+from p2pnet.client.connection import RetryBudget
 from p2pnet.errors import UsageError
 from p2pnet.features.dashboard import server
 from p2pnet.features.dashboard.controls import new_token, token_of
 from p2pnet.features.dashboard.governing import actions
+from p2pnet.features.dashboard.governing.comparison_view import comparison_of
 from p2pnet.features.dashboard.governing.runner import KEPT_ACTIONS_MAX, ActionRunner
 from p2pnet.features.governance import charters
 from p2pnet.features.language.feedback.chat_address import owner_token
@@ -117,6 +119,18 @@ async def test_training_has_the_commands_defaults_and_can_be_stopped(monkeypatch
     network.stop_job.assert_awaited_once()
 
 
+def test_a_worse_or_missing_comparison_is_a_warning() -> None:
+    def warnings(comparison: Any) -> list[str]:
+        return comparison_of({"name": "new", "step": 9, "comparison": comparison})["warnings"]
+
+    row = dict.fromkeys(("candidate", "current", "base", "samples", "problem", "replies"))
+    assert warnings(None) == ["there is no earlier model to compare it with"]
+    failed = row | {"worse_than": [], "problem": "v1 is offline"}
+    assert warnings(failed) == ["the comparison is incomplete: v1 is offline"]
+    row |= {"candidate": {"name": "new", "loss": 2}, "current": {"name": "old", "loss": 1}}
+    assert "new is worse than" in warnings(row | {"worse_than": ["current"]})[0]
+
+
 # The runner
 
 
@@ -126,6 +140,9 @@ async def test_a_run_reports_its_wait_its_own_warnings_and_its_error() -> None:
 
     async def propose(**changes: object) -> None:
         logger.warning("its own")
+        await RetryBudget("a host", 0.1).wait(UsageError("it has moved"))
+        assert run.waiting == "waiting for a host: it has moved"
+        logger.warning("waiting for a host, for up to 60 s")
         with waiting("a trusted node"):
             await asyncio.sleep(10)
         raise UsageError("you are no governor")

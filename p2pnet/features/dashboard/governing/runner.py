@@ -130,8 +130,11 @@ class _WarningCollector(logging.Handler):
         self._warnings = warnings
 
     def emit(self, record: logging.LogRecord) -> None:
-        if _COLLECTOR.get() is self and record.getMessage() not in self._warnings:
-            self._warnings.append(record.getMessage())
+        if _COLLECTOR.get() is not self:
+            return
+        text = record.getMessage()
+        if text not in self._warnings and not text.startswith("waiting for "):  # see `Run.waiting`
+            self._warnings.append(text)
             del self._warnings[:-ACTION_WARNINGS_MAX]
 
 

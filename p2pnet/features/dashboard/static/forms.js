@@ -68,14 +68,14 @@ export const FORMS = {
   "compare-proposal": comparing,
   release: (subject, {release}) => typeof release == "number" ? {
     title: `Release ${subject}`,
-    about: "All members then chat with this version. You can roll back at any time.",
+    about: "All members then use this version. You can roll back at any time.",
     fields: [note],
     button: "Release",
     doing: `Releasing ${subject}`,
     done: decision(({number}) => `Released${number ? ` as v${number}` : ""}. Members get it with their next question.`),
   } : {
     title: `Switch to ${subject}`,
-    about: "All members then chat with that version. The current one is kept, so you can return to it.",
+    about: "All members then use that version. The current one is kept, so you can return to it.",
     fields: release == "latest" ? [note] : [],
     button: "Switch",
     doing: `Switching to ${subject}`,

@@ -53,9 +53,9 @@ function drawList({trusted, governors_machines, threshold, members}) {
 function drawInvitations(community) {
   setButtons($("invite-buttons"), [inviteButton()]);
   setRows($("invitations"), known.invitations.filter(row => row.state != "revoked").map(row => ({
-    key: row.id, name: row.name,
+    key: row.id, name: row.name == row.id ? "Unnamed invitation" : row.name, tooltip: row.id,
     details: [`Used by ${row.machines.length} of ${plural(row.seats, "machine")}; ${row.state == "open" ? `open until ${date(row.expires_at_ms)}` : row.state}.`],
-    buttons: [{label: "Revoke", onclick: () => openAction("revoke", row.name, {invitation: row.id})}],
+    buttons: [{label: "Revoke", onclick: () => openAction("revoke", row.name == row.id ? "the invitation" : row.name, {invitation: row.id})}],
   })));
   setText($("invitations-note"), problem);
   $("link").parentElement.hidden = community.private;  // that link admits nobody

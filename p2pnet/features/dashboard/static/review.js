@@ -69,7 +69,7 @@ export function drawData() {
 const ROLES = new Map([["user", "Question"], ["assistant", "Reply"], ["system", "System"]]);
 let reading = new AbortController();
 
-function openReview(row, canDecide) {
+async function openReview(row, canDecide) {
   reading.abort();
   reading = new AbortController();
   setText($("review-title"), offerText(row));
@@ -79,8 +79,9 @@ function openReview(row, canDecide) {
   $("review-add").hidden = true;
   $("review-more").onclick = () => showMore(row.id);
   $("review").showModal();
-  showMore(row.id);
-  if (canDecide) offerDecision(row, reading.signal);
+  const {signal} = reading;
+  await showMore(row.id);
+  if (canDecide) offerDecision(row, signal);
 }
 
 async function offerDecision(row, signal) {
