@@ -183,6 +183,8 @@ def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(100_000)
     # As in a node: torch's threads must not spin on cores that other tests need.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    # How many of these lines a command prints depends on the machine's load.
+    os.environ["P2PNET_PROGRESS"] = "0"
     # Tests write thousands of small files: use a RAM disk if it has room.
     in_memory = Path("/dev/shm")
     if in_memory.is_dir() and shutil.disk_usage(in_memory).free > _ROOM_BYTES:

@@ -380,8 +380,8 @@ class Joining:
         self.tried.set()
         if self.progress.wanted and not self.client:
             logger.warning(
-                "none of the %d bootstrap peers and former members can be reached yet; this node "
-                "keeps trying, and others can already join through it",
+                "none of the %d bootstrap peers and former members has accepted a connection yet; "
+                "this node keeps trying",
                 self.progress.wanted,
             )
 

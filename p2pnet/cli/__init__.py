@@ -19,6 +19,7 @@ from p2pnet import __version__
 from p2pnet.cli.log import TextLines, dated, plain, print_error
 from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
 from p2pnet.cli.output_queue import queued_output
+from p2pnet.cli.still_working import watching
 from p2pnet.cli.terminal import accept_any_locale, print_last
 from p2pnet.errors import P2PNetError
 from p2pnet.platforms.terminal import is_broken_pipe
@@ -28,6 +29,19 @@ from p2pnet.wiring import Slot
 _SERVERS = ("join", "gateway", "api", "dashboard")
 # These commands do not report what they are waiting for.
 _LONG_RUNNING = (*_SERVERS, "top", "demo", "sim")
+# These may be silent, since they wait for what happens. `join` watches its own start.
+_UNWATCHED = (*_LONG_RUNNING, "events", "serve")
+#: What a command says while it has no other output.
+_DOING = {
+    "chat": "waiting for the model",
+    "data": "working on the data",
+    "export": "exporting the model",
+    "import": "importing the model",
+    "plan": "measuring and planning",
+    "propose": "preparing the proposal",
+    "sign": "checking the proposal",
+    "train": "preparing the model and the data",
+}
 COMMANDS: Slot[click.Command] = Slot("command")
 
 #: The commands that --help lists, by who needs them. Each summary must fit on one line.
@@ -88,6 +102,8 @@ def cli(context: click.Context, debug: bool) -> None:
         waits = logging.getLogger("p2pnet.base.waits")
         context.call_on_close(partial(waits.setLevel, waits.level))
         waits.setLevel(logging.INFO)
+    if (command := context.invoked_subcommand or "") not in _UNWATCHED:
+        context.with_resource(watching(_DOING.get(command, "still working")))
     if not debug:  # libraries' warnings do not help volunteers
         for library in ("libp2p", "multiaddr", "async_service", "anyio", "grpc"):
             logging.getLogger(library).setLevel(logging.CRITICAL)

@@ -96,8 +96,7 @@ def register(
 
 def _contribution_lines(row: dict[str, Any]) -> Iterator[str]:
     yield (
-        f"{_stored_on(row, 'trusted node')} They are public: anyone in {row['community']} can "
-        "read them."
+        f"{_stored_on(row, 'trusted node')} Anyone who can join {row['community']} can read them."
     )
     command = f"`p2pnet propose --add-data {row['dataset_id']}`"
     if row["by_governor"]:

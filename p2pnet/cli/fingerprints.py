@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import click
 
+from p2pnet.cli import still_working
 from p2pnet.errors import UsageError
 
 T = TypeVar("T")
@@ -41,7 +42,7 @@ def confirmed(
             f"{key} would become {role}. Its fingerprint is {fingerprint(key.peer_id)}.\n"
             f"Does its owner read you the same from {HOW_TO_READ}?"
         )
-        if not click.confirm(question, err=True):
+        if not still_working.confirm(question):
             raise UsageError("nothing was signed: any machine can take any name")
     return act([*given, *(fingerprint(key.peer_id) for key, _ in unconfirmed)])
 

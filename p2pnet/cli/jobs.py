@@ -86,7 +86,7 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     An epoch's metrics omit steps that an earlier feeder sent. JSON: as for `p2pnet train`, with the
     events rollouts, validated, done or stopped.
     """
-    from p2pnet.cli.training import Progress
+    from p2pnet.cli.training import Progress, how_to_release
     from p2pnet.client.callbacks import log_to
     from p2pnet.client.datasets import tokens_per_sample
     from p2pnet.client.network_handle import NetworkHandle
@@ -103,9 +103,11 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
             callbacks = [progress, *logs]
             client.wait(follow(handle, callbacks, progress.notice, sample_tokens=tokens))
         job = job_json(client.wait(handle.status())) or {}
+        release = how_to_release(client, network)
     text = f"Stopped after {job['step']} steps."
     if job["state"] == "done":
         text = f"Done after {job['steps']} steps. Model digest {job['model_digest']}."
+        text += release and f"\n{release}"
     event = {"event": job["state"], "steps": job["step"], "model_digest": job["model_digest"]}
     common.print(event, text)
 

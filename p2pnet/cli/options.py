@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from p2pnet.base.datadir import default_data_dir
+from p2pnet.cli import still_working
 from p2pnet.cli.output import print_result
 from p2pnet.errors import NotFoundError, P2PNetError, SpecError, UsageError
 
@@ -255,7 +256,15 @@ class NewFile(AnyPath):
         return path
 
 
-json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def _quiet_for_json(_: click.Context, __: click.Parameter, as_json: bool) -> bool:
+    if as_json:
+        still_working.stop()
+    return as_json
+
+
+json_option = click.option(
+    "--json", "as_json", is_flag=True, callback=_quiet_for_json, help="Print JSON."
+)
 
 
 def data_dir_option(command: F) -> F:

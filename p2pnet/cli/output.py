@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import logging
 import math
 import re
 import sys
 import time
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -16,6 +16,8 @@ from typing import Any, Self
 import click
 
 from p2pnet.base.text import printable
+from p2pnet.cli import still_working
+from p2pnet.cli.terminal import follow_stderr
 
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # all but tab and line feed
 
@@ -82,18 +84,16 @@ def show_key(path: Path, whose: str, as_json: bool) -> None:
         click.echo(f"The private key is in {path}: keep it secret, and back it up.", err=True)
 
 
-def _follow_stderr(before: object) -> None:
-    """Points log handlers at the current standard error, which rich redirects above its bar."""
-    for handler in logging.getLogger().handlers:
-        if isinstance(handler, logging.StreamHandler) and handler.stream is before:
-            handler.setStream(sys.stderr)
-
-
 class _Live:
     """A text that rich asks for at every refresh."""
 
     def __init__(self, text: Callable[[], str]) -> None:
-        self.__rich__ = text
+        self._text = text
+
+    def __rich__(self) -> Any:
+        from rich.text import Text  # a str would claim the whole width
+
+        return Text(self._text())
 
 
 @dataclass(eq=False)
@@ -116,6 +116,7 @@ class ProgressBar:
     def __post_init__(self) -> None:
         self._bar: Any = None
         self._task: Any = None
+        self._described = ExitStack()
 
     def __enter__(self) -> Self:
         if self.shown:
@@ -135,6 +136,7 @@ class ProgressBar:
                 BarColumn(),
                 MofNCompleteColumn(),
                 RenderableColumn(_Live(self.note)) if self.note else Remaining(),
+                RenderableColumn(_Live(self._spinner)),
                 console=console,
                 transient=not self.stays,
                 # Without a terminal a transient bar would only leave an empty line.
@@ -144,19 +146,32 @@ class ProgressBar:
             if known:
                 self._start()
             self._task = self._bar.add_task(self.what, total=self.total, visible=known)
+            self._described.enter_context(still_working.doing(self._line))
         return self
 
     def __exit__(self, *error: object) -> None:
+        self._described.close()
         # stopping an unstarted bar prints a blank line
         if self._bar is not None and self._bar.live.is_started:
             before = sys.stderr
             self._bar.stop()
-            _follow_stderr(before)
+            follow_stderr(before)
+
+    def _line(self) -> str:
+        """What stands for the bar without a terminal; empty before its start and after its end."""
+        task = self._bar.tasks[0]
+        if not task.total or task.completed >= task.total:
+            return ""
+        return f"{self.what}: {task.completed:,} of {task.total:,}"
+
+    def _spinner(self) -> str:
+        """Turns even when the bar is full, since the command may have more to do."""
+        return "-\\|/"[int(4 * time.monotonic()) % 4] if self._bar.live.is_started else ""
 
     def _start(self) -> None:
         before = sys.stderr
         self._bar.start()
-        _follow_stderr(before)
+        follow_stderr(before)
 
     def update(self, **changes: Any) -> None:
         if self._bar is not None:

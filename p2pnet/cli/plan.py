@@ -249,7 +249,7 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
     else:
         yield f"For this data, {rounds['outlook']}."
         if advice := rounds.get("advice"):
-            yield f"{advice.capitalize()}."
+            yield f"{advice[0].upper()}{advice[1:]}."
         if "epoch" not in found:
             yield f"An epoch takes about {format_duration(rounds['seconds'])}."
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import io
+import logging
 import os
 import signal
 import sys
@@ -43,6 +44,13 @@ def accept_any_locale() -> None:
         if isinstance(stream, io.TextIOWrapper):  # None if there is no terminal
             with suppress(OSError):  # the terminal is already closed
                 stream.reconfigure(errors="substitute")
+
+
+def follow_stderr(before: object) -> None:
+    """Points log handlers at the current standard error, after it has replaced `before`."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler, logging.StreamHandler) and handler.stream is before:
+            handler.setStream(sys.stderr)
 
 
 def print_last(text: str, end: str = "\n") -> None:

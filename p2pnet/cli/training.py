@@ -6,7 +6,6 @@ import logging
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -19,6 +18,7 @@ from p2pnet.base.pace import Pace
 from p2pnet.base.redaction import public_name
 from p2pnet.base.text import printable
 from p2pnet.base.units import format_duration
+from p2pnet.cli import still_working
 from p2pnet.cli.options import (
     AnyPath,
     CommonOptions,
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LINE_EVERY_S = 30.0
 ESTIMATE_S_MIN = 60.0  # a shorter job is mostly loading, which the estimate leaves out
 _BASE_NAME_CHARS_MAX = 56  # leaves room for "-adapter"
 _DATA_HELP = (
@@ -263,13 +262,10 @@ def train(
     if adaptation is not None and max_length:
         adaptation = replace(adaptation, max_length=max_length)
     data = TrainingData(refs, max_length=max_length) if refs else None
-    with ExitStack() as stack:
+    with common.connect() as client:
         try:
-            client = stack.enter_context(common.connect())
             data = data or TrainingData(client.training_mix(), max_length=max_length)
         except UsageError as error:
-            if refs:
-                raise
             raise click.UsageError(f"Missing option '--data': {error}") from None
         if adaptation is not None and has_separator(name):
             network = _import_base(client, Path(name), common.as_json)
@@ -305,22 +301,40 @@ def train(
                 resume=not again,
                 **options,
             )
-        done = {
-            "event": "done",
-            "steps": network.status().committed_step,
-            "model_digest": _digest_of(network),
-        }
+        with still_working.doing(lambda: "reading the result"):
+            done = {
+                "event": "done",
+                "steps": network.status().committed_step,
+                "model_digest": _digest_of(network),
+            }
+            release = how_to_release(client, network)
     lines = [f"Recovered from: {reason}" for reason in network.recoveries]
     digest = done["model_digest"]
     lines += [f"Done after step {done['steps']}." + (f" Model digest {digest}." if digest else "")]
     if adaptation is not None:
         done["network"] = name
+    if release:
+        lines += [f"{name} is trained. {release}"]
+    elif adaptation is not None:
         lines += [
             f"{name} is trained. `p2pnet merge {name} --name NEW` runs it at full speed. `p2pnet "
             f"export {name} --output FILE.gguf` is for llama.cpp, `--output DIRECTORY` for peft, "
             "and with `--merge` for transformers."
         ]
     common.print(done, lines)
+
+
+def how_to_release(client: Client, network: Network) -> str:
+    """The next step after training a community's network; empty outside a community."""
+    policy = client.run(client.session.policy())
+    if not policy.community_id:
+        return ""
+    job = network.job() or {}
+    which = "best" if job.get("best") and job["best"]["step"] in job["kept"] else "latest"
+    return (
+        f"Members get it once it is released: a governor's `p2pnet propose --release {which} --of "
+        f"{network.name}` first compares it with the current model."
+    )
 
 
 def _print_detached(
@@ -395,13 +409,12 @@ def _digest_of(network: Network) -> str | None:
 class Progress(ProgressBar, Callback):
     """Shows training progress: a bar and text lines, or JSON.
 
-    Without a terminal the bar is not drawn until the end, so a line reports progress now and then.
+    Without a terminal the bar is not drawn until the end, so `still_working` prints `_line`.
     """
 
     def __init__(self, shown: bool, what: str = "", *, stays: bool = False) -> None:
         super().__init__(shown, what, stays=stays, note=self._speed)
         self._pace = Pace(None, 0, 0.0)
-        self._printed_at = time.monotonic()
         self._reward = ""
         self._done = 0
         self._total: int | None = None
@@ -428,14 +441,9 @@ class Progress(ProgressBar, Callback):
         self._print({"event": "rollouts", **row}, rollouts_line(row))
 
     def on_progress(self, done: float, tokens: float) -> None:
-        now = time.monotonic()
-        self._pace.advance(done, tokens, now)
+        self._pace.advance(done, tokens, time.monotonic())
         self._done = int(done)
         self.update(completed=self._done)
-        is_due = now >= self._printed_at + LINE_EVERY_S
-        if is_due and self._bar is not None and not self._bar.console.is_terminal:
-            self._printed_at = now
-            self._bar.console.print(self._line(), highlight=False)
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
         self._print({"event": "validated", **score}, score_line(score))
@@ -456,6 +464,8 @@ class Progress(ProgressBar, Callback):
     def _line(self) -> str:
         from p2pnet.client.inspection.progress_view import progress_text
 
+        if self._total is None and not self._done:
+            return ""
         text = progress_text(self._done, self._total, self._seconds_left())
         return ", ".join(filter(None, (text, self._rate())))
 

@@ -99,8 +99,9 @@ def _label_column(path: object, names: Sequence[str], choice: Selection) -> int:
         raise UsageError(f"{path} has the columns {several}: choose one with --label")
     if choice.needs_labels and not found:
         raise UsageError(
-            f"{path} has the columns {_shown(names)}: choose the one to predict with --label, or "
-            "for a language model the one with texts with --columns"
+            f"{path} has the columns {_shown(names)}: choose the one to predict with --label. For "
+            "a language model, name two columns Question and Answer, or choose the one with texts "
+            "with --columns"
         )
     return found[0] if found else -1
 

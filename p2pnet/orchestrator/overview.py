@@ -126,4 +126,7 @@ def cost_of(log: History) -> pb.TrainingCost:
     """What a volunteer needs for a network; raises MalformedError for an unknown graph."""
     assert log.genesis is not None
     graph = from_json(log.genesis.graph)
-    return pb.TrainingCost(name=graph.name, **asdict(volunteer_needs(graph)))
+    cost = pb.TrainingCost(name=graph.name, **asdict(volunteer_needs(graph)))
+    if not graph.trainable:  # a job would train an adapter, which needs only these weights
+        cost.download_bytes = cost.disk_bytes = sum(node.state_bytes for node in graph.nodes)
+    return cost

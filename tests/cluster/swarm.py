@@ -95,7 +95,7 @@ def environment(home: Path, **more: str) -> dict[str, str]:
     hidden = ("P2PNET_", "PYTHONDONTWRITEBYTECODE")
     ours = {k: v for k, v in os.environ.items() if not k.startswith(hidden)}
     env = {**ours, "HOME": str(home), "PYTHONUNBUFFERED": "1", "P2PNET_DEDICATED": "1"}
-    return {**env, "P2PNET_ALLOW_SLEEP": "1", **more}
+    return {**env, "P2PNET_ALLOW_SLEEP": "1", "P2PNET_PROGRESS": "0", **more}
 
 
 @dataclass(frozen=True)

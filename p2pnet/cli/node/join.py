@@ -17,6 +17,7 @@ import click
 from click.core import ParameterSource
 
 from p2pnet.base.units import format_size, parse_device, parse_hours, parse_rate, parse_size
+from p2pnet.cli import still_working
 from p2pnet.cli.log import begin_log, log_options
 from p2pnet.cli.node import saved_flags
 from p2pnet.cli.node.config_file import (
@@ -297,6 +298,12 @@ def join(
             # Not a failure, which systemd and launchd would answer with endless restarts.
             print_result({"event": "left"}, as_json, how_to_return)
             return
+    from p2pnet.platforms.system import disable_power_throttling, share_heap
+
+    share_heap()  # before the first thread
+    context = click.get_current_context()
+    if not as_json and log_format != "json":
+        context.with_resource(still_working.watching("starting the node"))
     with _gc_paused():
         import trio
 
@@ -305,7 +312,6 @@ def join(
         from p2pnet.dht.wire import KAD_PROTOCOL
         from p2pnet.net.interfaces import wildcard_addrs
         from p2pnet.node.node_config import NodeConfig
-        from p2pnet.platforms.system import disable_power_throttling, share_heap
         from p2pnet.records.credentials import read_credential
 
     log_event = begin_log(log_level, log_format)
@@ -313,10 +319,8 @@ def join(
         from p2pnet.hops.otlp import begin_tracing
 
         begin_tracing(traces)
-    share_heap()
     disable_power_throttling()
     raise_open_files_limit()
-    context = click.get_current_context()
     flags = JoinFlags(settings_of(context), last_run_of(context), bootstrap, community, data_dir)
     config = NodeConfig(data_dir, memory_bytes=memory, api_origins=origins, **config_fields)
     _check(config)

@@ -18,6 +18,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.text import printable
 from p2pnet.base.units import AUTO_DEVICE, CPU
 from p2pnet.bootstrap.link import ADDRS_CHOSEN, Link
+from p2pnet.cli import still_working
 from p2pnet.cli.node.join_flags import JoinFlags
 from p2pnet.cli.options import Debug
 from p2pnet.cli.output import print_result
@@ -88,6 +89,7 @@ class JoinOutput(NodeListener):
 
     def ready(self, info: NodeInfo) -> None:
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
+        still_working.stop()
         self._flags.remember(info.service["id"] if info.service else "")
         self.live.begin(info.socket, info.peer_id)
         print_result(self._ready_row(info), self._as_json, self._introduction(info))
@@ -221,6 +223,8 @@ class JoinOutput(NodeListener):
             yield f"On mains power it stays awake{when}; --allow-sleep turns that off."
         if not info.policy.community_id:
             yield from self._own_invitation(info.addrs)
+        elif info.policy.awaits_charter:
+            yield f"It has not reached the community {info.policy.name} yet, and hosts nothing."
         else:
             yield f"It is a member of the community {info.policy.name}, and works only for that."
         if info.starts_new_network and _are_local(info.addrs):
@@ -233,7 +237,7 @@ class JoinOutput(NodeListener):
         if chat := info.urls.get("chat"):
             yield f"To correct replies, open this address, and do not share it: {chat}"
         if dashboard := info.urls.get("controls"):
-            yield f"Watch the swarm at {dashboard}"
+            yield f"Chat and dashboard, for you only: {dashboard}"
         yield "`p2pnet members` lists the swarm. Ctrl-C leaves it."
 
     def _own_invitation(self, addrs: Sequence[str]) -> list[str]:

@@ -11,6 +11,7 @@ import click
 
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.text import printable
+from p2pnet.cli import still_working
 from p2pnet.cli.options import data_dir_option, query
 from p2pnet.errors import ResourceError, UsageError
 
@@ -62,7 +63,7 @@ def warn(warnings: Iterable[str]) -> list[str]:
 def confirm(question: str, otherwise: str) -> None:
     """Asks on standard error. Unless the user agrees, raises UsageError with `otherwise`."""
     try:
-        agreed = click.confirm(question, err=True)
+        agreed = still_working.confirm(question)
     except click.Abort:  # standard input is closed
         click.echo("", err=True)
         agreed = False

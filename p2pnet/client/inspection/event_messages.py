@@ -97,7 +97,7 @@ def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> s
     if not template:
         return f"{event.replace('_', ' ')}: {fields_text(fields)}"
     words = defaultdict[str, str](lambda: "?")  # for fields that an older version did not send
-    words |= {name: _listed(value) for name, value in {**fields, "who": who}.items()}
+    words |= {name: value_text(value, ", ") for name, value in {**fields, "who": who}.items()}
     if "peer_name" in fields:
         words["peer"] = f"{fields['peer_name']} {words['peer']}"
     if fields.get("vnodes") == []:  # the event lists only primaries
@@ -109,10 +109,6 @@ def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> s
         text = f"{text}: {value_text(reason)}"
     text = printable(text)
     return text if network or "peer_name" in fields else text[:1].upper() + text[1:]
-
-
-def _listed(value: Any) -> str:
-    return value_text(value).replace(" ", ", ") if isinstance(value, list) else value_text(value)
 
 
 def with_names(text: str, names: Mapping[str, str]) -> str:

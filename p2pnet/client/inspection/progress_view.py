@@ -15,7 +15,7 @@ from p2pnet.v1.orchestrator_pb2 import JobProgress, TimeSpan
 
 MACHINE_LINES_MAX = 40
 SECONDS_MAX = 1e10  # a peer's figure beyond this is nonsense
-LONG_S = 10.0  # a shorter activity is listed without its duration
+DURATION_SHOWN_S = 10.0  # a shorter activity is listed without its duration
 
 _VERBS = {
     "loading": "loads the model and the data",
@@ -23,6 +23,7 @@ _VERBS = {
     "verifying": "verifies another machine's work",
     "aggregating": "combines the machines' work",
     "transferring": "transfers",
+    "downloading": "downloads",
     "waiting": "waits",
     "paused": "is paused",
     "routing": "only routes and relays, since it contributes no memory",
@@ -50,7 +51,10 @@ def progress_text(done: int, steps: int | None, seconds_left: float | None) -> s
 
 def time_left_text(seconds_left: float | None) -> str:
     """Empty if there is no estimate."""
-    return f"about {format_duration(max(1, seconds_left))} left" if seconds_left else ""
+    if not seconds_left:
+        return ""
+    rounded_s = 60 * round(seconds_left / 60) if seconds_left >= 60 else max(1, seconds_left)
+    return f"about {format_duration(rounded_s)} left"
 
 
 def with_names(text: str, names: Mapping[str, str]) -> str:
@@ -75,10 +79,18 @@ def machines_json(
                 "activity": activity,
                 "why": why,
                 "seconds": _seconds(each.seconds),
-                "text": ": ".join(filter(None, (_VERBS.get(activity, activity), why))),
+                "text": activity_text(activity, why),
             }
         )
     return sorted(rows, key=lambda row: (row["name"], row["peer_id"]))
+
+
+def activity_text(activity: str, why: str) -> str:
+    """Completes a sentence that begins with a machine's name."""
+    verb = _VERBS.get(activity, activity)
+    if why.startswith(f"it {verb} "):
+        return why.removeprefix("it ")
+    return f"{verb}: {why}" if why else verb
 
 
 def machine_lines(machines: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -88,7 +100,7 @@ def machine_lines(machines: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     width = max(map(len, labels), default=0)
     for label, row in zip(labels, listed, strict=True):
         seconds = row["seconds"] or 0.0
-        so_far = f" ({format_duration(seconds)} so far)" if seconds >= LONG_S else ""
+        so_far = f" ({format_duration(seconds)} so far)" if seconds >= DURATION_SHOWN_S else ""
         yield f"{label:{width}}  {row['text']}{so_far}"
     if rest := Counter(row["activity"] for row in machines[MACHINE_LINES_MAX:]):
         counts = ", ".join(f"{count} {activity}" for activity, count in rest.most_common())

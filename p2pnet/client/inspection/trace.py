@@ -118,12 +118,12 @@ def fields_text(fields: Mapping[str, Any]) -> str:
     return printable(text)
 
 
-def value_text(value: Any) -> str:
+def value_text(value: Any, between: str = " ") -> str:
     """Formats a field's value. The result may contain unprintable characters."""
     if isinstance(value, dict):
         value = [f"{name} on {value_text(inner)}" for name, inner in value.items()]
     if isinstance(value, list):
-        return listed([value_text(item) for item in value], _SHOWN_MAX, " ")
+        return listed([value_text(item) for item in value], _SHOWN_MAX, between)
     text = str(value)
     if re.fullmatch(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", text):
         return short(text)

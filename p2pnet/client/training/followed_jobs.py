@@ -22,6 +22,7 @@ from p2pnet.v1 import orchestrator_pb2
 # A status costs the orchestrator milliseconds, so the interval grows to a share of the time so far.
 FOLLOW_S, FOLLOW_S_MAX, LATE_SHARE = 0.3, 2.0, 0.02
 ADVICE_EVERY_S = 60.0  # at most; none is given on a job that ends sooner
+_BETWEEN_ROUNDS = "the model is being saved or tested"
 _USUAL_REASONS = {
     RUNNING: "its hosts compute a step",
     WAITING: "its orchestrator fetches the data, or validates",
@@ -98,7 +99,8 @@ async def follow(
             if job is None:
                 how = f"`p2pnet train {reply.name} --data REF --detach` begins one"
                 raise NotFoundError(f"{reply.name} has no job: {how}")
-            wait.why = job["detail"] or _USUAL_REASONS.get(job["state"], "")
+            usual = _USUAL_REASONS.get(job["state"], "")
+            wait.why = job["detail"] or (_BETWEEN_ROUNDS if reply.HasField("round") else usual)
             before, progress = progress, _counters_of(reply)
             if progress != before:
                 wait.restart()

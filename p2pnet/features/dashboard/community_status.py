@@ -12,7 +12,12 @@ from typing import Any
 from p2pnet.base.text import counted
 from p2pnet.base.units import format_duration, format_size
 from p2pnet.client.inspection.describe import fields
-from p2pnet.client.inspection.progress_view import machines_json, progress_json, with_names
+from p2pnet.client.inspection.progress_view import (
+    activity_text,
+    machines_json,
+    progress_json,
+    with_names,
+)
 from p2pnet.features.dashboard.local_view import traffic_text
 from p2pnet.features.governance.credits import measure_of_shares
 from p2pnet.features.governance.trusted_overview import UNDER_WAY
@@ -250,10 +255,7 @@ def _machine_text(machine: Row) -> str:
     activity, why = machine["activity"], machine["why"]
     if activity in _ACTIVITIES:
         return f"this machine {_ACTIVITIES[activity].format(machine['network'] or 'the model')}"
-    if activity == "routing":
-        return "this machine only routes and relays, since it contributes no memory"
-    verb = {"paused": "is paused", "downloading": "downloads", "waiting": "waits"}[activity]
-    return f"this machine {verb}{why and ': '}{why}"
+    return f"this machine {activity_text(activity, why)}"
 
 
 def _notice_text(figures: FiguresReply) -> str:

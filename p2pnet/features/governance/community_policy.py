@@ -38,8 +38,8 @@ class CommunityFollower(ServiceFollower):
     def _warn_of_waiting(self) -> None:
         logger.warning(
             "waiting for the charter of the community %s; until it is found, this node only "
-            "routes. If that lasts, run `p2pnet doctor`; if it finds no fault here, the link's "
-            "machines are off: ask a member for a new link",
+            "routes. If that lasts and no peer has given a reason, run `p2pnet doctor`, or ask a "
+            "member for a new link",
             self._newest.service_id,
         )
 

@@ -56,3 +56,8 @@ def test_sentences(event: str, fields: dict[str, Any], expected: str) -> None:
 
 def test_another_nodes_event_names_that_node() -> None:
     assert sentence("dropped", {"network": "n", "vnodes": ["a"]}, "X") == "n: X no longer hosts a"
+
+
+def test_a_long_list_ends_in_plain_words() -> None:
+    text = sentence("allocated", {"vnodes": [f"v{number}" for number in range(243)]})
+    assert text.endswith("v6, v7 and 235 more")

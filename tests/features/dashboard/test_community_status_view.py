@@ -64,6 +64,10 @@ BENCHED = doing("waiting", notice={"why": "it was late", "advice": "wait", "roun
         ),
         ({"figures": doing("waiting", paused="on battery")}, "machine", "is paused: on battery"),
         ({"overview": overview(in_rounds=False)}, "machine", "volunteers take no part"),
+        (
+            {"figures": doing("waiting", notice={"why": "it waits for its turn"})},
+            "machine", "this machine waits for its turn",
+        ),
         ({"offer": SMALL}, "machine", "waits: it contributes too little memory"),
         ({"offer": SMALL}, "cost", "1.0 GiB of memory; this machine offers 512.0 MiB"),
         ({"figures": BENCHED}, "left_out", "it was late (2 rounds left); wait"),
@@ -89,7 +93,7 @@ def test_each_machine_has_a_row_by_name() -> None:
         info=InfoReply(peer_id="b"),
         overview=overview(progress={"steps_done": 150.9, "seconds_left": 99, "machines": machines}),
     )
-    assert shown["text"]["job"] == "tuned: step 150 of 210 (71%), about 1 min left"
+    assert shown["text"]["job"] == "tuned: step 150 of 210 (71%), about 2 min left"
     assert list(machine_lines(shown["machines"])) == [
         "e          unknown: no trusted node reports on it yet",
         "pc1 (you)  waits: others are late",

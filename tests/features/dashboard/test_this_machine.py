@@ -41,7 +41,7 @@ def test_a_busy_machine() -> None:
     assert rows[:4] == [
         ("This machine", "…me, reached directly, contributes 2 CPUs and 4.0 GiB"),
         ("Swarm", "3 others: …near 1.5 ms, …far 30 ms, …new"),
-        ("Hosts", "fc1, out of digits, step 1,204; all of smol, for inference"),
+        ("Hosts", "fc1, out of digits, weights of step 1,204; all of smol, for inference"),
         (
             "Today",
             "available for 5 h 12 min, computed for 41 min, 1,204 training steps, relayed 5.0 GiB, "

@@ -74,7 +74,7 @@ def _swarm(others: Sequence[Mapping[str, Any]]) -> str:
 def _hosted(hosted: Sequence[Mapping[str, Any]]) -> str:
     parts = [
         f"{listed(network['vnodes'], ITEMS_NAMED_MAX)} of {network['network']}, "
-        f"step {network['step']:,}"
+        f"weights of step {network['step']:,}"
         if network["vnodes"]
         else f"all of {network['network']}, for inference"
         for network in hosted

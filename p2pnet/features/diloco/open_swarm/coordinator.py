@@ -47,7 +47,6 @@ from p2pnet.features.diloco.planning.round_planner import plan_round
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.training_mode import mode_of
-from p2pnet.log.jobs import Job
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
@@ -81,12 +80,6 @@ class DilocoTraining(RoundStrategy):
         if self._round is None:
             return None
         return round_status(self._round, self._ledger.plan)
-
-    def machines(self, now: float) -> list[orchestrator_pb2.TimeSpan]:
-        return self._timeline.current(now)
-
-    def _is_running(self, job: Job) -> bool:
-        return job.signed.payload == self._job
 
     @property
     def detail(self) -> str:

@@ -77,10 +77,9 @@ def round_detail(current: Contributions, plan: RoundPlan, *, is_verifying: bool)
     """A sentence about an open round's progress."""
     parts = current.parts
     left_out = [f"{short(peer)} {part.why}" for peer, part in parts.items() if part.why]
-    working = [peer for peer, part in parts.items() if not part.update and not part.why]
     text = "the machines' work is being " + ("verified" if is_verifying else "combined")
-    if working:  # without a count of their steps, which would differ from the job's
-        text = "one peer is training" if len(working) == 1 else f"{len(working)} peers are training"
+    if any(not part.update and not part.why for part in parts.values()):
+        text = "the machines are working on a round"
     named = (f"left out: {why}" for why in left_out[:NAMED_MAX])
     return "; ".join(filter(None, (text, plan.note, *named)))
 

@@ -23,6 +23,7 @@ from p2pnet.features.diloco.planning.round_times import RoundTimes
 from p2pnet.features.diloco.timings import BUSY_POLL_S, SILENT_PEER_S
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
+from p2pnet.log.jobs import Job
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.feeder_state import refused
@@ -64,6 +65,12 @@ class RoundStrategy(TrainingStrategy):
 
     def timeline(self, now: float) -> orchestrator_pb2.JobTimeline:
         return self._timeline.to_proto(now)
+
+    def machines(self, now: float) -> list[orchestrator_pb2.TimeSpan]:
+        return self._timeline.current(now)
+
+    def _is_running(self, job: Job) -> bool:
+        return job.signed.payload == self._job
 
     def request_snapshot(self, *, last: bool = False) -> None:
         """Does nothing: rounds are committed at their own pace."""

@@ -14,10 +14,10 @@ from p2pnet.features.diloco.planning.round_sizes import (
     Workload,
     choose,
     distribution_s,
-    size_advice,
 )
 from p2pnet.features.diloco.planning.round_times import with_trainer_links
 from p2pnet.features.diloco.planning.sample_shares import batch_sizes
+from p2pnet.features.diloco.planning.speed_advice import speed_advice
 from p2pnet.features.diloco.planning.trainer_slots import average_trainers
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import copy_bytes, trusted_needs, volunteer_needs
@@ -105,7 +105,7 @@ def forecast(
         "speedup": round(choice.speedup, 2),
         "limit": choice.limit,
         "outlook": choice.outlook(len(able)),
-        "advice": size_advice(work, given) if job.samples else "",
+        "advice": speed_advice(work, given, choice) if job.samples else "",
         "seconds": round(choice.seconds, 1) if job.samples else None,
         **(_community_json(graph, given, choice) if job.in_community else {}),
     }

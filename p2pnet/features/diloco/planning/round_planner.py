@@ -19,7 +19,7 @@ from p2pnet.features.diloco.algorithm.assignments import (
 )
 from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.diloco.planning.round_plan import Idle, RoundPlan
-from p2pnet.features.diloco.planning.round_sizes import LIMITS, Choice, size_advice
+from p2pnet.features.diloco.planning.round_sizes import LIMITS, Choice
 from p2pnet.features.diloco.planning.sample_shares import (
     BATCH_FACTOR_MAX,
     Speeds,
@@ -193,12 +193,6 @@ def note_for(job: JobView, peers: int) -> str:
     """Why a round gains less than it could from this many possible trainers; may be empty."""
     if not job.graph.is_packed or job.times_machines:
         return ""
-    idle = _idle_note(job, peers)
-    advice = idle and size_advice(job.work, job.conditions, job.measured_batch)
-    return "; ".join(filter(None, (idle, advice)))
-
-
-def _idle_note(job: JobView, peers: int) -> str:
     if job.graph.plans_steps:
         choice = job.choice_for(peers) if peers > job.conditions.machines else job.choice
         if (idle := max(peers, job.conditions.machines) - choice.machines) <= 0:

@@ -10,14 +10,14 @@ from p2pnet.features.diloco.planning.round_sizes import Choice, Conditions, Work
 #: For each of the planner's `LIMITS`.
 REMEDIES = {
     "machines": "more machines would make it faster",
-    "length": "faster machines would make it faster: the job is too short to gain much from more",
+    "length": "faster machines would end it sooner: the job is too short to use more of them",
     "batch": "a larger --batch-size would make it faster, since the machines share each batch",
-    "bandwidth": "faster network links would make it faster: much of its time goes into transfers",
+    "bandwidth": "faster network links would end it sooner: much of its time goes into transfers",
     "verification": (
         "less verification would make it faster: if you trust the machines, invite them with "
         "`p2pnet invite --machines N --registered`"
     ),
-    "slots": "faster machines would make it faster: no more of them can train at once",
+    "slots": "faster machines would end it sooner: no more of them can train at once",
 }
 VERIFYING_SHARE_MIN = 0.2  # of the machines; below it, there is little verification to save
 

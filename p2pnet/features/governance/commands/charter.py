@@ -151,6 +151,8 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
             click.echo(client.release_key(), nl=False)
             return
         row = client.charter()
+        policy = client.run(client.session.policy())
+    is_private = policy.is_private and policy.community_id == row["id"]
     names = row.get("names", {})
     lines = [
         f"{row['name']}  {row['id']}",
@@ -159,7 +161,7 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
         *(f"             {key_text(governor, names)}" for governor in row["governors"]),
     ]
     lines += [f"  trusted    {key_text(node, names)}" for node in row.get("trusted", ())]
-    lines += [f"  {line}" for line in terms_text(row)]
+    lines += [f"  {line}" for line in terms_text(row, is_private=is_private)]
     lines += row["warnings"]
     if clash := row["contradiction"]:
         lines += [

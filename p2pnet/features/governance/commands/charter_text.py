@@ -80,12 +80,12 @@ def changes_text(changes: dict[str, Any], names: Mapping[str, str] | None = None
             yield f"    {WORDS.get(what, what)}: {text(is_)} -> {text(would_be)}"
 
 
-def terms_text(row: Mapping[str, Any]) -> Iterator[str]:
+def terms_text(row: Mapping[str, Any], *, is_private: bool = False) -> Iterator[str]:
     """Describes a charter's terms, other than its governors and trusted nodes."""
     from p2pnet.features.governance.charters import WORDS
 
     plain = "train", "infer", "export", "datasets", "release", "networks"
-    texts = {what: term_text(what, row[what]) for what in plain}
+    texts = {what: term_text(what, row[what], is_private=is_private) for what in plain}
     if "trusted" in row:
         mix = {each.partition("#")[0]: each for each in (*row["datasets"], *row["weights"])}
         texts["datasets"] = ", ".join(mix.values()) or "what governors register"
@@ -99,8 +99,10 @@ def _size_text(size_bytes: int | None) -> str:
     return "none" if size_bytes is None else format_size(size_bytes)
 
 
-def term_text(what: str, value: Any) -> str:
+def term_text(what: str, value: Any, *, is_private: bool = False) -> str:
     """Formats one term of a charter for people."""
+    if is_private and value == "anyone":
+        return "any invited member"
     if what in ("train", "infer", "export") and value != "anyone":
         return ", ".join(["the governors", *([] if value == "owner" else value)])
     return "any data" if what == "datasets" and not value else value_text(value)

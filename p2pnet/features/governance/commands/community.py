@@ -81,7 +81,8 @@ def create(name: str, common: CommonOptions, **terms: Any) -> None:
     """Found a community, and print its link.
 
     You become its governor, and the running node its first trusted node, which from now on works
-    only for the community. Only governors may train; anyone may ask and export. JSON: as `invite`.
+    only for the community. Only governors may train; anyone may ask and export, unless it is
+    --private. JSON: as `invite`.
     """
     from p2pnet.records.charter_risks import governor_risks, trusted_risks
 

@@ -13,6 +13,7 @@ import click
 
 from p2pnet.base.text import printable
 from p2pnet.base.units import parse_duration, parse_size
+from p2pnet.cli import still_working
 from p2pnet.cli.fingerprints import confirmed, fingerprint_option
 from p2pnet.cli.networks import AccessLists, access_options
 from p2pnet.cli.options import (
@@ -195,7 +196,7 @@ def propose(
         try:
             return send(compare=compare and shown_comparison(common), **changes)
         except WorseReleaseError as worse:
-            if not click.confirm("Propose and sign it anyway?", err=True):
+            if not still_working.confirm("Propose and sign it anyway?"):
                 is_new = not str(changes["release"]).startswith("v")
                 advice = ": `p2pnet prune` deletes the release that was made" if is_new else ""
                 raise UsageError(f"nothing was signed{advice}") from None
@@ -269,7 +270,7 @@ def sign(
             )
         except WorseReleaseError:
             show()
-            if not click.confirm("Sign it anyway?", err=True):
+            if not still_working.confirm("Sign it anyway?"):
                 raise UsageError("nothing was signed: `p2pnet object` tells the others") from None
             return client.sign(proposal, charter_id, fingerprints=given, compare=False)
 

@@ -17,6 +17,7 @@ import click
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import decode_text
 from p2pnet.base.versions import TRAINING_VERSION
+from p2pnet.cli import still_working
 from p2pnet.cli.options import (
     PEER,
     WEIGHT_FORMAT,
@@ -468,6 +469,7 @@ def _save(path: Path, conversation: _Conversation) -> None:
         click.echo(f"(this conversation could not be saved for --continue: {error})", err=True)
 
 
+@still_working.awaiting_user()
 def _read_line(terminal: bool) -> str | None:
     """Reads the next message; None at the end of the input."""
     if terminal and sys.stdout.isatty():

@@ -43,7 +43,7 @@ key_option = click.option(
 
 @click.group(cls=CommandGroup)
 def trust() -> None:
-    """Register hosts that you know, so that they are verified less often."""
+    """Give known hosts a credential, so that they are verified less often."""
 
 
 @trust.command()
@@ -99,7 +99,7 @@ def issue(
             if host.peer_id in revoked:
                 raise UsageError(f"a governor has revoked {host} for good: it needs a new key")
     certain = [] if host.names else [host.peer_id]  # given in full
-    role = [(host, "a host that sees prompts" if governed else "a registered host")]
+    role = [(host, "a host that sees prompts" if governed else "a host with a credential")]
     confirmed(lambda given: check_confirmed(role, given, certain), fingerprints, as_json=as_json)
     signed = credentials.issue(authority, host.peer_id, wall_ms(), days * _DAY_MS)
     text = base64.b64encode(signed.SerializeToString(deterministic=True)).decode()
@@ -153,7 +153,7 @@ def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
         client.run(signed_lists.publish(client.session, signed))
         members = client.run(client.session.live_member_records())
     plain_members = [each.peer_id for each in members if not each.capabilities.credentials]
-    text = f"{host.peer_id} is no longer registered."
+    text = f"{host.peer_id} no longer has a credential."
     if host.peer_id in gone:
         text = f"{host.peer_id} was revoked already: nothing has changed."
     elif governed and host.peer_id in plain_members:

@@ -39,7 +39,6 @@ from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
 from p2pnet.graph.round_needs import UNCOMMITTED_MAX
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
-from p2pnet.log.jobs import Job
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records.observed_addresses import CHALLENGE_BYTES
@@ -130,14 +129,11 @@ class CommunityTraining(RoundStrategy):
 
     def machines(self, now: float) -> list[orchestrator_pb2.TimeSpan]:
         """See `TrainingStrategy`. A member that is left out gets its own reason."""
-        rows = self._timeline.current(now)
+        rows = super().machines(now)
         for row in rows:
             if row.activity == "waiting" and row.peer_id in self._roster.by_peer:
                 row.why = self._notices.why_left_out(row.peer_id) or row.why
         return rows
-
-    def _is_running(self, job: Job) -> bool:
-        return job.signed.payload == self._job
 
     def volunteers_status(self) -> orchestrator_pb2.VolunteersStatus:
         """How updates are verified, what that costs, and each peer's status."""
@@ -175,6 +171,8 @@ class CommunityTraining(RoundStrategy):
             return "the trusted nodes are loading the model and the data"
         if self._wait is not None:
             return f"the next round waits for {self._wait.reason.value}"
+        if self._should_wait_for_peers():
+            return "the machines are loading the model and the data"
         return "the next round is starting"
 
     # Time

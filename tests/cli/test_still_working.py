@@ -1,0 +1,102 @@
+"""No command is silent for five seconds, and saying so never garbles its output."""
+
+import io
+import sys
+import threading
+from itertools import pairwise
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from p2pnet.cli import cli, still_working
+from p2pnet.cli.options import CommonOptions
+from p2pnet.cli.output import ProgressBar
+from p2pnet.cli.still_working import PROGRESS_SWITCH, WATCHDOG_TICK_S, Watchdog, watching
+from p2pnet.errors import UsageError
+
+
+class Screen(io.StringIO):
+    """A stream with a clock, which notes when it is written to."""
+
+    def __init__(self, *, is_terminal=False):
+        super().__init__()
+        self.isatty = lambda: is_terminal
+        self.now, self.times, self.written = 0.0, [0.0], threading.Event()
+        self.watchdog = Watchdog(self, "importing", lambda: self.now)
+
+    def write(self, text):
+        self.times.append(self.now)
+        count = super().write(text)
+        self.written.set()
+        return count
+
+    def wait(self, seconds):
+        for _ in range(int(seconds / WATCHDOG_TICK_S)):
+            self.now += WATCHDOG_TICK_S
+            self.watchdog.tick()
+
+
+@pytest.fixture(autouse=True)
+def switched_on(monkeypatch):
+    monkeypatch.delenv(PROGRESS_SWITCH)
+    monkeypatch.setattr(still_working, "is_foreground", lambda _: True)
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_no_gap_reaches_five_seconds(is_terminal):
+    screen = Screen(is_terminal=is_terminal)
+    screen.wait(130)
+    assert max(late - early for early, late in pairwise([*screen.times, screen.now])) < 4
+    assert "p2pnet: importing [2 min 8 s]" in screen.getvalue()
+    assert ("\n" in screen.getvalue()) != is_terminal
+
+
+def test_terminal_line_is_erased_before_other_output():
+    screen, line = Screen(is_terminal=True), "p2pnet: importing [2 s]"
+    screen.wait(2)
+    screen.watchdog.write(screen, "Done.\n")
+    assert screen.getvalue() == f"\r{line}\r{' ' * len(line)}\rDone.\n"
+
+
+def test_unfinished_line_is_left_alone_until_the_user_ends_it():
+    screen = Screen()
+    screen.watchdog.write(screen, "Sign it? ")
+    screen.wait(60)
+    screen.watchdog.restart()
+    screen.wait(4)
+    assert screen.getvalue() == "Sign it? p2pnet: importing [3 s]\n"
+
+
+def test_blocked_command_speaks_only_on_standard_error(monkeypatch):
+    out, err = Screen(), Screen()
+    monkeypatch.setattr(sys, "stdout", out)
+    monkeypatch.setattr(sys, "stderr", err)
+    monkeypatch.setattr(still_working, "FIRST_OUTPUT_GAP_S", 0)
+    with watching("exporting"):
+        assert err.written.wait(30)
+        click.echo("result")
+    assert (sys.stdout, out.getvalue()) == (out, "result\n")
+    assert err.getvalue().startswith("p2pnet: exporting [")
+
+
+def test_bar_gives_its_count_and_a_prompt_is_quiet():
+    with watching("exporting"), ProgressBar(True, "Writing tensors") as bar:
+        (watchdog,) = still_working._active
+        assert watchdog.describe() == "exporting"
+        bar.show(3, 28)
+        with still_working.awaiting_user():
+            assert watchdog.describe() == ""
+        assert watchdog.describe() == "Writing tensors: 3 of 28"
+
+
+@pytest.mark.parametrize("flags", [(), ("--json",)])
+@pytest.mark.parametrize("command", ["train x", "chat x", "propose", "export x --output o.npz"])
+def test_commands_are_watched_unless_they_print_json(monkeypatch, command, flags):
+    def connect(_):
+        raise UsageError(f"no node; {len(still_working._active)} watching")
+
+    monkeypatch.setattr(CommonOptions, "connect", connect)
+    result = CliRunner().invoke(cli, [*command.split(), *flags])
+    # Also for `train` without --data, which is not what it lacks.
+    assert str(result.exception) == f"no node; {int(not flags)} watching"
