@@ -14,7 +14,7 @@ from contextvars import ContextVar
 # Other work stays paused this long after an urgent call, as the next one usually follows (Iyer and
 # Druschel, "Anticipatory Scheduling", SOSP 2001).
 ANTICIPATION_S = 0.25
-BURST_S = 5.0  # for which urgent calls may have the whole node
+URGENT_BURST_S = 5.0  # for which urgent calls may have the whole node
 URGENT_SHARE = 2 / 3  # of the time after that, so that steady chatting starves no job
 TURN_MAX_S = 5.0  # of other work, well below the timeout of a reply's next token
 
@@ -47,7 +47,7 @@ def preemption_point() -> None:
 class PreemptionBudget:
     """A token bucket of the time for which other work may be paused. Sans-I/O."""
 
-    _CAPACITY_S = BURST_S / URGENT_SHARE - BURST_S  # as the time that it takes to refill
+    _CAPACITY_S = URGENT_BURST_S / URGENT_SHARE - URGENT_BURST_S  # as its time to refill
 
     def __init__(self) -> None:
         self._full_at = -math.inf

@@ -17,9 +17,9 @@ from p2pnet.vnode import executor
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.parallel import in_parallel
 from p2pnet.vnode.preemption import (
-    BURST_S,
     PAUSE,
     TURN_MAX_S,
+    URGENT_BURST_S,
     URGENT_SHARE,
     PreemptionBudget,
     preemption_point,
@@ -108,7 +108,7 @@ async def test_other_work_gets_a_turn_after_a_burst(monkeypatch: pytest.MonkeyPa
         training = asyncio.ensure_future(compute.run(work))
         await asyncio.to_thread(work.begun.wait)
         await reply(compute, work.ended.set)
-        await reply(compute, lambda: times.append(BURST_S + 1))
+        await reply(compute, lambda: times.append(URGENT_BURST_S + 1))
         await asyncio.wait_for(training, LIMIT_S)
 
 
@@ -118,7 +118,7 @@ def test_steady_chatting_leaves_a_third_of_the_time(call_s: float) -> None:
     for calls in range(1, round(400 / call_s) + 1):
         budget.spend(now, now + call_s)
         now += call_s
-        assert calls * call_s >= BURST_S or not budget.wait_s(now)
+        assert calls * call_s >= URGENT_BURST_S or not budget.wait_s(now)
         now += budget.wait_s(now)
     assert 400 / now == pytest.approx(URGENT_SHARE, rel=0.01)
     budget.spend(now, now + 1000)
