@@ -45,7 +45,7 @@ def measure(directory: Path, run: Run) -> Results:
         _ask(url, "Hello")  # compiles the kernels
 
         def chat(state: str) -> None:
-            for _ in range(run.size(4, 1)):
+            for _ in range(run.size(3, 1)):
                 time.sleep(run.size(_READING_S, 0.0))
                 number = sum(map(len, times.values()))  # so that no KV cache has the prompt
                 times[state].append(_ask(url, f"{number}. {_QUESTION}"))
