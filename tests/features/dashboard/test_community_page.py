@@ -40,7 +40,7 @@ def community(text: str) -> dict[str, Any]:
         },
         "community/timeline": {
             "network_id": NET, "seconds": 40, "activities": {"training": 20},
-            "machines": [{"peer_id": B, "spans": spans}],
+            "machines": [{"peer_id": B, "spans": spans, "waits": {text: 20}}],
         },
         "members": [member(A, me=True, name=text, hosting=True), member(B, name=text)],
         f"network/{NET}": VIEW[f"network/{NET}"] | {
@@ -247,6 +247,7 @@ def test_an_idle_community_says_so_and_shows_no_finished_job(page: browsers.Page
     show(page, view | {"community/state": state})
     browsers.expect(page.locator("#training-note")).to_have_text("No job is running.")
     browsers.expect(page.locator("#in-training > *")).to_have_count(0)
+    browsers.expect(page.locator("#timeline")).to_contain_text("waited 20 s: plain")
     browsers.expect(page.locator("#machine-state")).to_have_text("Waiting")
     browsers.expect(page.locator("#machine-share")).to_have_text(
         "It has done 25% of it. Thank you!"

@@ -107,9 +107,13 @@ async def test_training_has_the_commands_defaults_and_can_be_stopped(monkeypatch
     await train.run(client)
     assert " ".join(train.command()) == "train smol --adapter r=8 --name week1 --detach"
     assert network.adapter.call_args.kwargs.items() >= {("rank", 8), ("name", "week1")}
-    assert network.begin_job.call_args.kwargs == {"epochs": "auto", "rehearsal": "auto"}
+    assert network.begin_job.call_args.kwargs == {
+        "epochs": "auto",
+        "batch_size": None,
+        "rehearsal": "auto",
+    }
 
-    train = actions.Train(model="digits", epochs=3, rehearsal=0)
+    train = actions.Train(model="digits", epochs=3, batch_size=8, rehearsal=0)
     await train.run(client)
     assert network.adapter.call_count == 1
     assert network.begin_job.call_args.kwargs.items() <= parsed(train.command()).params.items()

@@ -107,11 +107,12 @@ class Train(Action):
     name: Name | None = None
     adapter: Text = "r=8"
     epochs: Count | None = None
+    batch_size: Annotated[int, Field(ge=1, le=1024)] | None = None
     rehearsal: Annotated[int, Field(ge=0, lt=2**31)] | None = None
 
     def command(self) -> list[str]:
         adapter = _flags(adapter=self.adapter, name=self.name) if self.name else []
-        options = _flags(epochs=self.epochs, rehearsal=self.rehearsal)
+        options = _flags(epochs=self.epochs, batch_size=self.batch_size, rehearsal=self.rehearsal)
         return ["train", self.model, *adapter, *options, "--detach"]
 
     async def run(self, client: AsyncClient) -> Result:
@@ -125,6 +126,7 @@ class Train(Action):
         steps = await network.begin_job(
             data,
             epochs=self.epochs or AUTOMATIC,
+            batch_size=self.batch_size,
             rehearsal=AUTOMATIC if self.rehearsal is None else self.rehearsal,
         )
         return {"network": network.name, "steps": steps}

@@ -149,7 +149,7 @@ function drawRun(run) {
   setButtons($("action-buttons"), {
     running: [
       (isComparison(run) || run.kind == "train") && {label: "Cancel", onclick: () => { close(); dismiss(run); }},
-      {label: "Continue in the background", onclick: close},
+      {label: "Run in background", onclick: close},
     ],
     failed: [{label: "Close", onclick: close}, {label: "Try again", style: "primary", onclick: () => { dismiss(run); showForm(run); }}],
     done: [{label: "Done", style: "primary", onclick: close}],

@@ -49,6 +49,7 @@ export const FORMS = {
       name && {name: "name", label: "Name of the new version", isRequired: true},
       {name: "model", label: "Start from", isRequired: true},
       {name: "epochs", label: "Passes over the data (epochs)", min: 1, placeholder: name ? "automatic" : "1", isAdvanced: !!name},
+      {name: "batch_size", label: "Batch size", min: 1, placeholder: "automatic", isAdvanced: true},
       name && {name: "adapter", label: "LoRA adapter", placeholder: "r=8", isAdvanced: true},
       name && {name: "rehearsal", label: "Rehearsed conversations per step", min: 0, placeholder: "automatic", isAdvanced: true},
     ],
@@ -133,8 +134,8 @@ export const FORMS = {
     details: ({open_invitation}) => open_invitation && `Its owner can still join anew by the invitation ${open_invitation}, unless you revoke that.`,
   },
   appoint: subject => ({
-    title: `Make the owner of ${subject} a governor`,
-    about: "Governors accept data, train, release, invite and ban.",
+    title: "Add a governor",
+    about: `The owner of ${subject} can then accept data, train, release, invite and ban.`,
     fields: [
       {name: "fingerprint", label: "Their fingerprint", isRequired: true, hint: "Any machine can take any name, so ask them to read it to you from their own Machines tab."},
       {name: "threshold", label: "Governors who must sign each decision", min: 1, isRequired: true},

@@ -7,6 +7,7 @@ import {drawCurves} from "./networks.js";
 import {isGovernor} from "./owner.js";
 
 const MACHINES_DRAWN = 32;
+const WAIT_NAMED_S_MIN = 10;
 
 export const jobs = () => part("community", "state")?.jobs ?? [];
 export const baseModels = () => ownNetworks().filter(network => !network.trainable && !network.is_release);
@@ -55,7 +56,7 @@ function drawTimeline(online) {
   setText($("timeline-title"), jobs().length ? "What each machine does" : "What each machine did");
   reconcile($("timeline-rows"), rows.slice(0, MACHINES_DRAWN), row => row.peer_id, copyOf("a-timeline-row"), (line, row) => {
     setText(line.querySelector(".name"), name(row.peer_id));
-    setText(line.querySelector(".quiet"), row.text ?? (jobs().length ? "is offline" : ""));
+    setText(line.querySelector(".quiet"), row.text ?? (jobs().length ? "is offline" : longestWait(row)));
     const track = line.querySelector(".track");
     track.hidden = !seconds;
     if (track.spans != row.spans) drawTrack(track, row, from, seconds);
@@ -69,6 +70,11 @@ function drawTimeline(online) {
   });
   const others = rows.length - MACHINES_DRAWN;
   setText($("timeline-note"), others > 0 ? `And ${plural(others, "other machine")}, under Machines.` : "");
+}
+
+function longestWait({waits = {}}) {
+  const [why, seconds] = Object.entries(waits)[0] ?? [];
+  return why && seconds >= WAIT_NAMED_S_MIN ? `waited ${duration(seconds)}: ${why}` : "";
 }
 
 function shares(activities) {
