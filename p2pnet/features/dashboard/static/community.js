@@ -1,6 +1,6 @@
 // Draws a member's community (community_view.py): the next step, its model and who trained it.
 
-import {$, copyOf, date, drawNote, hue, isGone, me, name, ownNetworks, part, percent, plural, reconcile, setButtons, setText, view} from "./common.js";
+import {$, copyOf, date, drawNote, hue, isGone, me, name, ownNetworks, part, percent, plural, reconcile, setButtons, setCode, setText, view} from "./common.js";
 import {runs} from "./actions.js";
 import {drawMachines, inviteButton} from "./machines.js";
 import {isGovernor, owner} from "./owner.js";
@@ -77,7 +77,7 @@ function drawModel(community, releases) {
     community.infer == "anyone" && (canChat() ? `p2pnet chat ${word}` : `p2pnet evaluate ${word} --data DATA`),
     community.export == "anyone" && `p2pnet export ${word} --output model.${canChat() ? "gguf" : "safetensors"}`,
   ].filter(Boolean);
-  reconcile($("model-commands"), commands, command => command, copyOf("a-command"), (row, command) => setText(row.firstElementChild, command));
+  reconcile($("model-commands"), commands, command => command, copyOf("a-command"), (row, command) => setCode(row.firstElementChild, command));
 }
 
 function drawTrainers({trusted}) {
