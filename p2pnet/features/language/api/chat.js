@@ -4,7 +4,7 @@ const $ = id => document.getElementById(id);
 const WAIT_POLL_MS = 2000;
 let messages = [], running = null;
 let release;  // the community's release when the page last looked; null if it had none
-const apiKey = () => isInDashboard ? ownerToken : $("token").value;
+const apiKey = () => $("token").value || (isInDashboard && ownerToken);
 const headers = () => ({
   "Content-Type": "application/json",
   ...(apiKey() && {Authorization: "Bearer " + apiKey()})

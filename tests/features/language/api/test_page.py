@@ -88,6 +88,21 @@ def test_a_page_that_waits_says_for_what(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.more
+def test_only_its_own_site_can_frame_the_owners_buttons() -> None:
+    async def use() -> None:
+        async with opened() as (page, _), server() as (_, other_site):
+            own_site = page.url.removesuffix("/")
+            for site, is_owner in ((own_site, True), (other_site, False)):
+                await page.goto(f"{site}/health")
+                await page.set_content(f'<iframe src="{own_site}/#owner=secret"></iframe>')
+                chat = page.frame_locator("iframe")
+                await api.expect(chat.get_by_label("model")).to_have_value("lm")
+                assert await chat.get_by_role("button", name="Examples").is_visible() == is_owner
+
+    run(use())
+
+
+@pytest.mark.more
 def test_new_chat_starts_without_history() -> None:
     async def use() -> None:
         async with opened() as (page, swarm):
