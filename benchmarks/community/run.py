@@ -30,6 +30,7 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
         for name, setup in paced.SETUPS.items()
     },
     ADAPTER: ("Real nodes fine-tune SmolLM2-135M", adapter.measure),
+    "community-learning": ("What an adapter learns in rounds", adapter.measure_learning),
     NODES: ("Real nodes pre-train a small Llama", pretraining.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
     "community-lab": ("A lab's adapter in the simulator", simulated.measure_lab),

@@ -35,6 +35,7 @@ from benchmarks.processes import Failed, Processes
 from benchmarks.runtime.home_links import HomeLinks, Speed
 from benchmarks.runtime.results import Goal, Line, Results, summarize
 from benchmarks.runtime.rounds_at_home import FAST
+from p2pnet.client.inspection.job_timeline import timeline_lines
 
 EARLIER, TIMED = "earlier", "timed"  # the networks of the two jobs
 VERIFIED, REGISTERED = "verified", "registered"
@@ -71,10 +72,16 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The results for one seed: each kind of community, and one machine in CPU seconds."""
+    """The results for one seed: each kind of community, and one machine in CPU seconds.
+
+    Attributes:
+        alone: with its own best settings.
+        same_job: its time and loss with the community's settings, if they were measured.
+    """
 
     communities: dict[str, Outcome]
     alone: Curve
+    same_job: tuple[float, float] | None = None
 
 
 def share_of(nodes: int) -> float:
@@ -127,6 +134,7 @@ def in_community(
         used = [each.node.cpu_s() - then for each, then in zip(members, before, strict=True)]
         trusted.limit(None)  # one machine's validation is not timed either
         printed = read_until(training, lambda line: line.get("event") == "done", JOB_S)
+        timeline = trusted.run("status", TIMED)["timeline"]
 
     if (last_step := log.steps("committed")[-1][1]) != commands.steps:
         raise Failed(f"the job had {last_step} steps, but {commands.steps} were timed")
@@ -136,6 +144,7 @@ def in_community(
         _describe_rounds(log.events, began),
         f"each node had {share:.2f} cores: the trusted one was busy for {busy[0]:.0%} of the time, "
         f"and volunteers for {statistics.mean(busy[1:]):.0%}",
+        *timeline_lines(timeline),
     ]
     return Outcome(seconds, losses[-1], remarks)
 
@@ -151,22 +160,39 @@ def _describe_rounds(events: Sequence[Event], began: float) -> str:
 
 
 def results_of(seeds: Sequence[Comparison], nodes: int, goals: dict[str, float]) -> Results:
-    """The speed-ups, and the curves for a plot. `goals` are the least speed-ups, by kind."""
-    lines, remarks, curves = [], [], dict[str, Curve]()
+    """The speed-ups, and the curves for a plot.
+
+    Args:
+        goals: the least speed-ups, by kind: of the same job if it was measured, or else to a loss.
+    """
+    lines, remarks, curves, share = [], [], dict[str, Curve](), share_of(nodes)
     for seed, found in enumerate(seeds):
-        alone = [(cpu_s / share_of(nodes), loss) for cpu_s, loss in found.alone]
-        curves[f"{ONE}{SEED}{seed}"] = alone
+        alone = [(cpu_s / share, loss) for cpu_s, loss in found.alone]
+        curves[f"{ONE}, tuned{SEED}{seed}"] = alone
+        if found.same_job:
+            curves[f"{ONE}, same job{SEED}{seed}"] = [
+                (found.same_job[0] / share, found.same_job[1])
+            ]
         for kind, job in found.communities.items():
             name = f"{nodes} nodes, {kind}{SEED}{seed}"
             curves[name] = [(job.seconds, job.loss)]
             remarks += [f"{name}: {remark}" for remark in job.remarks]
+            goal: Goal | None = Goal(ratio_min=goals[kind])
+            if found.same_job:
+                lines.append(
+                    _speedup(f"{name}: the same job", job, found.same_job[0] / share, goal)
+                )
+                goal = None
             name += f": time to a held-out loss of {job.loss:.3f}"
             if not alone[-1][1] <= job.loss <= alone[0][1]:
                 name += " (extrapolated)"
-            alone_s, goal = seconds_to(job.loss, alone), Goal(ratio_min=goals[kind])
-            times = {COMMUNITY: summarize([job.seconds]), ONE: summarize([alone_s])}
-            lines.append(Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=goal))
+            lines.append(_speedup(name, job, seconds_to(job.loss, alone), goal))
     return Results(lines, remarks, {"curves": curves})
+
+
+def _speedup(name: str, job: Outcome, alone_s: float, goal: Goal | None) -> Line:
+    times = {COMMUNITY: summarize([job.seconds]), ONE: summarize([alone_s])}
+    return Line(name, "s", times, ours=ONE, rival=COMMUNITY, goal=goal)
 
 
 def seconds_to(loss: float, ends: Curve) -> float:
