@@ -9,7 +9,6 @@ from functools import cache
 from importlib import metadata
 
 from p2pnet.base import clock, keys, source_code
-from p2pnet.base.tasks import all_of, for_each
 from p2pnet.base.units import CPU
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, UsageError
 from p2pnet.features.diloco import rounds
@@ -38,7 +37,6 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 logger = logging.getLogger(__name__)
 
 FETCHED_AT_ONCE = 4
-SMALL_STATE_BYTES = 1 << 20
 PREEMPTED_S = 600.0  # for which a reply may be the reason that work is late
 
 
@@ -76,7 +74,6 @@ class RoundTrainer:
         self._data = WorkerData(swarm, blobs, trusted)
         self._objective: tuple[bytes, Objective] | None = None  # with its job's statement
         self._placed_job: log_pb2.JobBegin | None = None  # for which the device was chosen
-        self._has_prefetched = False
         self._lock = asyncio.Lock()  # there is only memory for one inner loop
 
     @property
@@ -127,7 +124,7 @@ class RoundTrainer:
         job = log_pb2.JobBegin() if history.job is None else history.job.begin
         net.check_dataset(job)
         await self._data.prepare(net.graph, job)
-        await all_of([self._compute.warm(), self._prefetch_small_states(net, commit)])
+        await self._compute.warm()
         if self._compute.device != CPU and job != self._placed_job:
             async with self._lock:  # no inner loop may run while the frozen VNodes move
                 await self._choose_device(net, job)
@@ -138,21 +135,6 @@ class RoundTrainer:
         start = RoundStart(net.graph, int(commit.step), {}, history.terms, objective)
         statements, digest = rounds.job_statements(history), rounds.base_in(history, commit)
         return StartingPoint(net, start, job, dict(commit.states), statements, digest)
-
-    async def _prefetch_small_states(self, net: HostedNetwork, commit: log_pb2.Commit) -> None:
-        """Downloads the small frozen states, once. One by one, each would cost a round trip."""
-
-        async def fetch(ref: common_pb2.BlobRef) -> None:
-            if not await self._blobs.adopt(ref, net.network_id):
-                await self._blobs.hold(ref, net.network_id, net.guard)
-
-        if self._has_prefetched or net.state_url:
-            return
-        self._has_prefetched = True
-        frozen = filter(net.graph.is_frozen, net.graph.vnodes())
-        refs = (commit.states[vnode] for vnode in frozen if vnode in commit.states)
-        small = {ref.digest: ref for ref in refs if ref.size_bytes <= SMALL_STATE_BYTES}
-        await for_each(small.values(), fetch, FETCHED_AT_ONCE)
 
     async def _choose_device(self, net: HostedNetwork, job: log_pb2.JobBegin) -> None:
         """On a node with a GPU, decides where a job trains. That sets its fingerprint."""
