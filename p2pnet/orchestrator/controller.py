@@ -42,6 +42,7 @@ from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 
 IMPROVE_S = 30.0
+NOT_IN_USE = "it is not in use, and is stored on disk"
 
 
 class Controller:
@@ -451,7 +452,7 @@ class Controller:
         network = self.network
         hosts = dict.fromkeys((*network.current_hosts, *self._recovery.pending.hosts))
         network.out += [network.release(host, network.term) for host in hosts]
-        self._stop(DRAINING, "it is not in use, and is stored on disk", event="stored")
+        self._stop(DRAINING, NOT_IN_USE, event="stored")
 
     def _stop(
         self, code: common_pb2.RefusalCode, reason: str, orchestrator: str = "", event: str = "over"

@@ -44,7 +44,7 @@ from p2pnet.log.timings import CLAIM_LEASE_S, PLACE_WAIT_S, SUBMIT_HANDLER_S
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.timings import LEAVE_TIMEOUT_S
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller import Controller
+from p2pnet.orchestrator.controller import NOT_IN_USE, Controller
 from p2pnet.orchestrator.controller_shell import ControllerShell, call_host
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.leader_takeover import (
@@ -516,7 +516,9 @@ class Orchestrator:
         if known is not None and known.closed:
             raise RefusedError(closed_by_owner(known.parsed_manifest.name, known.why), code=CLOSED)
         detail = "this peer does not orchestrate that network"
-        if over is not None:
+        if over is not None and over.reason == NOT_IN_USE:
+            detail = "that network was not in use, and must first be loaded from disk"
+        elif over is not None:
             detail += f" any more: {over.reason}"
         if known is None or known.orchestrator == self._swarm.keypair.peer_id:
             raise RefusedError(detail, code=UNKNOWN_NETWORK)

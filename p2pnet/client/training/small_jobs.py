@@ -157,6 +157,6 @@ def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bo
             flags.append(f"--lr {NARROW_LR:g}")
     if flags:
         logger.warning(
-            "this job has only %s, probably too few %s: train %s with `%s`",
+            "this job has only %s, which may be too few %s: train %s with `%s`",
             size, purpose, graph.name, " ".join(flags),
         )  # fmt: skip
