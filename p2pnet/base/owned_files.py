@@ -19,7 +19,8 @@ _ID = r"[0-9a-f]{32}"
 # start with a dot are temporary files left by a killed node.
 _OURS = re.compile(
     r"identity|owner|governor|authority|lock|control\.(path|sock)|way\d+\.sock"
-    r"|(dashboard|chat)\.url|peers(\.json)?|ports|records|hosts|today|traffic|charter|blob_owners"
+    r"|(dashboard|chat)\.url|dashboard\.token"
+    r"|peers(\.json)?|ports|records|hosts|today|traffic|charter|blob_owners"
     rf"|charter\.{_ID}|\.charter\.{_ID}\.\w+"
     r"|dataset_statuses|release(_log)?|standings|\.(dataset_statuses|release(_log)?|standings)\.\w+"
     r"|invitations(\.damaged)?|seat|\.(invitations|seat)\.\d+"
