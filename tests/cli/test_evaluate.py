@@ -19,7 +19,7 @@ FOUND: dict[str, Any] = {
 SCORES = [{"step": step, "loss": loss, "accuracy": 0.5} for step, loss in ((9, 0.25), (18, 1.0))]
 JOB: dict[str, Any] = {
     "network": "pets", "state": "done", "step": 18, "steps": 18, "detail": "", "scores": SCORES,
-    "best": SCORES[0], "kept": [9],
+    "best": SCORES[0], "kept": [9], "steps_done": 18, "seconds_left": None, "setback": "",
 }  # fmt: skip
 
 

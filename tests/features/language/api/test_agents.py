@@ -12,7 +12,7 @@ import pytest
 from chat_models import ALTERNATING, CONTEXT, HARMONY, XML, ScriptedReplyModel
 from pydantic import TypeAdapter
 from test_anthropic import anthropic
-from test_openai import Person, openai, run, server, user_message
+from test_openai import Person, openai, run, server, stub_network, user_message
 
 READ = {"type": "object", "properties": {"path": {"type": "string"}, "lines": {"type": "integer"}}}
 THOUGHT = "I need the file.\n</think>\n\n"
@@ -45,7 +45,7 @@ async def reciting(template: str, reply: str = "Hello") -> AsyncIterator[Any]:
         openai.AsyncOpenAI(api_key="any", base_url=f"{url}/v1", max_retries=0) as gpt,
         anthropic.AsyncAnthropic(api_key="any", base_url=url, max_retries=0) as claude,
     ):
-        swarm._networks["lm"] = SimpleNamespace(writer=writer)
+        swarm._networks["lm"] = stub_network(writer)
         yield SimpleNamespace(model=model, url=url, openai=gpt, anthropic=claude)
 
 
