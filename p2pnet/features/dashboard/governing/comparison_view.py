@@ -8,8 +8,12 @@ from typing import Any
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import score_text
 from p2pnet.features.governance.release_comparison import warnings_of
-from p2pnet.features.language.quality.comparison_text import QUESTION_KINDS, remarks, warning_text
-from p2pnet.features.language.quality.paired_counts import SIGNIFICANCE
+from p2pnet.features.language.quality.comparison_text import (
+    QUESTION_KINDS,
+    may_be_chance,
+    remarks,
+    warning_text,
+)
 
 
 def comparison_of(compared: Mapping[str, Any]) -> dict[str, Any]:
@@ -26,7 +30,7 @@ def comparison_of(compared: Mapping[str, Any]) -> dict[str, Any]:
         shown |= pick(replies, "against changes")
         shown["counts"] = [
             pick(replies[kind], "asked before after gained lost")
-            | {"title": title, "may_be_chance": _may_be_chance(kind, replies[kind])}
+            | {"title": title, "may_be_chance": may_be_chance(kind, replies[kind])}
             for kind, title in QUESTION_KINDS.items()
             if replies[kind]["asked"]
         ]
@@ -34,8 +38,3 @@ def comparison_of(compared: Mapping[str, Any]) -> dict[str, Any]:
         if replies["worse"]:
             warnings.append(warning_text(replies))
     return shown | {"warnings": warnings, "notes": notes}
-
-
-def _may_be_chance(kind: str, counts: Mapping[str, Any]) -> bool:
-    """No model writes an example's reply word for word by chance."""
-    return kind == "ordinary" and bool(counts["p_value"] >= SIGNIFICANCE)

@@ -21,7 +21,7 @@ def comparison_lines(row: Comparison) -> Iterator[str]:
     yield f"{row['model']} against {row['against']}:"
     for kind, title in QUESTION_KINDS.items():
         if row[kind]["asked"]:
-            yield f"    {title:<20}{_counts_text(row[kind])}"
+            yield f"    {title:<20}{_counts_text(kind, row[kind])}"
     if row["drift"] is not None:
         yield f"    {'drift':<20}{row['drift']:.2f} (KL divergence per token, on other subjects)"
     yield from remarks(row)
@@ -33,11 +33,19 @@ def comparison_lines(row: Comparison) -> Iterator[str]:
         yield f"warning: {warning_text(row)}"
 
 
-def _counts_text(counts: Comparison) -> str:
+def may_be_chance(kind: str, counts: Comparison) -> bool:
+    """No model writes an example's reply word for word by chance."""
+    return kind == "ordinary" and bool(counts["p_value"] >= SIGNIFICANCE)
+
+
+def _counts_text(kind: str, counts: Comparison) -> str:
     text = f"{counts['after']} of {counts['asked']} right, {counts['before']} before"
     if counts["gained"] or counts["lost"]:
-        verdict = "more than chance" if counts["p_value"] < SIGNIFICANCE else "may be chance"
-        text += f": {counts['gained']} gained, {counts['lost']} lost ({verdict})"
+        text += f": {counts['gained']} gained, {counts['lost']} lost"
+        if may_be_chance(kind, counts):
+            text += " (may be chance)"
+        elif counts["p_value"] < SIGNIFICANCE:
+            text += " (more than chance)"
     if counts["asked"] < counts["total"]:
         text += f"; a sample of {counts['total']}"
     return text
