@@ -33,6 +33,14 @@ def test_count_ignores_the_rounding_at_a_rounds_end(tracker: ProgressTracker) ->
     assert (tracker.progress(2.0).steps_done, tracker.progress(2.0).setback) == (10.5, "")
 
 
+def test_only_a_repeated_round_is_called_repeated(tracker: ProgressTracker) -> None:
+    tracker.observe(100, in_round(100, 90), 1.0)
+    tracker.observe(100, in_round(110, 0), 2.0)
+    assert (tracker.progress(2.0).steps_done, tracker.progress(2.0).setback) == (11.25, "")
+    tracker.observe(100, in_round(100, 0), 3.0)
+    assert tracker.progress(3.0).setback.endswith("11 to 0: a round had to be repeated")
+
+
 def test_setback_is_explained_until_it_is_made_up_for(tracker: ProgressTracker) -> None:
     tracker.observe(100, in_round(120, 64, lost_work="pc1 has left"), 1.0)
     for now, samples in ((2.0, 0), (3.0 + SETBACK_SHOWN_S, 16)):

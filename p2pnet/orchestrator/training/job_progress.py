@@ -67,12 +67,14 @@ class ProgressTracker:
     def observe(self, step: int, current: RoundStatus, now: float) -> None:
         """Takes the network's last decided step, and its last round."""
         done = steps_computed(self._begin, step, current)
+        is_undone = not current.trainers or current.after_step < self._round.after_step
         self._round = current
         if done > self._done:
             self._done, self._advanced_at, self._cause = done, now, ""
             self._pace.advance(done, 0.0, now)
         self._cause = current.lost_work or self._cause
-        if done <= self._done - 1:
+        # A round that ends early drops its unfinished steps. The count then only pauses.
+        if done <= self._done - 1 and (self._cause or is_undone):
             self._go_back(done, now)
         elif done > self._setback_from and now >= self._setback_at + SETBACK_SHOWN_S:
             self._setback = ""
