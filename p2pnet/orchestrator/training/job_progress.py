@@ -54,7 +54,8 @@ class ProgressTracker:
         self._setback = ""
         self._setback_at = now
         self._setback_from = self._done
-        if is_inherited:
+        is_queued = begin.HasField("after") and not self._done
+        if is_inherited and not is_queued:
             self._setback = (
                 f"it continues from step {int(self._done):,}, the last one saved, since the node "
                 "that ran it has stopped"
