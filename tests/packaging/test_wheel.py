@@ -41,7 +41,7 @@ def environment(home: Path) -> dict[str, str]:
         for key, value in os.environ.items()
         if not key.startswith("P2PNET_") and key != "PYTHONPATH"
     }
-    return {**kept, "HOME": str(home), "P2PNET_ALLOW_SLEEP": "1"}
+    return {**kept, "HOME": str(home), "P2PNET_ALLOW_SLEEP": "1", "P2PNET_PROGRESS": "0"}
 
 
 def run(home: Path, *command: str | Path) -> str:
