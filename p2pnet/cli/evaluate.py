@@ -8,15 +8,9 @@ from typing import Any
 import click
 
 from p2pnet import wiring
-from p2pnet.cli.options import (
-    CommonOptions,
-    Integer,
-    apply_table_options,
-    client_options,
-    release_option,
-    table_options,
-)
-from p2pnet.cli.output import ProgressBar
+from p2pnet.cli.input_options import apply_table_options, release_option, table_options
+from p2pnet.cli.options import CommonOptions, Integer, client_options
+from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.cli.training import max_length_option
 from p2pnet.errors import UsageError
 

@@ -15,16 +15,9 @@ import click
 
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.text import cell
-from p2pnet.cli.options import (
-    CommonOptions,
-    NewFile,
-    apply_table_options,
-    client_options,
-    release_option,
-    table_options,
-    traced,
-)
-from p2pnet.cli.output import ProgressBar
+from p2pnet.cli.input_options import apply_table_options, release_option, table_options
+from p2pnet.cli.options import CommonOptions, NewFile, client_options, traced
+from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import UnreachableError, UsageError
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from p2pnet.cli.options import (
     client_options,
     option,
 )
-from p2pnet.cli.output import ProgressBar
+from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:

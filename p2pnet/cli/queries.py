@@ -123,7 +123,7 @@ def whereis(name: str, common: CommonOptions) -> None:
     is the claim's term; `role` is primary, or standby for a further replica; `cid` is the provider
     key for other libp2p tools.
     """
-    from p2pnet.client.inspection.describe import where_json
+    from p2pnet.client.inspection.network_json import where_json
 
     name, _, vnode = name.partition("/")
     with common.query() as client:
@@ -208,8 +208,8 @@ def status(name: str | None, common: CommonOptions) -> None:
         common.print(*found)
         return
 
-    from p2pnet.client.inspection.describe import status_json
     from p2pnet.client.inspection.job_timeline import job_timeline, timeline_json
+    from p2pnet.client.inspection.network_json import status_json
     from p2pnet.client.inspection.progress_view import machines_json, with_names
     from p2pnet.client.machine_names import machine_names
     from p2pnet.client.training.jobs import RUNNING, WAITING, job_json

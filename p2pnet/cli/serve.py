@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from p2pnet.cli.options import CommonOptions, Parsed, client_options, option, release_option
+from p2pnet.cli.input_options import release_option
+from p2pnet.cli.options import CommonOptions, Parsed, client_options, option
 from p2pnet.errors import UsageError
 
 _AUTO = "auto"

@@ -19,18 +19,18 @@ from p2pnet.base.redaction import public_name
 from p2pnet.base.text import printable
 from p2pnet.base.units import format_duration
 from p2pnet.cli import still_working
+from p2pnet.cli.input_options import apply_table_options, table_options
 from p2pnet.cli.options import (
     AnyPath,
     CommonOptions,
     FiniteFloat,
     Integer,
     SectionedCommand,
-    apply_table_options,
     client_options,
-    table_options,
     traced,
 )
-from p2pnet.cli.output import ProgressBar, print_json
+from p2pnet.cli.output import print_json
+from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.client.callbacks import Callback, epoch_line, format_rate, rollouts_line, score_line
 from p2pnet.errors import UsageError
 from p2pnet.platforms.paths import has_separator

@@ -10,8 +10,8 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import is_peer_id
 from p2pnet.client import datasets, names, ownership, tickets
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.inspection.describe import where_json
 from p2pnet.client.inspection.explain import history_of
+from p2pnet.client.inspection.network_json import where_json
 from p2pnet.client.network_handle import Connected, NetworkHandle
 from p2pnet.client.networks import NetworkInfo, check_owner
 from p2pnet.client.training import commits

@@ -11,13 +11,8 @@ from click.testing import CliRunner
 
 from p2pnet import AsyncClient
 from p2pnet.cli import cli
-from p2pnet.cli.options import (
-    FiniteFloat,
-    Integer,
-    apply_table_options,
-    data_dir_option,
-    table_options,
-)
+from p2pnet.cli.input_options import apply_table_options, table_options
+from p2pnet.cli.options import FiniteFloat, Integer, data_dir_option
 from p2pnet.errors import UsageError
 
 

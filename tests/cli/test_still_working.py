@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from p2pnet.cli import cli, still_working
 from p2pnet.cli.options import CommonOptions
-from p2pnet.cli.output import ProgressBar
+from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.cli.still_working import PROGRESS_SWITCH, WATCHDOG_TICK_S, Watchdog, watching
 from p2pnet.errors import UsageError
 

@@ -18,7 +18,8 @@ import yaml
 from p2pnet.api.blocking import Client, Network
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.keys import short
-from p2pnet.cli.output import ProgressBar, print_json
+from p2pnet.cli.output import print_json
+from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.client.session import Session
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.errors import LocalError, P2PNetError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from small_network import small_graph
 
-from p2pnet.client.inspection.describe import status_json
+from p2pnet.client.inspection.network_json import status_json
 from p2pnet.errors import MalformedError
 from p2pnet.v1 import orchestrator_pb2, pnode_pb2
 

@@ -13,7 +13,7 @@ from memory_wire import keypair_of
 from small_network import submit, train
 
 from p2pnet.client import ownership
-from p2pnet.client.inspection.describe import status_json
+from p2pnet.client.inspection.network_json import status_json
 from p2pnet.client.training import jobs
 from p2pnet.errors import UsageError
 from p2pnet.log.jobs import sign_job

@@ -21,7 +21,7 @@ from test_packed_rounds import packed, slow_down
 
 from p2pnet import AsyncNetwork
 from p2pnet.base import keys
-from p2pnet.client.inspection.describe import status_json
+from p2pnet.client.inspection.network_json import status_json
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.features.demo.faults import Faults
 from p2pnet.features.diloco.community.orchestrator import (

@@ -12,7 +12,7 @@ from memory_wire import keypair_of
 from scripted_model import published
 
 from p2pnet.client.inspection.adapter_plan import plan_adapter
-from p2pnet.client.inspection.describe import status_json
+from p2pnet.client.inspection.network_json import status_json
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import Adaptation
 from p2pnet.records.manifest import open_manifest

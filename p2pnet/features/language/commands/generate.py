@@ -7,14 +7,8 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import (
-    CommonOptions,
-    FiniteFloat,
-    Integer,
-    client_options,
-    release_option,
-    traced,
-)
+from p2pnet.cli.input_options import release_option
+from p2pnet.cli.options import CommonOptions, FiniteFloat, Integer, client_options, traced
 from p2pnet.cli.output import print_generated, print_json
 
 

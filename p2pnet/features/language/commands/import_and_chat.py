@@ -18,6 +18,7 @@ from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import decode_text
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.cli import still_working
+from p2pnet.cli.input_options import release_option
 from p2pnet.cli.options import (
     PEER,
     WEIGHT_FORMAT,
@@ -28,9 +29,9 @@ from p2pnet.cli.options import (
     SectionedCommand,
     client_options,
     option,
-    release_option,
 )
-from p2pnet.cli.output import ProgressBar, print_generated, print_json
+from p2pnet.cli.output import print_generated, print_json
+from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import NotFoundError, RemoteError, ResourceError, TooLongError, UsageError
 
 if TYPE_CHECKING:

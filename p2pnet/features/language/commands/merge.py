@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from p2pnet.cli.options import WEIGHT_FORMAT, CommonOptions, Integer, client_options
-from p2pnet.cli.output import ProgressBar
+from p2pnet.cli.progress_bar import ProgressBar
 
 
 @click.command()

@@ -1,0 +1,58 @@
+"""The options that choose a table's columns, and a model's release."""
+
+from __future__ import annotations
+
+import csv
+from functools import wraps
+from typing import Any
+
+import click
+
+from p2pnet.cli.options import F, Integer
+
+_CHOICE = "p2pnet.choice"
+
+
+def table_options(command: F) -> F:
+    """Adds --columns and --label. Data options use them through `apply_table_options`."""
+
+    def keep(context: click.Context, param: click.Parameter, value: str) -> None:
+        if value:
+            context.meta.setdefault(_CHOICE, {})[str(param.name)] = value
+
+    # Eager, so that they are processed before the data options.
+    hidden: dict[str, Any] = {"callback": keep, "expose_value": False, "is_eager": True}
+    command = click.option(
+        "--label", default="", metavar="COLUMN", **hidden,
+        help="The table column to predict. Default: the one named y or label.",
+    )(command)  # fmt: skip
+    return click.option(
+        "--columns", default="", metavar="A,B,...", **hidden,
+        help="The table columns to use as features, or the one with texts. Default: all others.",
+    )(command)  # fmt: skip
+
+
+def apply_table_options(context: click.Context, _: click.Parameter, given: Any) -> Any:
+    """A click callback that adds --columns and --label to one or several data references."""
+    from p2pnet.data.references import with_choice
+
+    found = context.meta.get(_CHOICE, {})
+    # A quoted column name may contain a comma.
+    columns = next(csv.reader([found.get("columns", "")], skipinitialspace=True), [])
+    names = [name.strip() for name in columns if name.strip()]
+    if isinstance(given, tuple):
+        return tuple(with_choice(ref, found.get("label", ""), names) for ref in given)
+    return given and with_choice(given, found.get("label", ""), names)
+
+
+def release_option(command: F) -> F:
+    """Adds --step, for a command whose NAME may be a community's name or a charter's id."""
+
+    @wraps(command)
+    def ask(name: str, step: int | None, **given: Any) -> Any:
+        return command(name=f"{name}@{step}" if step else name, **given)
+
+    return click.option(
+        "--step", type=Integer(1),
+        help="If NAME is a community or a charter's id: use this step's release, not the latest.",
+    )(ask)  # type: ignore[return-value]  # fmt: skip
