@@ -7,7 +7,6 @@ pipe that nobody reads.
 from __future__ import annotations
 
 import errno
-import io
 import logging
 import queue
 import sys
@@ -16,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TextIO
 
-from p2pnet.cli.terminal import discard_output
+from p2pnet.cli.terminal import ForwardingStream, discard_output
 
 logger = logging.getLogger(__name__)
 
@@ -110,24 +109,7 @@ class _Writer:
                 logger.warning("cannot write the output: the disk is full, so free some space")
 
 
-class _QueuedStream(io.TextIOBase):
+class _QueuedStream(ForwardingStream):
     """Stands in for a standard stream, which still does the encoding."""
 
     encoding, errors = "utf-8", "replace"
-
-    def __init__(self, stream: TextIO, writer: _Writer) -> None:
-        self._stream = stream
-        self._writer = writer
-
-    def write(self, text: object) -> int:
-        if not isinstance(text, str):  # click writes bytes to find out whether a stream is binary
-            raise TypeError("a text stream accepts only str")
-        if text:
-            self._writer.write(self._stream, text)
-        return len(text)
-
-    def isatty(self) -> bool:
-        return self._stream.isatty()
-
-    def fileno(self) -> int:
-        return self._stream.fileno()

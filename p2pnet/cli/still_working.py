@@ -5,7 +5,6 @@ A terminal gets one line, which is updated and then erased. A file or pipe gets 
 
 from __future__ import annotations
 
-import io
 import os
 import shutil
 import sys
@@ -18,7 +17,7 @@ from typing import TextIO
 import click
 
 from p2pnet.base.units import format_duration
-from p2pnet.cli.terminal import follow_stderr
+from p2pnet.cli.terminal import ForwardingStream, follow_stderr
 from p2pnet.platforms.terminal import is_foreground
 
 PROGRESS_SWITCH = "P2PNET_PROGRESS"  # 0 turns these lines off
@@ -93,11 +92,8 @@ def _elapsed_text(seconds: float) -> str:
     return f"{minutes}{int(seconds) % 60} s"
 
 
-class _WatchedStream(io.TextIOBase):
-    """Stands in for a standard stream. It has no `buffer`, by which click would bypass it."""
-
-    def __init__(self, stream: TextIO, watchdog: Watchdog) -> None:
-        self._stream, self._watchdog = stream, watchdog
+class _WatchedStream(ForwardingStream):
+    """Stands in for a standard stream, with its encoding and its buffering."""
 
     @property
     def encoding(self) -> str:  # type: ignore[override]
@@ -107,24 +103,11 @@ class _WatchedStream(io.TextIOBase):
     def errors(self) -> str | None:  # type: ignore[override]
         return self._stream.errors
 
-    def write(self, text: object) -> int:
-        if not isinstance(text, str):  # click writes bytes to find out whether a stream is binary
-            raise TypeError("a text stream accepts only str")
-        if text:
-            self._watchdog.write(self._stream, text)
-        return len(text)
-
     def flush(self) -> None:
         self._stream.flush()
 
     def close(self) -> None:
         """Leaves the stream alone, which outlives this."""
-
-    def isatty(self) -> bool:
-        return self._stream.isatty()
-
-    def fileno(self) -> int:
-        return self._stream.fileno()
 
 
 _active: list[Watchdog] = []  # at most one

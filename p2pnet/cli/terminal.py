@@ -11,7 +11,7 @@ import sys
 import unicodedata
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol, TextIO
 
 import click
 
@@ -44,6 +44,33 @@ def accept_any_locale() -> None:
         if isinstance(stream, io.TextIOWrapper):  # None if there is no terminal
             with suppress(OSError):  # the terminal is already closed
                 stream.reconfigure(errors="substitute")
+
+
+class StreamWriter(Protocol):
+    """Writes to the standard streams on behalf of the program."""
+
+    def write(self, stream: TextIO, text: str) -> None: ...
+
+
+class ForwardingStream(io.TextIOBase):
+    """Gives a stream's text to a writer. It has no `buffer`, by which click would bypass that."""
+
+    def __init__(self, stream: TextIO, writer: StreamWriter) -> None:
+        self._stream = stream
+        self._writer = writer
+
+    def write(self, text: object) -> int:
+        if not isinstance(text, str):  # click writes bytes to find out whether a stream is binary
+            raise TypeError("a text stream accepts only str")
+        if text:
+            self._writer.write(self._stream, text)
+        return len(text)
+
+    def isatty(self) -> bool:
+        return self._stream.isatty()
+
+    def fileno(self) -> int:
+        return self._stream.fileno()
 
 
 def follow_stderr(before: object) -> None:
