@@ -47,8 +47,8 @@ def activities_of(
             busy[chain.aggregator] = timeline.AGGREGATING
 
     found, common = {}, _common_wait(chain, wait)
-    is_any_loading = any(not (each.ready or each.why) for each in roster.by_peer.values())
-    if chain.last_begun is None and is_any_loading:
+    are_loading = (not (each.ready or each.why) for each in roster.by_peer.values())
+    if chain.last_begun is None and any(are_loading):
         common = AWAITS_LOADING
     for peer, worker in roster.by_peer.items():
         if peer in busy:
