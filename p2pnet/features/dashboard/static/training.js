@@ -51,7 +51,7 @@ function drawTimeline(online) {
   const byPeer = new Map();
   for (const row of [...online, ...machines]) byPeer.set(row.peer_id, {...byPeer.get(row.peer_id), ...row});
   const rows = [...byPeer.values()];
-  const from = Math.min(seconds, ...machines.map(({spans}) => spans[0]?.start_s ?? seconds));  // a long job has only its end
+  const from = Math.min(seconds, ...machines.map(({spans}) => spans?.[0]?.start_s ?? seconds));  // a long job has only its end
   $("timeline").hidden = !rows.length;
   setText($("timeline-title"), jobs().length ? "What each machine does" : "What each machine did");
   reconcile($("timeline-rows"), rows.slice(0, MACHINES_DRAWN), row => row.peer_id, copyOf("a-timeline-row"), (line, row) => {
