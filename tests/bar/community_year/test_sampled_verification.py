@@ -6,7 +6,9 @@ modelled workers. Each rule has a mutant, for which the rule's test must fail.
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
@@ -19,7 +21,7 @@ from p2pnet.features.diloco.community.orchestrator.screens import Screens
 from p2pnet.features.diloco.community.orchestrator.trust import Trust
 from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
 from p2pnet.features.diloco.community.orchestrator.verification_queue import VerificationQueue
-from p2pnet.features.diloco.community.orchestrator.verification_task import Kind
+from p2pnet.features.diloco.community.orchestrator.verification_task import Kind, Task
 from p2pnet.graph.draft import SOME
 
 pytestmark = pytest.mark.more
@@ -55,6 +57,15 @@ class Sampling:
 
     def sample_nearly_all(self) -> None:
         self.club.verifiers[self.club.orchestrator].reputation.rate = lambda peer: NEARLY_ALL
+
+    @contextmanager
+    def registered(self) -> Iterator[None]:
+        """All volunteers are registered machines, and all their updates pass the screens."""
+        with (
+            patch.object(Trust, "is_screened", lambda *_: True),
+            patch.object(Screens, "screen_round", return_value=list(self.club.workers)),
+        ):
+            yield
 
     @property
     def updates(self) -> int:
@@ -108,13 +119,46 @@ def test_a_job_ends_only_when_all_its_samples_are_verified(community: Sampling) 
 def test_a_tenth_of_registered_machines_sound_looking_updates_are_verified(
     community: Sampling,
 ) -> None:
-    with (
-        patch.object(Trust, "is_screened", return_value=True),
-        patch.object(Screens, "screen_round", return_value=list(community.club.workers)),
-    ):
+    with community.registered():
         community.train(1200)
     assert 0.05 < len(community.delays) / community.updates < 0.15, "not a tenth"
     assert max(community.delays) == 0, "their rounds wait for them"
+
+
+def test_r35_a_cheater_that_passes_the_screens_is_caught_by_the_sample(
+    community: Sampling,
+) -> None:
+    cheater = community.volunteers[0]
+    cheater.error = lambda: b"false"
+    with community.registered():
+        for _ in range(10):
+            if not community.quarantined:
+                community.train(300)
+    assert community.quarantined == [cheater.peer_id]
+
+
+@pytest.mark.release
+def test_r35_a_registered_machine_is_drawn_within_30_rounds_in_95_percent_of_seeds(
+    community: Sampling,
+) -> None:
+    """Only the draw is repeated, since it takes thousands of seeds to tell 96 % from 95 %."""
+    begin, peer = CommunityVerification.begin, community.volunteers[0].peer_id
+    with patch.object(CommunityVerification, "begin", autospec=True, side_effect=begin) as spy:
+        community.train(40)
+    verification = spy.call_args.args[0]
+    update = next(each for call in spy.call_args_list for each in call.args[1] if each.peer == peer)
+
+    def is_drawn(seed: int) -> bool:
+        drawn: list[Task] = []
+        verification._rng.seed(seed)
+        verification.queue.draw = lambda tasks, *_: drawn.extend(tasks)
+        for step in range(30):
+            if not drawn:
+                verification.begin([update], step, 1.0, is_last=False, passed_screens=[peer])
+        return bool(drawn)
+
+    with community.registered():
+        assert statistics.fmean(map(is_drawn, range(5000))) >= 0.95, "it escapes for too long"
 
 
 # By the failure that must follow: the test, and what replaces which method.
@@ -142,6 +186,12 @@ MUTANTS: dict[str, tuple[Callable[[Sampling], None], type, str, Any]] = {
         Trust,
         "verification_rate",
         lambda *_: 0.0,
+    ),
+    "it escapes for too long": (
+        test_r35_a_registered_machine_is_drawn_within_30_rounds_in_95_percent_of_seeds,
+        Trust,
+        "verification_rate",
+        lambda *_: 0.08,
     ),
     "samples pile up": (
         test_a_sample_holds_up_the_next_commit_but_not_its_own,
