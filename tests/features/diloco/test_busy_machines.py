@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import chain, repeat
+from unittest.mock import AsyncMock
 
 import pytest
 from invited_machines import claim, invite
@@ -19,7 +21,7 @@ from virtual_time import InlineCompute
 from p2pnet.client.inspection.chrome_trace import chrome_trace
 from p2pnet.client.inspection.job_timeline import job_timeline, timeline_json, timeline_lines
 from p2pnet.client.inspection.timeline import timeline_of
-from p2pnet.errors import RefusedError
+from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress
 from p2pnet.features.diloco.community.orchestrator.coordinator import OUTGROWN
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
@@ -103,6 +105,25 @@ async def test_a_round_makes_room_for_machines_that_become_ready(
         assert now() - began < 100, "the first round alone takes 300 s"
         if is_gradient:
             assert swarm.emitted("round_over")[0]["reason"] == OUTGROWN
+
+
+async def test_machines_that_arrive_within_seconds_interrupt_one_round(tmp_path, committed):
+    async with lab(tmp_path, invited="uvwxyz", pass_s=300) as (swarm, base):
+        for number, name in enumerate("uvwxyz"):
+            swarm[name].host.compute.warm = once(partial(asyncio.sleep, 40 + 0.6 * number))
+        adapter = await base.adapter(2)
+        await adapter.begin_job(texts(80), batch_size=8)
+        await swarm.until(lambda: swarm.emitted("round_begun")[1:])
+        assert [len(each["hosts"]) for each in swarm.emitted("round_begun")] == [1, 7]
+
+
+async def test_a_timeout_while_loading_does_not_cost_the_first_round(tmp_path, committed):
+    async with lab(tmp_path, invited="xyz") as (swarm, base):
+        outcomes = chain([UnreachableError("a download has timed out")], repeat(None))
+        swarm["z"].host.compute.warm = AsyncMock(side_effect=outcomes)
+        adapter = await base.adapter(2)
+        await adapter.train(texts(16), batch_size=4)
+        assert swarm["z"].peer_id in swarm.emitted("round_begun")[0]["hosts"]
 
 
 async def test_steps_share_commits_which_an_audit_replays(tmp_path, monkeypatch, committed):

@@ -237,9 +237,9 @@ class CommunityWorker:
             return isinstance(error, UnreachableError) and failures <= RETRIES_MAX
         if kind is Kind.COPY and isinstance(error, RefusedError):
             return error.code == BUSY  # no other trusted node has taken a copy
-        if not isinstance(error, UnreachableError) or not self._has_job:
+        if not isinstance(error, UnreachableError):
             return False
-        if kind in (Kind.FETCH, Kind.REPLAY, Kind.TRAIN):
+        if kind in (Kind.FETCH, Kind.REPLAY, Kind.TRAIN) or not self._has_job:
             return failures <= RETRIES_MAX
         return True  # for as long as the orchestrator asks for it
 

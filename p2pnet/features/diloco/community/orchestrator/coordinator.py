@@ -53,6 +53,7 @@ SCANNED_PER_S = 500
 WITHOUT_RESERVE_MAX = 64  # with more members, the idle ones are polled less often
 # For this long after a job could begin, its rounds are short while many members are getting ready.
 EXPECTED_S = 60.0
+ARRIVALS_S = 5.0  # after a round is given up for new machines, since more tend to follow
 OUTGROWN = "more machines have become ready, and will finish it sooner"
 
 
@@ -79,6 +80,7 @@ class CommunityTraining(RoundStrategy):
         self._ran_at = network.now  # when this node last handled an event of the job
         self._batch_at = -math.inf  # until then, replies without a result wait
         self._has_waiting_replies = False
+        self._arrivals_until = 0.0
 
     def _start_chain(self) -> None:
         """Creates the parts that last for one job."""
@@ -186,13 +188,14 @@ class CommunityTraining(RoundStrategy):
         if not self._has_active_job:
             return self.commits.retry_at
         polls_at = now if self._has_waiting_replies else self._polls.deadline()
+        waits_end = self._gather_until or 0.0, self._waits_until, self._arrivals_until
         times = [
             self._ran_at + IDLE_POLL_S,
             max(polls_at, self._batch_at),
             self._verification.queue.deadline(),
             self._trials.deadline(),
             *(each.deadline() for each in self._chain.rounds),
-            *(at for at in (self._gather_until or 0.0, self._waits_until) if at > now),
+            *(at for at in waits_end if at > now),
         ]
         if self.commits.retry_at is not None:
             times.append(self.commits.retry_at)
@@ -324,6 +327,8 @@ class CommunityTraining(RoundStrategy):
             return
         if not self._may_begin(self._should_wait_for_peers):
             return
+        if network.now < self._arrivals_until and any(map(self._is_coming, roster.by_peer)):
+            return
         links = [network.hosts.members.get(chain.aggregator)]
         job = chain.ledger.view(int(start.step), self._times.conditions(links, has_aggregator=True))
         if network.now < (self._gather_until or 0.0) + EXPECTED_S:
@@ -356,6 +361,7 @@ class CommunityTraining(RoundStrategy):
             self._wrap_up(current.wrap_up(), current.after)
         elif plan.is_gradient and speedup * (1 - current.done_share) >= GROWTH_MIN:
             self._aggregation.discard([current], OUTGROWN)  # a gradient cannot end early
+            self._arrivals_until = self._network.now + ARRIVALS_S
 
     def _advance_trials(self) -> None:
         chain = self._chain
