@@ -22,7 +22,7 @@ import pytest
 from scale import Scale
 
 from p2pnet.client.inference.recipients import Recipients
-from p2pnet.features.diloco.community.orchestrator import verification_queue
+from p2pnet.features.diloco.community.orchestrator import verification_queue, verifier_draw
 from p2pnet.features.diloco.community.orchestrator.aggregation import Aggregation
 from p2pnet.features.diloco.community.orchestrator.coordinator import CommunityTraining
 from p2pnet.features.diloco.community.orchestrator.penalties import Penalties
@@ -144,7 +144,7 @@ def test_r30_mutant_that_draws_the_quickest_verifiers(monkeypatch: pytest.Monkey
         accomplices = list(pool)[-count - 1 :]  # they agree without computing
         return {each: tuple(p for p in accomplices if p != each)[:count] for each in authors}
 
-    monkeypatch.setattr(verification_queue, "draw_verifiers", quickest)
+    monkeypatch.setattr(verifier_draw, "draw_verifiers", quickest)
     failures = standing.SCENARIO.play(60, SEED, FEW_ODDS).failures
     assert any("too many false updates count" in failure for failure in failures)
 

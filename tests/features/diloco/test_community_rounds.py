@@ -28,8 +28,8 @@ from p2pnet.features.diloco.community.orchestrator import (
     coordinator,
     notices,
     update_collector,
-    verification_queue,
     verification_task,
+    verifier_draw,
 )
 from p2pnet.features.diloco.community.orchestrator.polls import Polls
 from p2pnet.features.diloco.rounds import ROUND_STALL_S
@@ -387,7 +387,7 @@ async def test_a_bad_verifier_costs_the_author_nothing(
         tamper(monkeypatch, x, change)
         ring = {"y": "x", "z": "y", "x": "z"}
         ids = {swarm[author].peer_id: (swarm[by].peer_id,) for author, by in ring.items()}
-        monkeypatch.setattr(verification_queue, "draw_verifiers", lambda *_: ids)
+        monkeypatch.setattr(verifier_draw, "draw_verifiers", lambda *_: ids)
         await assert_job_succeeds(swarm, await start_job(swarm))
         assert all("yz" in names for names in counted(swarm)[1:])
         assert quarantined(swarm) == ["x"] * (fault == "echoes")

@@ -35,7 +35,7 @@ from p2pnet.features.diloco.community.orchestrator import (
     backoff,
     notices,
     roster,
-    verification_queue,
+    verifier_draw,
 )
 from p2pnet.features.diloco.community.orchestrator.backoff import Backoffs
 from p2pnet.features.diloco.community.orchestrator.compatibility import Compatibility
@@ -254,7 +254,7 @@ async def test_a_verifier_that_rounds_differently_once_keeps_its_standing(
 
         tamper(monkeypatch, x, lambda _, reply: resign(x, reply.repeated, diverge))
         drawn = {y.peer_id: (x.peer_id,), x.peer_id: (y.peer_id,)}
-        monkeypatch.setattr(verification_queue, "draw_verifiers", lambda *_: drawn)
+        monkeypatch.setattr(verifier_draw, "draw_verifiers", lambda *_: drawn)
         probations, put = list[int](), Standings.put_on_probation
         note = lambda *args: probations.append(len(tasks)) or put(*args)  # noqa: E731
         monkeypatch.setattr(Standings, "put_on_probation", note)

@@ -15,7 +15,6 @@ from p2pnet.features.diloco.community.orchestrator.update_collector import WITHH
 from p2pnet.features.diloco.community.orchestrator.verification_queue import (
     DroppedOut,
     VerificationQueue,
-    draw_verifiers,
 )
 from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Kind,
@@ -24,6 +23,7 @@ from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Stability,
     Task,
 )
+from p2pnet.features.diloco.community.orchestrator.verifier_draw import draw_verifiers
 from p2pnet.features.diloco.planning import trainer_slots
 
 READY = dict.fromkeys("TUauv", "")
@@ -79,6 +79,33 @@ def test_free_outsiders_verify_an_invitations_updates() -> None:
         assert {"T", "s"} <= {*busy}
         refereed.update(task.update.peer for task in tasks if task.referee)
     assert all(abs(refereed[peer] - 100) < 30 for peer in "abcd")
+
+
+@pytest.mark.parametrize(
+    ("registered", "shares"),
+    [
+        ("auvw", {"u": 3 / 8, "v": 3 / 8, "s": 1 / 4}),
+        ("uvw", dict.fromkeys("uvws", 1 / 4)),
+        ("aw", dict.fromkeys("uvws", 1 / 4)),
+    ],
+)
+def test_only_registered_machines_replace_each_others_slow_verifiers(
+    registered: str, shares: dict[str, float]
+) -> None:
+    seconds = {"a": 10.0, "u": 10.0, "v": 5.0, "w": 30.0, "s": 1.0}
+    core = VerificationQueue(
+        "T",
+        random.Random(1),
+        REFEREE_S,
+        replay_s=lambda peer, _: seconds[peer],
+        is_registered=registered.__contains__,
+    )
+    drawn = Counter[str]()
+    for _ in range(2000):
+        core.clear()
+        core.draw([Task(result("a"), 0, PATIENCE_S)], seconds, 1)
+        drawn.update(core.busy_peers())
+    assert {peer: count / 2000 for peer, count in drawn.items()} == pytest.approx(shares, abs=0.04)
 
 
 @pytest.mark.parametrize(("slow_s", "awaited"), [(10.0, "uv"), (30.0, "uT")])

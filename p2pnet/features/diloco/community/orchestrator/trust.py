@@ -240,6 +240,10 @@ class Trust:
         """Whether a volunteer is sampled as a registered machine, and so must pass the screens."""
         return self.samples_registered and self._seats.is_registered(peer)
 
+    def is_vouched_for(self, peer: str) -> bool:
+        """Whether a governor's word counts for a machine: only until it returns a wrong result."""
+        return self.is_screened(peer) and not self.standings.has_strikes(peer)
+
     def verification_rate(self, peer: str) -> float:
         """The probability that an update of a volunteer with standing is verified.
 
@@ -247,8 +251,7 @@ class Trust:
         so one that takes over begins by verifying all updates of the peers that it does not know.
         """
         if self.is_screened(peer):
-            # A governor's word no longer counts for a machine that has returned a wrong result.
-            return 1.0 if self.standings.has_strikes(peer) else REGISTERED_RATE
+            return REGISTERED_RATE if self.is_vouched_for(peer) else 1.0
         if self.check_mode == ALL:
             return 1.0
         return max(UPDATES_VERIFIED_MIN, self.reputation.rate(peer))

@@ -64,6 +64,7 @@ class CommunityVerification:
             self._replay_s,
             self._agrees,
             self._trust.invitation_of,
+            self._trust.is_vouched_for,
         )
         self.penalties = Penalties(network, roster)
         self.screens = Screens()

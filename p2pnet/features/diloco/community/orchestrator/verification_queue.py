@@ -17,7 +17,6 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 
 from p2pnet.features.diloco.community.orchestrator.results import Result
 from p2pnet.features.diloco.community.orchestrator.verification_task import (
@@ -29,6 +28,7 @@ from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Stability,
     Task,
 )
+from p2pnet.features.diloco.community.orchestrator.verifier_draw import Backlogs, VerifierDraw
 from p2pnet.graph.attestations import may_compare
 
 # How many substitutes must agree in place of one verifier, by the least share of the pool that is
@@ -40,8 +40,6 @@ REFEREE_QUEUE_MAX = 2  # a referee with this many replays to do counts as busy
 RELIEF_GAIN_MIN = 1.25  # how much sooner a referee must finish a replay to take it over
 REPLAY_PATIENCE = 2.0  # a slow verifier gets this multiple of its expected time
 
-Backlogs = Mapping[str, list[float]]  # by peer, the seconds that each of its replays still needs
-
 
 @dataclass(frozen=True, slots=True)
 class DroppedOut:
@@ -49,24 +47,6 @@ class DroppedOut:
 
     peer: str
     is_gone: bool = False
-
-
-def draw_verifiers(
-    authors: Sequence[str], pool: Collection[str], count: int, rng: random.Random
-) -> dict[str, tuple[str, ...]]:
-    """Draws up to `count` verifiers for each author: its successors in a random ring.
-
-    So each author's verifiers are a uniform sample of the others, and the work is spread evenly.
-    Choosing idle peers instead would favour accomplices, who agree without computing.
-    """
-    ring = sorted({*authors, *pool})
-    rng.shuffle(ring)
-    positions = {peer: index for index, peer in enumerate(ring)}
-    drawn, eligible = {}, frozenset(pool)
-    for author in authors:
-        others = (ring[(positions[author] + ahead) % len(ring)] for ahead in range(1, len(ring)))
-        drawn[author] = tuple(islice(filter(eligible.__contains__, others), count))
-    return drawn
 
 
 class VerificationQueue:
@@ -80,6 +60,7 @@ class VerificationQueue:
         replay_s: returns a peer's expected time for a replay: 0 if unknown, infinite if it cannot.
         agrees: returns whether a referee's build is known to agree with that of a result.
         invitation_of: returns the invitation in which a peer has its seat, or "".
+        is_registered: returns whether a governor vouches for a peer.
     """
 
     def __init__(
@@ -91,6 +72,7 @@ class VerificationQueue:
         replay_s: Callable[[str, Task], float] = lambda peer, task: 0.0,
         agrees: Callable[[str, Result], bool] = lambda peer, result: True,
         invitation_of: Callable[[str], str] = lambda peer: "",
+        is_registered: Callable[[str], bool] = lambda peer: False,
     ) -> None:
         self._tasks: list[Task] = []
         self._referees = referees
@@ -99,7 +81,7 @@ class VerificationQueue:
         self._pool = pool
         self._replay_s = replay_s
         self._agrees = agrees
-        self._invitation_of = invitation_of
+        self._draw = VerifierDraw(referees, rng, replay_s, invitation_of, is_registered)
         self._trial_samples_max = math.inf
         self._trial_samples = Counter[str]()  # by referee, since `allow_trials`
 
@@ -120,54 +102,8 @@ class VerificationQueue:
         self, tasks: Sequence[Task], pool: Collection[str], count: int, now: float = 0.0
     ) -> None:
         """Opens a round's tasks, and draws `count` verifiers from the pool for each."""
-        drawn = draw_verifiers([task.update.peer for task in tasks], pool, count, self._rng)
-        backlogs = self._backlogs(now)
-        drawn |= self._redraw_outside_invitations(tasks, drawn, pool, backlogs)
-        for task in tasks:
-            verifiers = drawn[task.update.peer]
-            able = [peer for peer in verifiers if self._is_able(peer, task, backlogs)]
-            # A referee that is drawn verifies alone. If the pool is too small, `advance` picks one.
-            task.referee = next((peer for peer in able if peer in self._referees), "")
-            if not task.referee and len(verifiers) == count:
-                task.verifiers = verifiers
-                task.unable = tuple(peer for peer in verifiers if peer not in able)
-            for peer in task.awaited:
-                if peer in able:
-                    backlogs[peer].append(self._replay_s(peer, task))
-            self._tasks.append(task)
-
-    def _redraw_outside_invitations(
-        self,
-        tasks: Sequence[Task],
-        drawn: Mapping[str, tuple[str, ...]],
-        pool: Collection[str],
-        backlogs: Mapping[str, list[float]],
-    ) -> dict[str, tuple[str, ...]]:
-        """Returns new verifiers for the authors that only their own invitation would verify.
-
-        Each gets one of the outsiders that were not drawn, unless that is still replaying. So
-        nobody's work piles up, and the draw for all other authors stays uniform.
-        """
-        inside = [task for task in tasks if self._stays_inside(task, drawn[task.update.peer])]
-        self._rng.shuffle(inside)  # no author can count on coming last
-        spare = sorted(set(pool).difference(*drawn.values()))
-        redrawn = {}
-        for task in inside:
-            author = task.update.peer
-            outsiders = [peer for peer in spare if not self._stays_inside(task, (peer,))]
-            if not outsiders:
-                continue
-            # Drawing only among the able would favour accomplices, who are never too slow.
-            outsider = self._rng.choice(outsiders)
-            if not backlogs.get(outsider) and self._is_able(outsider, task, backlogs):
-                spare.remove(outsider)
-                redrawn[author] = (outsider, *drawn[author][1:])
-        return redrawn
-
-    def _stays_inside(self, task: Task, verifiers: Sequence[str]) -> bool:
-        """Whether a task's author and all these verifiers have seats of the same invitation."""
-        invitation = self._invitation_of(task.update.peer)
-        return bool(invitation) and {*map(self._invitation_of, verifiers)} == {invitation}
+        self._draw.assign(tasks, pool, count, self._backlogs(now))
+        self._tasks += tasks
 
     def relieve_last_verifiers(self, now: float) -> None:
         """Gives referees the replays that would end last, as long as they would end much sooner.
@@ -400,11 +336,6 @@ class VerificationQueue:
                     backlogs[peer].append(max(0.0, left_s))
         return backlogs
 
-    def _is_able(self, peer: str, task: Task, backlogs: Backlogs) -> bool:
-        """Whether a peer can be expected to finish a replay in time, after its other ones."""
-        total_s = sum(backlogs.get(peer, ())) + self._replay_s(peer, task)
-        return total_s < math.inf and total_s <= task.limit_s
-
     # Verifiers that drop out
 
     def _replace_dropouts(
@@ -452,12 +383,12 @@ class VerificationQueue:
         backlogs = self._backlogs(now)
         for referee in self._referees:
             is_free = referee in ready and len(backlogs[referee]) < REFEREE_QUEUE_MAX
-            if is_free and self._is_able(referee, task, backlogs):
+            if is_free and self._draw.is_able(referee, task, backlogs):
                 return False
 
         excluded = {task.update.peer, *task.verifiers, *task.replaced, *self._referees}
         others = sorted(set(self._pool()) - excluded)
-        able = [peer for peer in others if self._is_able(peer, task, backlogs)]
+        able = [peer for peer in others if self._draw.is_able(peer, task, backlogs)]
         safe_counts = [
             count
             for share, count in SUBSTITUTES.items()

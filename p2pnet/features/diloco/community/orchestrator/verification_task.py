@@ -49,7 +49,7 @@ class Stability(Enum):
 
 @dataclass(slots=True, eq=False)
 class Task:
-    """The verification of one update. Only the `VerificationQueue` changes it.
+    """The verification of one update. Only the `VerificationQueue` and its draw change it.
 
     Attributes:
         after: the step that the update's round starts from.
