@@ -119,7 +119,8 @@ def in_community(
             member.change_link(FAST)
         for words in commands.imports:
             trusted.start("import", *words).line(JOB_S)
-        trusted.run("train", *commands.train(EARLIER), "--epochs", 100, "--detach")
+        short_steps = "--epochs", 100, "--batch-size", 1
+        trusted.run("train", *commands.train(EARLIER), *short_steps, "--detach")
         log.wait_for("standing_gained", nodes - 1, JOB_S)
         trusted.run("stop", EARLIER)
 
