@@ -81,9 +81,9 @@ class Lab:
             tensors[key] = np.frombuffer(pack(flat(CHANGES[self.fault](values)), INT8_CODEC), "u1")
         return encode_state(tensors, step)
 
-    async def train(self, samples: int = 320, batch_size: int = 2) -> None:
+    async def train(self, samples: int = 320, batch_size: int = 2, start_max: int = 100) -> None:
         """Trains on samples that count upwards from random tokens."""
-        starts = np.random.default_rng(samples).integers(100, size=samples)
+        starts = np.random.default_rng(samples).integers(start_max, size=samples)
         data = write_samples(((np.arange(start, start + 14), None) for start in starts), 256)
         await self.network.begin_job((data.x, data.y), epochs=1, batch_size=batch_size, lr=0.002)
         assert (await ended(self.network))["state"] == DONE
@@ -157,7 +157,8 @@ async def test_a_single_false_update_does_not_count(tmp_path: Path, fault: str) 
 async def test_nor_does_a_false_gradient_in_rounds_of_one_step(tmp_path: Path, fault: str) -> None:
     async with lab_in(tmp_path, MODEL | {"rounds": {"steps": 1}, "cut_every": 1}) as lab:
         lab.fault = fault
-        await lab.train(batch_size=14)
+        # Honest gradients of two samples are correlated only if all samples have tokens in common.
+        await lab.train(batch_size=14, start_max=8 if fault == "random" else 100)
         assert (list(lab.named_in("condemned")), lab.counted["x"]) == (["x"], 2), "it counts"
 
 
