@@ -59,9 +59,8 @@ def main() -> None:
             )
         if rows:
             rounds = options.rounds or (1 if once else _RUNTIME_ROUNDS)
-            how = Run(
-                rounds, HIVEMIND.name not in outcomes.skipped, options.smoke, options.random_weights
-            )
+            has_hivemind = HIVEMIND.name not in outcomes.skipped
+            how = Run(rounds, has_hivemind, options.smoke, options.random_weights, options.quick)
             figures[_RUNTIME] = runtime.run(console, rows, how, directory, outcomes)
         if parts:
             seeds = options.rounds or (1 if once else _COMMUNITY_SEEDS)

@@ -80,7 +80,7 @@ def measure(directory: Path, run: Run) -> Results:
             swarm.end()
         pythons = {HIVEMIND: sys.executable if run.hivemind else "", TORCHFT: _TORCHFT_PYTHON}
         for rival, python in pythons.items():
-            if python and (run.rounds > 1 or run.smoke):
+            if python and not run.quick:
                 found = _rival(processes, internet, python, _SCRIPTS[rival], size)
                 rates[rival], sent[rival] = found
     name = f"transformer, 10.7 million parameters: rounds of {ROUND} steps"
@@ -95,7 +95,8 @@ def measure(directory: Path, run: Run) -> Results:
         {who: summarize([each]) for who, each in sent.items()},
         ours=IN_ROUNDS, goal=Goal(value_max=0.08),
     )  # fmt: skip
-    return Results([*lines, sent_line], samples={"rates": rates, "bytes": sent})
+    remarks = [] if _TORCHFT_PYTHON else [f"{TORCHFT} is measured only if TORCHFT_PYTHON is set"]
+    return Results([*lines, sent_line], remarks, {"rates": rates, "bytes": sent})
 
 
 def _side_by_side(swarms: Sequence[HomeSwarm], name: str, size: _Size) -> float:
