@@ -84,15 +84,15 @@ def test_free_outsiders_verify_an_invitations_updates() -> None:
 @pytest.mark.parametrize(
     ("registered", "shares"),
     [
-        ("auvw", {"u": 3 / 8, "v": 3 / 8, "s": 1 / 4}),
-        ("uvw", dict.fromkeys("uvws", 1 / 4)),
-        ("aw", dict.fromkeys("uvws", 1 / 4)),
+        ("auvw", {"u": 0.3, "v": 0.3, "s": 0.2, "T": 0.2}),
+        ("uvw", dict.fromkeys("uvwsT", 0.2)),
+        ("aw", dict.fromkeys("uvwsT", 0.2)),
     ],
 )
 def test_only_registered_machines_replace_each_others_slow_verifiers(
     registered: str, shares: dict[str, float]
 ) -> None:
-    seconds = {"a": 10.0, "u": 10.0, "v": 5.0, "w": 30.0, "s": 1.0}
+    seconds = {"a": 10.0, "u": 10.0, "v": 5.0, "w": 30.0, "s": 1.0, "T": 30.0}
     core = VerificationQueue(
         "T",
         random.Random(1),

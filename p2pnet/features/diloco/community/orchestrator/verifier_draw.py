@@ -47,10 +47,13 @@ class VerifierDraw:
         self, tasks: Sequence[Task], pool: Collection[str], count: int, backlogs: Backlogs
     ) -> None:
         """Gives each task `count` verifiers or a referee, and adds their work to `backlogs`."""
-        drawn = draw_verifiers([task.update.peer for task in tasks], pool, count, self._rng)
-        drawn |= self._redraw_outside_invitations(tasks, drawn, pool, backlogs)
+        uniform = draw_verifiers([task.update.peer for task in tasks], pool, count, self._rng)
+        drawn = uniform | self._redraw_outside_invitations(tasks, uniform, pool, backlogs)
         for task in tasks:
-            verifiers = self._redraw_if_slow(task, drawn, pool, backlogs)
+            verifiers = uniform[task.update.peer]
+            # However slow the referees are, they keep their random part of everybody's updates.
+            if not any(peer in self._referees for peer in verifiers):
+                verifiers = self._redraw_if_slow(task, drawn, pool, backlogs)
             able = [peer for peer in verifiers if self.is_able(peer, task, backlogs)]
             # A referee that is drawn verifies alone. If the pool is too small, `advance` picks one.
             task.referee = next((peer for peer in able if peer in self._referees), "")
