@@ -100,6 +100,17 @@ def test_a_trusted_node_is_timed_before_volunteers_train_without_it():
     assert plan.idle == {"x": Idle.TIMING_TRUSTED_NODE}
 
 
+def test_rounds_stay_long_while_machines_fetch_the_weights_over_a_slow_link():
+    job = job_of(AUTO)
+    job = replace(job, work=replace(job.work, values=20_000_000))
+
+    def steps(volunteers):
+        return decide(job, volunteers).outcome.steps
+
+    fetching = dict.fromkeys("wxyz", replace(USUAL, has_weights=False))
+    assert steps(fetching) == steps(dict.fromkeys("wxyz", USUAL)) > 2 * steps({})
+
+
 def short_job(steps_left=50):
     """A job of 50 steps, on machines that need 4 s for a sample and 3 s for a round's overhead."""
     job = job_of(replace(AUTO, training_version=4), 50)

@@ -165,6 +165,7 @@ def _plan_beside_replays(
     # 1. Who has time for this round?
     free_shares = _free_shares(job, community, able)
     free = able.without(Idle.LACKS_WEIGHTS, lambda each: not (each.has_weights or each.is_trusted))
+    job = replace(job, awaits_downloads=len(free.machines) < len(able.machines))
     have_time = [peer for peer in free.machines if free_shares[peer] >= FREE_MIN]
     if not (have_time and job.allows_for_replays):
         free = free.only(have_time, others=Idle.REPLAYING)

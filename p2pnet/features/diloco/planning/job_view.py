@@ -21,6 +21,7 @@ class JobView:
         last_step: the network's step at which the job ends.
         expects_peers: more peers will soon be ready, so the round should be short.
         has_newcomers: likewise, since the next one must wait for most of its updates' replays.
+        awaits_downloads: more machines could train, if they had recent weights.
         measured_batch: the median trainer's samples per step in the last round; 0 before the first.
         was_gradient: whether that was a round of gradients; None before the first.
 
@@ -39,6 +40,7 @@ class JobView:
     last_step: int
     expects_peers: bool = False
     has_newcomers: bool = False
+    awaits_downloads: bool = False
     measured_batch: float = 0.0
     was_gradient: bool | None = None
     untrained: Positions = ()

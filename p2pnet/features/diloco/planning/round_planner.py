@@ -122,7 +122,11 @@ def _inner_loop_sizes(
     has_more = len(speeds) >= job.conditions.trainers + 1 and not job.trains_after_replays
     if has_more or len(speeds) <= choice.trainers - 1:
         choice = job.choice_for(len(speeds))
-    steps = min(choice.steps, FIRST_STEPS) if job.has_newcomers else choice.steps
+    # Few trainers could afford short rounds, but the weights would then be out of date before the
+    # other machines have fetched them.
+    steps = max(choice.steps, job.choice.steps if job.awaits_downloads else 0)
+    if job.has_newcomers:
+        steps = min(steps, FIRST_STEPS)
     if job.trains_after_replays:
         return _sizes_after_replays(job, choice, steps, speeds, backlogs)
     sizes = batch_sizes(choice.batch, speeds, math.ceil(choice.trainers))
