@@ -305,10 +305,10 @@ class CommunityVerification:
         verifiers = (peer for task in self.queue for peer in task.verifiers)
         ready = self._roster.ready((*self._trust.referees, *verifiers))
         rulings = []
-        self._time_late_verifiers()
+        merely_slow = self._time_late_verifiers()
         for effect in self.queue.advance(ready, self._network.now):
             match effect:
-                case DroppedOut(peer, is_gone=True):
+                case DroppedOut(peer, is_gone) if is_gone or peer in merely_slow:
                     self._roster.interrupted(self._trust.group_of(peer))
                 case DroppedOut(peer):
                     self._roster.late(peer)
@@ -319,19 +319,22 @@ class CommunityVerification:
                     rulings.append(effect)
         return rulings
 
-    def _time_late_verifiers(self) -> None:
+    def _time_late_verifiers(self) -> set[str]:
         """Gives a speed to late verifiers that have never trained, and spares them further replays.
 
-        A slow one would otherwise be drawn again and again, and so never be free to train.
+        A slow one would otherwise be drawn again and again, and so never be free to train. Returns
+        them, since they are not to blame for a deadline that was set without knowing their speed.
         """
-        roster, now = self._roster, self._network.now
+        roster, now, timed = self._roster, self._network.now, set[str]()
         for task in self.queue:
             for peer in task.awaited:
                 if peer not in roster.speeds and now >= task.due.get(peer, math.inf):
                     busy_s = self.queue.busy_s(task, peer, now)
-                    if busy_s > task.limit_s:
+                    if busy_s > min(task.limit_s, task.patience_s / 2):  # or else it has failed
                         roster.too_slow(peer, task.update.load, busy_s)
                         self.queue.excuse(peer)
+                        timed.add(peer)
+        return timed
 
     def _enforce(self, ruling: Ruling) -> None:
         """Penalizes the peers that were wrong, and credits those that were right."""
