@@ -44,13 +44,19 @@ def test_sketches_estimate_norms_and_cosines(size: int, shared: float) -> None:
     other = shared * one + noise(2, size)
     cosine = one @ other / np.linalg.norm(one) / np.linalg.norm(other)
     assert sketch(one).norm == pytest.approx(np.linalg.norm(one))
-    assert sketch(one).cosine(sketch(other)) == pytest.approx(cosine, abs=SIGNIFICANT_COSINE / 2)
+    assert sketch(one).cosine(sketch(other)) == pytest.approx(cosine, abs=SIGNIFICANT_COSINE / 4)
 
 
 def test_honest_updates_of_unequal_shares_pass(screens: Screens) -> None:
     shares = {"a": 1, "b": 4, "c": 8, "d": 8, "e": 16}
     updates = {peer: honest(ord(peer), samples) for peer, samples in shares.items()}
     assert screens.screen_round(updates) == list(shares)
+
+
+def test_a_noisy_update_passes_where_a_random_one_fails(screens: Screens) -> None:
+    updates = {peer: honest(ord(peer)) for peer in "abcd"}
+    updates |= {"noisy": sketch(3 * noise(0) + 16 * noise(8)), "random": sketch(16 * noise(9))}
+    assert screens.screen_round(updates) == [*"abcd", "noisy"]
 
 
 def test_a_copy_and_its_original_both_fail(screens: Screens) -> None:

@@ -19,9 +19,11 @@ from dataclasses import dataclass
 from p2pnet.v1.pnode_pb2 import UpdateSketch
 
 NORM_RATIO_MAX = 1.25  # to the others' median, in either direction
-COSINE_SHARE_MIN = 0.5  # of the round's usual cosine
+COSINE_SHARE_MIN = 0.25  # of the round's usual cosine; a random update has none of it
 COSINE_MARGIN = 0.25  # likewise, below the lowest honest one
-SIGNIFICANT_COSINE = 0.05  # half of it is four standard errors of a sketch
+# Below this usual cosine, honest updates scatter down to 0. A quarter of it is four standard errors
+# of a sketch.
+SIGNIFICANT_COSINE = 0.1
 DUPLICATE_COSINE = 0.95
 SKETCHES_REMEMBERED = 128  # two of the largest rounds
 HONEST_REMEMBERED = 64  # the next honest update is more extreme than these once in 65 times
