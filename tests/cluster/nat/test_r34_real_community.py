@@ -174,6 +174,7 @@ def tell_story(community: Community, model: Path, folder: Path) -> dict[str, Any
     (done,) = govern("jobs")
     credits = {row["peer_id"]: row["updates"] + row["replays"] for row in govern("credits")}
     community.say(f"{max(community.commits())} rounds; updates and replays: {[*credits.values()]}")
+    members = govern("status", "tuned")["volunteers"]["peers"]  # only while the network is in use
     govern("propose", "--release", "best", "--of", "tuned")
     community.measure()
     (release,) = govern("releases")
@@ -183,7 +184,7 @@ def tell_story(community: Community, model: Path, folder: Path) -> dict[str, Any
     assert len(done["scores"]) == math.ceil(ROUNDS / 10)
     assert release["step"] == min(done["scores"], key=lambda score: score["loss"])["step"]
     assert [host for host in community.volunteers if not credits.get(homes.peer_ids[host])] == []
-    assert not [row for row in govern("status", "tuned")["volunteers"]["peers"] if row["until_ms"]]
+    assert not [row for row in members if row["until_ms"]]
     return dict(needs)
 
 
