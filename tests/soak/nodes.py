@@ -43,7 +43,7 @@ class Node:
         self._output = directory / f"node{number}.log"
         self._process: asyncio.subprocess.Process | None = None
         ours = {name: value for name, value in os.environ.items() if "P2PNET_" not in name}
-        self._environment = {**ours, "P2PNET_DATA_DIR": str(self.data_dir)}
+        self._environment = {**ours, "P2PNET_DATA_DIR": str(self.data_dir), "P2PNET_PROGRESS": "0"}
 
     async def join(self, *flags: str) -> None:
         """Runs `p2pnet join`, and waits until the node is ready."""
