@@ -100,6 +100,15 @@ def test_a_trusted_node_is_timed_before_volunteers_train_without_it():
     assert plan.idle == {"x": Idle.TIMING_TRUSTED_NODE}
 
 
+def test_a_trusted_node_that_must_be_timed_displaces_only_one_volunteer():
+    job, untimed = job_of(ONE_STEP), replace(USUAL, observed_speed=0.0)
+    job = replace(job, work=replace(job.work, slots=64))
+    machines = dict.fromkeys("ABCDEFGH", untimed) | {"T": replace(untimed, is_trusted=True)}
+    plan = decide(job, machines, knows_trusted_speed=False).outcome
+    assert "T" in plan.assignments
+    assert list(plan.idle.values()) == [Idle.TIMING_TRUSTED_NODE]
+
+
 def test_rounds_stay_long_while_machines_fetch_the_weights_over_a_slow_link():
     job = job_of(AUTO)
     job = replace(job, work=replace(job.work, values=20_000_000))

@@ -288,9 +288,11 @@ def _plan_for(
     assignments = assign(job, speeds, {peer: delays_s[peer] * speeds[peer] for peer in delays_s})
     not_busy = (peer for peer in drawn.machines if peer in assignments or not delays_s.get(peer))
     trainers = drawn.only(not_busy, others=Idle.REPLAYING).only(assignments, others=Idle.NO_SAMPLES)
-    if not trainers.trusted and not community.knows_trusted_speed:
-        assignments = assign(job, {drawn.trusted[0]: 1.0}, {})
-        trainers = drawn.only(assignments, others=Idle.TIMING_TRUSTED_NODE)
+    if assignments and not trainers.trusted and not community.knows_trusted_speed:
+        # Its time sets the deadlines, so it takes the place of one trainer after another.
+        kept = drawn.trusted[0], *list(assignments)[:-1]
+        fewer = drawn.only(kept, others=Idle.TIMING_TRUSTED_NODE)
+        return _plan_for(job, community, fewer, {peer: speeds[peer] for peer in kept})
     return RoundPlan(
         job, assignments, trainers.idle, _note(job, community, trainers.idle), delays_s
     )

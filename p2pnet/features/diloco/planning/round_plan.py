@@ -32,7 +32,7 @@ class Idle(Enum):
     NO_SLOT = "it waits for its turn, since more machines would not shorten the job"
     KEPT_FOR_REPLAYS = "only some machines train, so that the others are free to verify"
     NO_SAMPLES = "the round has too few samples, or the others finish them sooner without it"
-    TIMING_TRUSTED_NODE = "a trusted node trains alone, so that its speed can set the deadlines"
+    TIMING_TRUSTED_NODE = "a trusted node takes its place, since deadlines need that node's speed"
 
 
 class WaitsFor(Enum):
