@@ -69,11 +69,12 @@ def commands_for(folder: Path, model: Path, texts: Sequence[str], held_out: int)
     """Writes the data into a folder, and returns the commands that train an adapter on it."""
     data = _write(folder / "data.jsonl", texts)
     unseen = _write(folder / "held_out.jsonl", docstrings(held_out, held_out=True))
-    job = "base", "--adapter", "r=8", "--data", data, "--batch-size", JOB.batch
+    job = "base", "--adapter", "r=8", "--data", data
     return Commands(
         imports=[(model, "--name", "base")],
         train=lambda name: (*job, "--name", name),
         held_out=str(unseen),
+        batch=JOB.batch,
         steps=len(texts) // JOB.batch,
     )
 

@@ -65,6 +65,7 @@ def commands_for(folder: Path, samples: int, seed: int) -> Commands:
         imports=[(model, "--name", name, "--from-scratch") for name in (EARLIER, TIMED)],
         train=lambda name: (name, "--data", f"text:{data}", "--max-length", LENGTH),
         held_out=f"text:{unseen}",
+        batch=BATCH,
         steps=samples // BATCH,
     )
 

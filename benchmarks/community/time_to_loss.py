@@ -52,12 +52,13 @@ class Commands:
     Attributes:
         imports: the arguments of each `import`.
         train: returns the arguments of `train` that train the network of a name.
-        steps: of such a job.
+        batch, steps: of such a job.
     """
 
     imports: Sequence[Words]
     train: Callable[[str], Words]
     held_out: str
+    batch: int
     steps: int
 
 
@@ -128,7 +129,8 @@ def in_community(
             member.change_link(Speed())
             member.limit(share)
         began, before = time.time(), [each.node.cpu_s() for each in members]
-        training = trusted.start("train", *commands.train(TIMED), "--validate", commands.held_out)
+        timed = *commands.train(TIMED), "--batch-size", commands.batch
+        training = trusted.start("train", *timed, "--validate", commands.held_out)
         log.keep_only(TIMED)
         log.wait_for_step("committed", commands.steps)
         seconds = time.time() - began
