@@ -128,13 +128,15 @@ def test_a_tenth_of_registered_machines_sound_looking_updates_are_verified(
 def test_r35_a_cheater_that_passes_the_screens_is_caught_by_the_sample(
     community: Sampling,
 ) -> None:
+    """It is quarantined, or loses its standing if the referee has another kind of CPU."""
     cheater = community.volunteers[0]
     cheater.error = lambda: b"false"
+    standings = community.club.verifiers[community.club.orchestrator].standings.table
     with community.registered():
         for _ in range(10):
-            if not community.quarantined:
+            if not standings.offenders():
                 community.train(300)
-    assert community.quarantined == [cheater.peer_id]
+    assert standings.offenders() == [cheater.peer_id]
 
 
 @pytest.mark.release
