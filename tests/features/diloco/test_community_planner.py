@@ -104,7 +104,7 @@ def test_a_trusted_node_that_must_be_timed_displaces_only_one_volunteer():
     job, untimed = job_of(ONE_STEP), replace(USUAL, observed_speed=0.0)
     job = replace(job, work=replace(job.work, slots=64))
     machines = dict.fromkeys("ABCDEFGH", untimed) | {"T": replace(untimed, is_trusted=True)}
-    plan = decide(job, machines, knows_trusted_speed=False).outcome
+    plan = decide(job, machines, knows_trusted_speed=False, overlaps=False).outcome
     assert "T" in plan.assignments
     assert list(plan.idle.values()) == [Idle.TIMING_TRUSTED_NODE]
 
