@@ -165,7 +165,7 @@ def _plan_beside_replays(
     # 1. Who has time for this round?
     free_shares = _free_shares(job, community, able)
     free = able.without(Idle.LACKS_WEIGHTS, lambda each: not (each.has_weights or each.is_trusted))
-    job = replace(job, awaits_downloads=len(free.machines) < len(able.machines))
+    awaits_downloads = len(free.machines) < len(able.machines)
     have_time = [peer for peer in free.machines if free_shares[peer] >= FREE_MIN]
     if not (have_time and job.allows_for_replays):
         free = free.only(have_time, others=Idle.REPLAYING)
@@ -183,7 +183,9 @@ def _plan_beside_replays(
     # machines busy in the next round, so only a share of the volunteers trains in any one round.
     replays = community.replays_per_update(able.volunteers)
     newcomers = sum(each.is_newcomer for each in free.machines.values())
-    job = replace(job, has_newcomers=2 * newcomers >= len(free.machines))
+    job = replace(
+        job, has_newcomers=2 * newcomers >= len(free.machines), awaits_downloads=awaits_downloads
+    )
     all_train = job.trains_after_replays or job.times_machines or job.has_newcomers
     takes_turns = community.overlaps and replays >= TURNS_REPLAYS_MIN and not all_train
     machines_per_trainer = 1 + replays if takes_turns else 1

@@ -122,9 +122,7 @@ class VerificationQueue:
             if not (task.began or task.referee or task.unable or task.dropped or task.replaced)
         ]
         for task in sorted(waiting, key=verifiers_s, reverse=True):
-            ends_s = {
-                peer: sum(backlogs[peer]) + self._replay_s(peer, task) for peer in self._referees
-            }
+            ends_s = {peer: self._draw.ends_in_s(peer, task, backlogs) for peer in self._referees}
             referee = min(sorted(ends_s), key=ends_s.__getitem__, default="")
             if not referee or RELIEF_GAIN_MIN * ends_s[referee] >= verifiers_s(task):
                 return
@@ -489,7 +487,7 @@ class VerificationQueue:
             is_incomparable = not may_compare((ready[peer], result.fingerprint))
             has_other_rounding = ready[peer] != result.fingerprint
             differences = has_other_build, is_incomparable, has_other_rounding
-            load = sum(backlogs[peer]) + self._replay_s(peer, task), len(backlogs[peer])
+            load = self._draw.ends_in_s(peer, task, backlogs), len(backlogs[peer])
             if is_blame_likely:
                 return differences, load
             return is_incomparable, load, differences

@@ -66,10 +66,11 @@ class VerifierDraw:
 
     def is_able(self, peer: str, task: Task, backlogs: Backlogs) -> bool:
         """Whether a peer can be expected to finish a replay in time, after its other ones."""
-        total_s = self._ends_in_s(peer, task, backlogs)
+        total_s = self.ends_in_s(peer, task, backlogs)
         return total_s < math.inf and total_s <= task.limit_s
 
-    def _ends_in_s(self, peer: str, task: Task, backlogs: Backlogs) -> float:
+    def ends_in_s(self, peer: str, task: Task, backlogs: Backlogs) -> float:
+        """How soon a peer would finish a replay, after its other ones."""
         return sum(backlogs.get(peer, ())) + self._replay_s(peer, task)
 
     def _redraw_if_slow(
@@ -87,7 +88,7 @@ class VerifierDraw:
         if not self._is_registered(author):
             return drawn[author]
         timely_s = TIMELY_REPLAY * self._replay_s(author, task)
-        timely = {peer for peer in pool if self._ends_in_s(peer, task, backlogs) <= timely_s}
+        timely = {peer for peer in pool if self.ends_in_s(peer, task, backlogs) <= timely_s}
         kept = [peer for peer in drawn[author] if peer in timely]
         spare = sorted(filter(self._is_registered, timely.difference([author], *drawn.values())))
         missing = len(drawn[author]) - len(kept)
