@@ -226,6 +226,17 @@ def test_status_says_why_a_short_job_gains_less(steps: int, number: int, note: s
     assert bool(rounds.plan.note) == bool(note)
 
 
+@pytest.mark.parametrize(
+    ("number", "note"), [(2, ""), (11, "--batch-size leaves 3 of the peers idle")]
+)
+def test_rounds_of_one_step_do_not_call_a_long_job_short(number: int, note: str) -> None:
+    graph = language_graph(max_length=CONTEXT, rounds={"steps": 1}, optimizer={"type": "AdamW"})
+    rounds = ledger(100_000, replace(graph, training_version=4))
+    begin(rounds, AFTER, peers(number))
+    assert rounds.plan.is_gradient
+    assert rounds.plan.note == note
+
+
 def test_other_samples_count_only_in_an_orchestrators_first_round() -> None:
     rounds, other = ledger(10_000), Assignment.of((range(4000, 4240),), 30, 30)
     plan = begin(rounds, AFTER, peers(1))

@@ -19,6 +19,9 @@ LAB = Conditions(machines=8, trainers=7.3, speed=1.0, has_aggregator=True)
         (LONG, {}, 2, "2 machines that cannot take part"),
         (LONG, {"trainers": 4.5}, 0, "--registered"),
         (LONG, {"up_bytes_per_s": 100}, 2, "faster network links"),
+        (SHORT, {"machines": 4, "trainers": 3.7}, 0, "more machines would"),
+        (SHORT, {"trainers": 4.5}, 0, "--registered"),
+        (SHORT, {}, 0, "too short to use more"),
         (SHORT, {"machines": 30, "trainers": 27}, 2, "--batch-size 32 would use 30"),
     ],
 )

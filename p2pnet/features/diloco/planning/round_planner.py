@@ -208,5 +208,7 @@ def note_for(job: JobView, peers: int) -> str:
     if peers * job.work.batch_size <= job.work.in_step_max:
         return ""
     idle = peers - samples
+    if job.plans_gradients:  # they share a batch, however long the job is
+        return f"--batch-size leaves {idle} of the peers idle" if idle > 0 else ""
     text = f"the job is short, so the peers share {samples} samples per step"
     return f"{text}, and --batch-size leaves {idle} of them idle" if idle > 0 else text

@@ -284,18 +284,21 @@ def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all:
     most = max(1.0, min(given.trainers, work.slots))
     counts = [most] if uses_all else [*range(1, math.ceil(most)), most]
     options = [_option(work, given, sample_s, trainers) for trainers in counts]
-    best = min(options, key=lambda each: _cost(work, each) * each.trainers**GAIN_MIN)
+    best = min(options, key=lambda each: _cost(work, each))
     fullest, each_needs = options[-1], max(1.0, given.machines / max(1.0, given.trainers))
     transfer_s_max = TRANSFER_SHARE_MAX * (fullest.train_s + fullest.overhead_s)
     is_shared = min(given.trainers, TRAINERS_MAX) * fullest.batch > work.in_step_max
     is_shared |= work.in_step_max / most == fullest.batch < work.batch_size
+    one_more = _option(work, given, sample_s, most + 1)
+    gains_from_more = one_more.trainers <= work.slots and _cost(work, one_more) < _cost(work, best)
+    is_too_short = is_shared and not (gains_from_more and best.speedup >= 1)
     if fullest.transfer_s > max(transfer_s_max, fullest.overhead_s / 2):
         limit = "bandwidth"
     elif (work.is_divided and work.slots < min(given.trainers, TRAINERS_MAX)) or (
         work.is_divided and best is not fullest
     ):
         limit = "batch"
-    elif not work.is_divided and (is_shared or best is not fullest):
+    elif not work.is_divided and (is_too_short or best is not fullest):
         limit = "length"
     elif given.trainers >= TRAINERS_MAX:
         limit = "slots"
@@ -359,8 +362,8 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
 
 
 def _cost(work: Workload, option: Choice) -> float:
-    """The job's time, including what its rounds waste."""
-    return option.seconds * (1 + _waste(work, option))
+    """The job's time, including what its rounds waste, and the least gain from more trainers."""
+    return option.seconds * (1 + _waste(work, option)) * option.trainers**GAIN_MIN
 
 
 def _waste(work: Workload, option: Choice) -> float:
