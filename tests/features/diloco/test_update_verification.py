@@ -121,6 +121,18 @@ def test_a_referee_relieves_only_a_verifier_that_would_end_much_later(
     assert "".join(peer for task in core for peer in task.awaited) == awaited
 
 
+def test_a_referee_takes_a_short_replay_if_a_long_one_would_end_too_late() -> None:
+    seconds = {"a": 30.0, "b": 50.0, "c": 20.0}  # by author
+    core = VerificationQueue(
+        "T", random.Random(1), REFEREE_S, replay_s=lambda _, task: seconds[task.update.peer]
+    )
+    for author, verifier in ("aT", "bv", "cv"):
+        core.draw([Task(result(author), 0, PATIENCE_S)], verifier, 1)
+    core.relieve_last_verifiers(0.0)
+    core.check()
+    assert "".join(peer for task in core for peer in task.awaited) == "TvT"
+
+
 def test_an_update_counts_once_all_verifiers_agree() -> None:
     core, task = opened(result("a"))
     assert answer(core, result("u")) == []

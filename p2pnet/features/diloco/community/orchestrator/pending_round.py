@@ -319,7 +319,7 @@ class PendingRound:
                 round_s=self.clock.round_s,
                 passed_screens=self._verification.screens.screen_round(self._sketches),
             )
-            if self._network.graph.plans_steps and self.ledger.plan.job.is_ending:
+            if self._network.graph.plans_steps and self.ledger.plan.is_last:
                 self._verification.queue.relieve_last_verifiers(self._network.now)
         return stragglers
 

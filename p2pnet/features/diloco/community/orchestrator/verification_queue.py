@@ -106,9 +106,10 @@ class VerificationQueue:
         self._tasks += tasks
 
     def relieve_last_verifiers(self, now: float) -> None:
-        """Gives referees the replays that would end last, as long as they would end much sooner.
+        """Gives referees the replays that they would end much sooner, the latest first.
 
-        Only referees take over, so accomplices gain nothing by being fast.
+        Only referees take over, so accomplices gain nothing by being fast. Call it after the job's
+        last draw, since nobody could relieve a referee of what further draws give it.
         """
         backlogs = self._backlogs(now)
 
@@ -124,10 +125,9 @@ class VerificationQueue:
         for task in sorted(waiting, key=verifiers_s, reverse=True):
             ends_s = {peer: self._draw.ends_in_s(peer, task, backlogs) for peer in self._referees}
             referee = min(sorted(ends_s), key=ends_s.__getitem__, default="")
-            if not referee or RELIEF_GAIN_MIN * ends_s[referee] >= verifiers_s(task):
-                return
-            task.referee, task.verifiers = referee, ()
-            backlogs = self._backlogs(now)
+            if referee and RELIEF_GAIN_MIN * ends_s[referee] < verifiers_s(task):
+                task.referee, task.verifiers = referee, ()
+                backlogs = self._backlogs(now)
 
     def clear(self) -> None:
         """Drops all tasks without a ruling."""
