@@ -17,7 +17,8 @@ DELTA_COPIES = 2  # that the aggregator uploads; other members serve the rest
 DELTAS_MAX = 3  # a peer that is further behind fetches the weights, which are no larger
 # Enough to replace a verifier that leaves near the end of its replay, without holding up training.
 UNCOMMITTED_MAX = 4
-
+# A trusted node keeps the states of so many rounds in memory, if each has at most this size.
+IN_MEMORY_MAX, SMALL_STATES_BYTES = 3, 128 << 20
 
 _STARTS_KEPT = DELTAS_MAX + 2  # the recent starting weights, and those that are being made
 _WITH_HEADERS = 1.08  # of packets, and their acknowledgements
@@ -29,7 +30,7 @@ class Needs:
     """What one machine needs at most.
 
     Attributes:
-        memory_bytes: what `--memory` must allow. That includes an outer step.
+        memory_bytes: what `--memory` must allow for full speed. That includes an outer step.
         download_bytes: before its first round.
         round_bytes: its downloads and uploads in each round.
     """
@@ -48,6 +49,13 @@ def trained_values(graph: CompiledGraph) -> int:
 def state_bytes(graph: CompiledGraph) -> int:
     """The bytes per trained value in a commit: with the outer momentum, or AdamW's two moments."""
     return WEIGHT_BYTES * (3 if graph.has_gradient_rounds else 2)
+
+
+def in_memory_bytes(graph: CompiledGraph) -> int:
+    """The most that a trusted node's uncommitted states take in memory; 0 if they stay on disk."""
+    size_bytes = state_bytes(graph) * trained_values(graph)
+    is_kept = graph.has_gradient_rounds and size_bytes <= SMALL_STATES_BYTES
+    return IN_MEMORY_MAX * size_bytes if is_kept else 0
 
 
 def sent_delta_bytes(graph: CompiledGraph) -> float:
@@ -106,7 +114,7 @@ def trusted_needs(graph: CompiledGraph, trainers: int, copies: int = 0, kept: in
     else:
         moved = pinned = state_bytes(graph)
     return Needs(
-        memory_bytes=host_bytes(graph) if trainers else 0,
+        memory_bytes=host_bytes(graph) + in_memory_bytes(graph) if trainers else 0,
         disk_bytes=lasting + max(pinned * values, release),
         download_bytes=frozen + WEIGHT_BYTES * values,
         round_bytes=round(_WITH_HEADERS * moved * values),

@@ -24,7 +24,8 @@ class Use(IntEnum):
     SERVED = 4  # a whole network, served from its last commit
     KV_CACHES = 5  # beyond what their networks have reserved
     CAPTURED_GRAPHS = 6
-    ACTIVATIONS = 7  # of a packed network, which would otherwise be recomputed
+    STATES = 7  # of uncommitted rounds, which would otherwise be written to the disk
+    ACTIVATIONS = 8  # of a packed network, which would otherwise be recomputed
 
 
 _Key = tuple[Use, Hashable]

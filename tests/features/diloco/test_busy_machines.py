@@ -23,15 +23,17 @@ from p2pnet.client.inspection.job_timeline import job_timeline, timeline_json, t
 from p2pnet.client.inspection.timeline import timeline_of
 from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress
+from p2pnet.features.diloco.community.member.aggregator import Aggregator
 from p2pnet.features.diloco.community.orchestrator.coordinator import OUTGROWN
 from p2pnet.features.diloco.community.orchestrator.roster import Roster
 from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.features.diloco.orchestrator.round_strategy import GATHER_S
 from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.verification import audit
-from p2pnet.graph.round_needs import DELTAS_MAX
+from p2pnet.graph.round_needs import DELTAS_MAX, IN_MEMORY_MAX, in_memory_bytes
 from p2pnet.hops.refusals import DRAINING
 from p2pnet.log.jobs import DONE
+from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 __all__ = ["committed"]
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
@@ -136,6 +138,29 @@ async def test_steps_share_commits_which_an_audit_replays(tmp_path, monkeypatch,
         assert sum(row["samples"] for row in await adapter.credits()) == 48
         found = await adapter.audit(texts(48), batch_size=4)
         assert (found.is_clear, found.host, found.why) == (True, "", "")
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+async def test_uncommitted_states_stay_in_memory_only_if_it_is_reserved(
+    tmp_path, monkeypatch, committed, has_room
+):
+    make, room_bytes, kept = Aggregator._make, Reservations.room_bytes, []
+
+    async def watched(aggregator, base, *rest):
+        made, trainer = await make(aggregator, base, *rest), aggregator._trainer
+        reserved = trainer._memory.size_bytes(Use.STATES, trainer)
+        kept.append((len(aggregator._in_memory), reserved / in_memory_bytes(base.net.graph)))
+        return made
+
+    def limited(memory, use, *rest):
+        return room_bytes(memory, use, *rest) if has_room or use is not Use.STATES else 0
+
+    monkeypatch.setattr(Aggregator, "_make", watched)
+    monkeypatch.setattr(Reservations, "room_bytes", limited)
+    async with lab(tmp_path, "ab", "xy") as (_, base):
+        await (await base.adapter(2, rounds=1)).train(texts(48), batch_size=4)
+    assert positions_in(committed) == list(range(48))
+    assert max(kept) == ((IN_MEMORY_MAX, 1) if has_room else (1, 0))
 
 
 @pytest.mark.parametrize("fault", ["killed", "paused"])

@@ -148,9 +148,14 @@ class RoundTrainer:
         if device != self._inner_loop.device:
             await self._inner_loop.move_to(device)
 
+    def reserve_states(self, size_bytes: int) -> bool:
+        """Reserves free memory for rounds' results. An eviction shows in the next call."""
+        return self._memory.reserve(Use.STATES, self, size_bytes, evict=lambda: None)
+
     def release(self) -> None:
         """Frees the spare memory that training has used, because this host's part has ended."""
         self._inner_loop.release()
+        self._memory.release(Use.STATES, self)
 
     async def _objective_of(self, net: HostedNetwork, job: Job | None) -> Objective | None:
         """Loads a job's objective, once. Raises UsageError if this machine cannot train it."""

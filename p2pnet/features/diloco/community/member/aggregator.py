@@ -23,7 +23,7 @@ from p2pnet.features.diloco.community.member.weights import RoundWeights
 from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.features.diloco.host.starting_point import StartingPoint
 from p2pnet.features.diloco.host.worker_updates import HeldUpdates, WorkerUpdates
-from p2pnet.graph.round_needs import state_bytes, trained_values
+from p2pnet.graph.round_needs import IN_MEMORY_MAX, in_memory_bytes
 from p2pnet.hops.refusals import BUSY, FAILED, clip
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1.common_pb2 import BlobRef
@@ -33,8 +33,6 @@ from p2pnet.vnode.state import StateFile
 logger = logging.getLogger(__name__)
 
 COPIED_AT_ONCE = 8  # states, each of which waits for its copies
-# The states of this many rounds fit into a network's reservation, if each has at most this size.
-IN_MEMORY_MAX, SMALL_STATES_BYTES = 3, 128 << 20
 
 
 class Aggregator:
@@ -112,9 +110,7 @@ class Aggregator:
         self, base: StartingPoint, step: int, apply: Callable[[str, bytes], bytes]
     ) -> StartingPoint:
         """Changes the state of each VNode by `apply`."""
-        graph = base.net.graph
-        is_small = state_bytes(graph) * trained_values(graph) <= SMALL_STATES_BYTES
-        if graph.has_gradient_rounds and is_small:
+        if in_memory_bytes(base.net.graph):
             made = await self._make_in_memory(base, step, apply)
         else:
             made = await self._make_on_disk(base, step, apply)
@@ -127,7 +123,9 @@ class Aggregator:
     ) -> StartingPoint:
         old = self._in_memory.get(base.digest)
         old = old or (await self._trainer.with_states(base)).start.states
-        if len(self._in_memory) >= IN_MEMORY_MAX:
+        # The network's own reservation covers only the states before and after this step.
+        has_room = self._trainer.reserve_states(in_memory_bytes(base.net.graph))
+        while len(self._in_memory) >= (IN_MEMORY_MAX if has_room else 1):
             await self._store(self._made[next(iter(self._in_memory))])
         made = await asyncio.to_thread(
             lambda: base.next_base(step, {vnode: apply(vnode, old[vnode]) for vnode in old})
