@@ -363,7 +363,7 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
 
 def _cost(work: Workload, option: Choice) -> float:
     """The job's time, including what its rounds waste, and the least gain from more trainers."""
-    return option.seconds * (1 + _waste(work, option)) * option.trainers**GAIN_MIN
+    return option.seconds * (1 + _waste(work, option)) * math.pow(option.trainers, GAIN_MIN)
 
 
 def _waste(work: Workload, option: Choice) -> float:
