@@ -457,7 +457,7 @@ class _Link:
         self.key = key
         self.dialled = asyncio.create_task(dial(contact))
         self.users = 0
-        self.is_direct = False  # it has replaced a link through a relay
+        self.is_direct = not contact.relays  # or it has replaced a link through a relay
         self.retired = False  # takes no new calls
         self.disposed = False  # closed, or about to be
         self.upgrade_task: asyncio.Task[None] | None = None  # finds a direct route, or watches it

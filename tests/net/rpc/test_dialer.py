@@ -250,6 +250,15 @@ async def test_calls_move_from_a_relay_to_a_direct_route_and_back_if_it_breaks()
         assert dialer.is_relayed(contact)
 
 
+async def test_a_connection_from_before_a_peer_had_a_relay_stays_direct() -> None:
+    async with a_dialer() as dialer, serving() as near, serving(answer=from_there) as relay:
+        targets = (*relay.targets, *near.targets)
+        later = PeerContact(near.peer_id, targets, near.certificate_der, relays=1)
+        assert await ask(dialer, near) == ALICE.peer_id
+        assert await ask(dialer, later) == ALICE.peer_id
+        assert not dialer.is_relayed(later)
+
+
 async def test_a_peer_with_another_address_is_dialled_there() -> None:
     async with a_dialer() as dialer, serving() as here, serving(answer=from_there) as there:
         both = PeerContact(here.peer_id, (*there.targets, *here.targets), here.certificate_der)
