@@ -387,7 +387,7 @@ class Swarm:
 
     def __init__(self, directory: Path, *, cold: bool = False) -> None:
         self.directory = directory
-        self._server = None if cold else preloaded_fork_server()
+        self.server = None if cold else preloaded_fork_server()
         self.env = environment(directory)
         self.bootstrap = directory / "bootstrap.txt"
         self.nodes: list[Node] = []
@@ -455,7 +455,7 @@ class Swarm:
             command += ["--bootstrap", str(self.bootstrap)]
         if "--device" not in options:  # results are compared with torch on the CPU
             command += ["--device", "cpu"]
-        if self._server is not None and not data_dir.exists():
+        if self.server is not None and not data_dir.exists():
             data_dir.mkdir(parents=True, mode=0o700)
             (data_dir / CACHE_NAME).write_bytes(cached_speed_measurement())
         started = time.monotonic()
@@ -463,7 +463,7 @@ class Swarm:
 
     def process(self, *args: str) -> Process:
         """Starts `p2pnet ARGS`, and ends it at the latest when the swarm ends."""
-        return self.start([*COMMAND, *args], self._server)
+        return self.start([*COMMAND, *args], self.server)
 
     def start(self, command: Sequence[str], server: ForkServer | None = None) -> Process:
         """Starts a command, and ends it at the latest when the swarm ends."""

@@ -105,11 +105,16 @@ class ForkServer:
     Args:
         modules: the modules that its processes start with.
         python: the interpreter that runs them.
+        path: a directory that is searched for modules first.
     """
 
-    def __init__(self, *modules: str, python: str = sys.executable) -> None:
+    def __init__(
+        self, *modules: str, python: str = sys.executable, path: Path | None = None
+    ) -> None:
         # Let it write bytecode, which other processes then reuse.
         env = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
+        if path is not None:
+            env["PYTHONPATH"] = str(path)
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = subprocess.Popen(

@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from manual import ROOT, commands, inline
-from swarm import COMMAND, LOOPBACK, Process, Result, Swarm, preloaded_fork_server, run, until
-from versions import SLOW_S, WORKING_TREE, installed
+from swarm import COMMAND, LOOPBACK, Process, Result, Swarm, run, until
+from versions import SLOW_S, WORKING_TREE, fork_server_of, installed
 
 import p2pnet
 from p2pnet.cli import cli
@@ -50,10 +50,7 @@ class Person:
         """Starts the node, and waits until it runs."""
         command = [*COMMAND, "join", *words, "--until-eof", "--listen", LOOPBACK]
         self._swarm.env = self._environment()
-        is_current = self.version == WORKING_TREE
-        self._runs.append(
-            self._swarm.start(command, preloaded_fork_server() if is_current else None)
-        )
+        self._runs.append(self._swarm.start(command, fork_server_of(self.version)))
         self.peer_id = self.sees(r"This machine is PNode (\w+)")[1]
 
     def sees(self, pattern: str, after: int = 0) -> re.Match[str]:
@@ -72,7 +69,7 @@ class Person:
             usage for each in (*commands(GUIDE), *inline(GUIDE)) for usage in _usage(each.words)
         ]
         assert not _usage(words).difference(shown), f"the guide lacks {line}"
-        server = preloaded_fork_server() if self.version == WORKING_TREE else None
+        server = fork_server_of(self.version)
         began = time.strftime("%X")
         done = run([*COMMAND, *words[1:]], self._environment(), SLOW_S, server)
         with (self._swarm.directory / f"{self.name}.txt").open("a") as file:

@@ -24,6 +24,7 @@ from versions import (
     WITH_LANGUAGE_MODELS,
     WORKING_TREE,
     Machine,
+    fork_server_of,
     git,
     installed,
 )
@@ -39,7 +40,7 @@ GREEDY = ("--prompt", "Colour 3?", "--tokens", "8", "--temperature", "0")
 
 @pytest.fixture
 def swarm(tmp_path: Path) -> Iterator[Swarm]:
-    with Swarm(tmp_path, cold=True) as made:
+    with Swarm(tmp_path) as made:
         yield made
 
 
@@ -74,8 +75,8 @@ def exported(machine: Machine, name: str, folder: Path) -> bytes:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_release_runs_its_own_code(release: str, swarm: Swarm) -> None:
-    env = swarm.env | {"PYTHONPATH": str(installed(release))}
-    found = run([COMMAND[0], "-P", "-c", "import p2pnet; print(p2pnet.__file__)"], env)
+    command = COMMAND[0], "-c", "import p2pnet; print(p2pnet.__file__)"
+    found = run(command, swarm.env, server=fork_server_of(release))
     assert Path(found.out.strip()).is_relative_to(installed(release))
 
 

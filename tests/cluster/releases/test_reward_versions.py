@@ -25,7 +25,7 @@ def grpo_flags(folder: Path) -> tuple[str | Path, ...]:
 
 
 def test_old_nodes_sit_a_job_out_without_blame(tmp_path: Path) -> None:
-    with Swarm(tmp_path, cold=True) as swarm:
+    with Swarm(tmp_path) as swarm:
         ann = Machine(swarm, "ann", WORKING_TREE)
         link = ann.ask("community", "create", "club")["link"]
         trusted, volunteer = old = [Machine(swarm, name, VERSION_0_3, link) for name in "tv"]
@@ -45,7 +45,7 @@ def test_old_nodes_sit_a_job_out_without_blame(tmp_path: Path) -> None:
 
 
 def test_an_old_run_resumes_with_its_own_version(tmp_path: Path) -> None:
-    with Swarm(tmp_path, cold=True) as swarm:
+    with Swarm(tmp_path) as swarm:
         ann = Machine(swarm, "ann", VERSION_0_3)
         model, flags = write_model(tmp_path / "model"), grpo_flags(tmp_path)
         train = "train", model, *ADAPTER, *flags, "--epochs", "6"

@@ -5,15 +5,16 @@ from __future__ import annotations
 import functools
 import io
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from swarm import COMMAND, LOOPBACK, Node, Result, Swarm, run, until
+from fork_server import ForkServer
+from swarm import COMMAND, LOOPBACK, Node, Result, Swarm, preloaded_fork_server, run, until
 
 ROOT = Path(__file__).parents[3]
 VERSION_0_2, VERSION_0_3 = "3b91e207", "eac9ea45"  # both report 0.2.0
@@ -49,8 +50,18 @@ def installed(version: str) -> Path:
             command = [sys.executable, "-m", *install, "--target", str(target), str(source)]
             done = run(command, {**os.environ, "PYTHONPATH": ""}, SLOW_S)
             assert done.rc == 0, done.err
-            shutil.move(target, site)
+            with suppress(OSError):  # another worker may have been faster
+                target.rename(site)
+    assert (site / "p2pnet").is_dir()
     return site
+
+
+@functools.cache
+def fork_server_of(version: str) -> ForkServer:
+    """Starts a version's nodes and commands, which would otherwise mostly import libraries."""
+    if version == WORKING_TREE:
+        return preloaded_fork_server()
+    return ForkServer("p2pnet.cli", "p2pnet.net.libp2p", "torch._dynamo", path=installed(version))
 
 
 class Machine:
@@ -72,7 +83,7 @@ class Machine:
     def attempt(self, *args: str | Path, version: str = "") -> Result:
         """Runs a command against the node, by default of the node's version."""
         command = [*COMMAND, *map(str, args), "--json", "--data-dir", str(self._data_dir)]
-        return run(command, self._environment(version or self.version), SLOW_S)
+        return self._run(command, version or self.version)
 
     def ask(self, *args: str | Path, version: str = "") -> Any:
         """The last JSON value of a command that must succeed."""
@@ -84,7 +95,7 @@ class Machine:
         """Like `ask`, for somebody who has no node, and knows only this one's address."""
         outside = "--data-dir", self._swarm.directory / "visitor", "--bootstrap", self.node.addr
         command = [*COMMAND, *map(str, (*args, *outside)), "--json"]
-        done = run(command, self._environment(version), SLOW_S)
+        done = self._run(command, version)
         assert done.rc == 0, done
         return done.lines[-1]
 
@@ -100,9 +111,13 @@ class Machine:
         until(succeeded, 180, f"{args} succeeds")
         return attempts[-1].lines[-1]
 
+    def _run(self, command: list[str], version: str) -> Result:
+        return run(command, self._environment(version), SLOW_S, fork_server_of(version))
+
     def _environment(self, version: str) -> dict[str, str]:
         return self._swarm.env | {"PYTHONPATH": str(installed(version)), "PYTHONSAFEPATH": "1"}
 
     def _join(self, *options: str) -> Node:
         self._swarm.env = self._environment(self.version)
+        self._swarm.server = fork_server_of(self.version)
         return self._swarm.join(*options, "--listen", self._listen, data_dir=self._data_dir)
