@@ -117,10 +117,10 @@ other-cpus: $(READY)
 	  ONEDNN_MAX_CPU_ISA=AVX2 $(TOGETHER) -q -m 'not more' $(NUMERIC); fi
 
 # The first CPU has instructions for integer dot products, and the second (Raspberry Pi 4) has none.
-# conftest.py needs all of p2pnet's libraries, and without it the markers are unknown.
+# conftest.py needs all of p2pnet's libraries.
 arm64: $(ARM64)/.ready
 	set -e; for cpu in neoverse-n1 cortex-a72; do \
-	  QEMU_CPU=$$cpu tools/arm64.sh python -m pytest -q --noconftest -o markers=more \
+	  QEMU_CPU=$$cpu tools/arm64.sh python -m pytest -q --noconftest \
 	    'tests/features/language/kernels/test_kernels.py::test_every_cpu_gives_the_same_bits[this]'; \
 	done
 

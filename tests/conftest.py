@@ -20,6 +20,7 @@ import inspect
 import os
 import shutil
 import signal
+import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -171,14 +172,6 @@ def figure(record_property: Callable[[str, object], None]) -> Callable[[str], No
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line(
-        "markers", "runs_on(loop, limit_s=...): the event loop of tests that are coroutines"
-    )
-    config.addinivalue_line("markers", "alone: measures time, and needs the machine for itself")
-    config.addinivalue_line("markers", "medium: for `make more`, and for `core` and `other-cpus`")
-    config.addinivalue_line("markers", "more: for `make more`, not for `make test`")
-    config.addinivalue_line("markers", "release: for `make release-check` only")
-    config.addinivalue_line("markers", "ci_cases(*ids): its other cases are marked `release`")
     # As in `p2pnet sim`: by default, collecting cycles takes a tenth of the time, or more.
     gc.set_threshold(100_000)
     # As in a node: torch's threads must not spin on cores that other tests need.
@@ -186,8 +179,10 @@ def pytest_configure(config: pytest.Config) -> None:
     # How many of these lines a command prints depends on the machine's load.
     os.environ["P2PNET_PROGRESS"] = "0"
     # Tests write thousands of small files: use a RAM disk if it has room.
+    # Wine sees it too, but pytest there fails to clean up after Linux's runs.
     in_memory = Path("/dev/shm")
-    if in_memory.is_dir() and shutil.disk_usage(in_memory).free > _ROOM_BYTES:
+    has_one = sys.platform == "linux" and in_memory.is_dir()
+    if has_one and shutil.disk_usage(in_memory).free > _ROOM_BYTES:
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(in_memory))
     # The option is unknown if pytest was started in another directory; then use the short form.
     SCALE.as_written = bool(config.getoption("--as-written", default=False))
