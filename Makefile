@@ -32,6 +32,7 @@ PROGRAMS := build/programs
 ARM64 := build/arm64
 S3 := build/s3
 OLLAMA := build/ollama
+LLAMA := build/llama
 TRL := build/trl
 WINDOWS := build/windows
 DIAGRAMS := $(VENV)/diagrams/node_modules
@@ -61,12 +62,19 @@ S3_TESTS = tests/net/test_object_store.py tests/log/test_network_log.py \
 # They run on Linux, and start Windows nodes.
 WINDOWS_NODES = tests/cluster/windows
 
-# The targets that `make release-check` runs.
-PARTS = arm64 trl triton ollama s3 core lowest-versions other-cpus release-versions release-bar \
-  release-others release-alone windows bench-smoke
+R34 = tests/cluster/nat/test_r34_real_community.py
+OLLAMA_TESTS = tests/features/language/export/test_ollama.py
+TRL_TESTS = tests/features/language/objectives/test_objective_gradients.py
+
+# The tests that `release-others` leaves to the other parts.
+IN_OTHER_PARTS = tests/cluster/releases tests/bar $(R34) $(WINDOWS_NODES) $(OLLAMA_TESTS) $(TRL_TESTS)
+
+# The targets that `make release-check` runs. The long ones start first.
+PARTS = release-others release-r34 release-bar release-versions bench-smoke windows other-cpus core \
+  s3 lowest-versions ollama arm64 trl triton release-alone
 
 .PHONY: ollama triton lowest-versions
-.PHONY: arm64 release-versions release-bar release-others release-alone bench-smoke
+.PHONY: arm64 release-versions release-bar release-r34 release-others release-alone bench-smoke
 .PHONY: demo test more coverage release-check core other-cpus s3 trl windows pythons lint bar soak bench programs \
   gpu dist docs clean setup
 
@@ -82,8 +90,12 @@ more: $(NEIGHBOUR)
 	$(TOGETHER) $(DEADLINE) -m '(medium or more) and not alone and not release'
 	$(PYTEST) $(DEADLINE) -m 'alone and not release'
 
-release-check:
+# Its parts run side by side, so what several of them need is installed first.
+release-check: $(NEIGHBOUR) $(TRL)/.ready $(LLAMA)/.ready
 	@tools/release-check.sh $(PARTS)
+
+release-versions release-bar release-others: WORKERS := 2
+release-others bench-smoke: export PATH := $(PATH):$(CURDIR)/$(LLAMA)/bin
 
 release-versions: $(READY)
 	$(TOGETHER) -m 'release and not alone' tests/cluster/releases
@@ -91,13 +103,16 @@ release-versions: $(READY)
 release-bar: $(NEIGHBOUR)
 	$(TOGETHER) -m 'release and not alone' tests/bar
 
-release-others: $(NEIGHBOUR) $(PROGRAMS)/.ready
-	$(TOGETHER) -m 'release and not alone' --ignore tests/cluster/releases --ignore tests/bar --ignore $(WINDOWS_NODES)
+release-r34: $(READY)
+	$(PYTEST) -s -m release $(R34)
 
-release-alone: $(NEIGHBOUR) $(PROGRAMS)/.ready
+release-others: $(NEIGHBOUR) $(PROGRAMS)/.ready $(LLAMA)/.ready
+	$(TOGETHER) -m 'release and not alone' $(addprefix --ignore ,$(IN_OTHER_PARTS))
+
+release-alone: $(NEIGHBOUR)
 	$(PYTEST) -m 'release and alone' --ignore $(WINDOWS_NODES)
 
-bench-smoke:
+bench-smoke: $(LLAMA)/.ready
 	$(MAKE) bench ARGS=--smoke
 
 coverage: $(NEIGHBOUR)
@@ -135,12 +150,12 @@ s3: $(READY)
 	  $(S3_TESTS)
 
 trl: $(TRL)/.ready
-	PYTHONPATH=$(TRL) $(BIN)/pytest tests/features/language/objectives/test_objective_gradients.py
+	PYTHONPATH=$(TRL) $(BIN)/pytest -m release $(TRL_TESTS)
 
 ollama: $(READY)
 	test -x $(OLLAMA)/bin/ollama || micromamba create --yes --quiet --prefix $(CURDIR)/$(OLLAMA) \
 	  --channel conda-forge 'ollama=0.24=cpu*'
-	$(BIN)/pytest tests/features/language/export/test_ollama.py
+	$(BIN)/pytest -m release $(OLLAMA_TESTS)
 
 triton: $(READY)
 	sh tools/test-triton.sh $(VENV)
@@ -219,6 +234,11 @@ $(PROGRAMS)/.ready: $(READY)
 	$(PROGRAMS)/bin/pip install --quiet openai anthropic instructor langchain langchain-openai \
 	  'litellm[proxy]' llama-index-embeddings-openai-like llama-index-llms-openai-like llm \
 	  openai-agents 'pydantic-ai-slim[openai]'
+	@touch $@
+
+# Runs exported GGUF files.
+$(LLAMA)/.ready:
+	micromamba create --yes --quiet --prefix $(CURDIR)/$(LLAMA) --channel conda-forge 'llama.cpp=*=cpu*'
 	@touch $@
 
 $(WINDOWS)/.ready: $(READY) tools/wine.sh tools/wine_workarounds.py

@@ -10,12 +10,16 @@ import pytest
 
 SCRIPT = Path(__file__).parents[1] / "tools" / "release-check.sh"
 MAKEFILE = """\
-first second third:
-\t@echo ran $@
+first second third timed-alone:
+\t@echo $@ >>build/ran
 \t@test ! -e build/$@.broken
 editing:
-\t@echo ran $@
+\t@echo $@ >>build/ran
 \t@touch new-file
+writing:
+\t@echo $@ >build/pipe
+reading:
+\t@cat build/pipe >>build/ran
 """
 
 
@@ -37,12 +41,13 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     git("commit", "-m", "Begin")
 
 
-def check(*parts: str) -> tuple[list[str], str]:
+def check(*parts: str, at_once: int = 1) -> tuple[list[str], str]:
     """The parts that ran, and the error."""
-    done = subprocess.run([SCRIPT, *parts], capture_output=True, text=True, timeout=60)
+    ran, env = Path("build/ran"), {**os.environ, "AT_ONCE": str(at_once)}
+    ran.write_text("")
+    done = subprocess.run([SCRIPT, *parts], env=env, capture_output=True, text=True, timeout=60)
     assert bool(done.returncode) == bool(done.stderr), done
-    ran = [line.split()[1] for line in done.stdout.splitlines() if line.startswith("ran ")]
-    return ran, done.stderr
+    return ran.read_text().split(), done.stderr
 
 
 def test_only_failed_parts_are_repeated_until_the_next_commit() -> None:
@@ -58,6 +63,11 @@ def test_only_failed_parts_are_repeated_until_the_next_commit() -> None:
     assert check(*parts) == (parts, "")
 
 
+def test_parts_run_side_by_side_unless_they_measure_time() -> None:
+    os.mkfifo("build/pipe")  # at which each of two parts waits for the other
+    assert check("timed-alone", "writing", "reading", at_once=3) == (["writing", "timed-alone"], "")
+
+
 def test_ignoring_errors_does_not_pass_a_part(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MAKEFLAGS", "i")
     Path("build/first.broken").touch()
@@ -65,7 +75,9 @@ def test_ignoring_errors_does_not_pass_a_part(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_nothing_counts_with_uncommitted_changes() -> None:
-    assert "changed while editing ran" in check("editing")[1]
+    ran, error = check("editing", "first")
+    assert ran == ["editing"]
+    assert "checkout has changed" in error
     ran, error = check("first")
     assert not ran
     assert "commit or remove" in error

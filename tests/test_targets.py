@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 #: The parts of `make release-check` that repeat tests in another environment.
-REPETITIONS = ("ollama", "other-cpus", "s3", "trl")
+REPETITIONS = ("other-cpus", "s3")
 
 
 def recipe(*targets: str) -> str:
@@ -23,24 +23,29 @@ def recipe(*targets: str) -> str:
 
 
 def selections() -> list[argparse.Namespace]:
-    """The options of the targets' pytest commands, which may select only by marker and folder."""
-    _script, *parts = recipe("release-check").split()
+    """The options of the targets' pytest commands, which may select only by marker and path."""
+    _script, *parts = recipe("release-check").splitlines()[-1].split()
     commands = recipe("test", "more", *(part for part in parts if part not in REPETITIONS))
     parser = argparse.ArgumentParser()
-    parser.add_argument("folder", nargs="?", default="tests")
+    parser.add_argument("path", nargs="?", default="tests")
     parser.add_argument("--ignore", action="append", default=[])
     parser.add_argument("-m", dest="markers", type=lambda text: compile(text, "-m", "eval"))
     for option in ("-n", "-o", "--dist", "--max-worker-restart", "--durations"):
         parser.add_argument(option)
-    parser.add_argument("--no-loadscope-reorder", action="store_true")
-    found = re.findall(r"^\S*/pytest (.*)", commands, re.MULTILINE)
+    for option in ("-s", "--no-loadscope-reorder"):
+        parser.add_argument(option, action="store_true")
+    found = re.findall(r"^(?:PYTHONPATH=\S+ )?\S*/pytest (.*)", commands, re.MULTILINE)
     return [parser.parse_args(shlex.split(arguments)) for arguments in found]
 
 
+def is_in(item: pytest.Item, path: str) -> bool:
+    return item.nodeid.startswith((f"{path}/", f"{path}::"))
+
+
 def is_selected(item: pytest.Item, options: argparse.Namespace) -> bool:
-    if not item.nodeid.startswith(f"{options.folder}/"):
+    if not is_in(item, options.path):
         return False
-    if any(item.nodeid.startswith(f"{folder}/") for folder in options.ignore):
+    if any(is_in(item, path) for path in options.ignore):
         return False
     markers = {name: bool(item.get_closest_marker(name)) for name in options.markers.co_names}
     return eval(options.markers, markers)

@@ -3,9 +3,11 @@
 #
 #     tools/release-check.sh TARGET...
 #
-# A part that fails does not stop the others. The results and logs are in build/release-check/COMMIT.
+# Many parts mostly wait, so AT_ONCE of them run side by side. Those whose name ends in "-alone"
+# measure time, and run last, one by one. A part that fails does not stop the others. The results
+# and logs are in build/release-check/COMMIT.
 set -euo pipefail
-trap 'exit 130' INT # Ctrl-C ends the whole check, and not only its current part
+trap 'exit 130' INT # Ctrl-C ends the whole check, and not only its current parts
 
 commit=$(git rev-parse HEAD)
 results=build/release-check/$commit
@@ -19,28 +21,56 @@ is_unchanged() {
   [ "$(git rev-parse HEAD)" = "$commit" ] && [ -z "$(git status --porcelain)" ]
 }
 
+elapsed() {
+  echo "$((SECONDS / 60)) min $((SECONDS % 60)) s"
+}
+
+run_part() {
+  local part=$1 log=$results/$1.log
+  is_unchanged || return 0
+  echo "== $part has begun: $log"
+  # Without the caller's options: with `make -i` or ARGS, a part would pass without being checked.
+  if ! MAKEFLAGS='' ARGS='' PYTHONUNBUFFERED=1 make "$part" >"$log" 2>&1; then
+    echo "== $part has failed after $(elapsed):"
+    tail -n 20 "$log"
+  elif is_unchanged; then
+    elapsed >"$results/$part.passed"
+    echo "== $part has passed in $(elapsed)"
+    grep -E '^SKIPPED| is skipped: ' "$log" || true
+  fi
+}
+
+# Each part gets a shell of its own, whose SECONDS start at 0.
+run_parts() {
+  local at_once=$1 parts=$2
+  export commit results
+  export -f is_unchanged elapsed run_part
+  xargs -r -n 1 -P "$at_once" bash -c 'run_part "$1"' bash <<<"$parts"
+}
+
 [ $# -gt 0 ] || fail "No part was named: leave out PARTS to run all of them."
 is_unchanged || fail "Results are kept per commit: commit or remove what \`git status\` lists first."
 mkdir -p "$results"
 
-failed=()
-for part in "$@"; do
+together='' alone=''
+for part; do
   if [ -e "$results/$part.passed" ]; then
-    echo "== $part has already passed"
-    continue
+    echo "== $part has already passed, in $(cat "$results/$part.passed")"
+  elif [[ $part == *-alone ]]; then
+    alone+=" $part"
+  else
+    together+=" $part"
   fi
-  echo "== $part"
-  began=$SECONDS
-  # Without the caller's options: with `make -i` or ARGS, a part would pass without being checked.
-  if ! MAKEFLAGS='' ARGS='' PYTHONUNBUFFERED=1 make "$part" 2>&1 | tee "$results/$part.log"; then
-    failed+=("$part")
-    continue
-  fi
-  is_unchanged || fail "The checkout changed while $part ran, so it does not count: see \`git status\`."
-  touch "$results/$part.passed"
-  echo "== $part passed in $((SECONDS - began)) s"
 done
+run_parts "${AT_ONCE:-3}" "$together"
+run_parts 1 "$alone"
 
+is_unchanged || fail "The checkout has changed, so the parts since then do not count: see \`git status\`."
+failed=()
+for part; do
+  [ -e "$results/$part.passed" ] || failed+=("$part")
+done
 [ ${#failed[@]} -eq 0 ] ||
   fail "Failed: ${failed[*]}. The logs are in $results, and the next run repeats only these parts."
+echo "This run took $(elapsed)."
 echo "Passed on $commit: $*"

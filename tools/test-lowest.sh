@@ -11,7 +11,9 @@ bin=$1/bin
 shift
 lowest=$PWD/build/lowest
 "$bin/uv" venv --quiet --clear --python "$bin/python" "$lowest"
-"$bin/uv" pip install --python "$lowest/bin/python" --resolution lowest-direct -e .
+# Installing p2pnet itself would generate its protobuf code again, under other running tests.
+"$bin/uv" pip install --python "$lowest/bin/python" --resolution lowest-direct -r pyproject.toml
+export PYTHONPATH="$PWD"
 P2PNET_TEST_PYTHON=$lowest/bin/python "$bin/pytest" -q -m 'not alone' "$@" \
   tests/test_main_job.py tests/cluster/features/test_language_models.py \
   tests/cluster/features/test_top_command.py

@@ -4,7 +4,7 @@ Three trusted nodes can be dialled, and four volunteers are each behind their ow
 5 Mbit/s up and 25 down, with round trips of 80 ms. The commands are those of docs/community.md.
 Since seven nodes share a few cores, the samples are short, and a round has one step.
 
-It takes over an hour, mostly for the transfers of SmolLM2-135M.
+It takes about an hour, mostly for the transfers of SmolLM2-135M.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ from p2pnet.node.event_bus import read_lines
 pytestmark = [
     pytest.mark.skipif(bool(why_no_homes()), reason=why_no_homes()),
     pytest.mark.release,
-    pytest.mark.alone,
 ]
 
 LINK = Speed(up_mbit=5, down_mbit=25, round_trip_ms=80)
