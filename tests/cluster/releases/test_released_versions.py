@@ -160,7 +160,8 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
     folder, ann = swarm.directory, Machine(swarm, "ann", release)
     bob = Machine(swarm, "bob", release, ann.ask("community", "create", "club")["link"])
     add_model_and_data(folder, ann, bob)
-    adapter = ("train", folder / "model", "--adapter", "r=4,lr=0.001", "--name")
+    # With planned rounds, a single volunteer would stay idle.
+    adapter = ("train", folder / "model", "--adapter", "r=4,lr=0.001,rounds=10", "--name")
     steps = ann.ask(*adapter, "tuned", "--epochs", "2")["steps"]
     ann.ask("propose", "--release", "latest", "--of", "tuned")
     weights, text = exported(bob, "club", folder), bob.ask("generate", "club", *GREEDY)["text"]
@@ -168,8 +169,13 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
     def job() -> dict[str, Any]:
         return ann.ask_when_back("status", "tuned")
 
+    def updates_of_bob() -> int:
+        rows = ann.ask("credits", "tuned")
+        return sum(row.get("updates", 0) for row in rows if row["peer_id"] == bob.node.peer_id)
+
     ann.ask("train", "tuned", "--epochs", "10", "--detach")
     until(lambda: job()["committed_step"] > steps, SLOW_S, "the second job commits")
+    updates = updates_of_bob()
     versions = [WORKING_TREE, release] if upgraded == "trusted node" else [release, WORKING_TREE]
     power_cut([ann, bob], versions)
 
@@ -180,7 +186,7 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
     ann.ask(*adapter, "later", "--epochs", "4")
     for name in ("tuned", "later"):
         assert not ann.ask("quarantine", "list", name), "no honest node is penalized"
-    assert bob.node.peer_id in json.dumps(ann.ask("credits", "tuned"))
+    assert updates_of_bob() > updates
 
 
 @pytest.mark.parametrize("release", WITH_COMMUNITIES)
