@@ -16,6 +16,8 @@ from typing import Any
 
 from llvmlite import binding, ir
 
+from p2pnet.platforms.clocks import SHORT_SLEEP
+
 Kind = Any  # an LLVM scalar type
 I8, I16, I32, I64 = (ir.IntType(bits) for bits in (8, 16, 32, 64))
 F16, F32 = ir.HalfType(), ir.FloatType()
@@ -334,6 +336,11 @@ class Code:
         else:
             self.call("llvm.x86.sse2.pause", None)
 
+    def sleep(self) -> None:
+        """Briefly leaves the CPU to other threads."""
+        function, argument = SHORT_SLEEP
+        self.call(function, None, self.value(argument, I32))
+
     def share(self, count: Value) -> Iterator[Value]:
         """Loops over this part's contiguous share of `count` items."""
         return self.range(*(count * (self.part + offset) // self.parts for offset in (0, 1)))
@@ -384,6 +391,10 @@ class Kernel:
         passes.add_instruction_combine_pass()
         passes.run(module, binding.create_pass_builder(machine, binding.PipelineTuningOptions()))
         self._engine = binding.create_mcjit_compiler(module, machine)
+        for name in (function.name for function in module.functions if function.is_declaration):
+            # LLVM would silently leave the address at 0, and the call would crash the node.
+            if not name.startswith("llvm.") and not binding.address_of_symbol(name):
+                raise OSError(f"a kernel calls {name}, which this system lacks")
         self.address: int = self._engine.get_function_address("kernel")
 
 

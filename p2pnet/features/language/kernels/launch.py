@@ -10,7 +10,7 @@ from functools import cache, cached_property, partial
 
 import numpy as np
 
-from p2pnet.features.language.kernels.codegen import I8, I32, I64, Code, Kernel, Variable, compiled
+from p2pnet.features.language.kernels.codegen import I8, I64, Code, Kernel, Variable, compiled
 from p2pnet.features.language.kernels.threads import share
 from p2pnet.hops.tensors import Array
 
@@ -18,7 +18,6 @@ _SHARED = 1 << 20  # the work from which waking threads pays off
 _PART = 1 << 23  # the work from which a thread's share is split, so that faster threads take more
 _PARTS_MAX = 8  # per thread and task
 _SPINS = 1 << 13  # about 0.2 ms; a thread that waits longer sleeps, which frees its CPU
-_SLEEP_US = 50
 _LINE = 64  # the cache line size in bytes
 _WIDTH = 8  # integers per task: a kernel's address and its arguments
 # A launch: the parts per task, the task count, and the addresses of the tasks and the scratch;
@@ -100,7 +99,7 @@ def _work(code: Code) -> None:
             code.pause()
             spins.set(spins.get() + 1)
             with code.when(spins.get() > _SPINS):
-                code.call("usleep", None, code.value(_SLEEP_US, I32))
+                code.sleep()
 
 
 class Operation(ABC):

@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 
 from p2pnet.features.language.kernels import threads
+from p2pnet.features.language.kernels.codegen import I64, Code, compiled
+from p2pnet.features.language.kernels.launch import Plan
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.features.language.kernels.threads import ThreadGovernor, on_cores, share
 from p2pnet.platforms.system import IS_LINUX
@@ -75,6 +77,23 @@ def test_a_launch_finishes_without_helpers_and_late_ones_do_nothing(
     found[...] = 0
     late.get()()
     assert not found.any()
+
+
+def test_a_thread_goes_on_after_sleeping() -> None:
+    """In a launch, threads sleep only on a busy machine."""
+
+    def sleep_and_count(code: Code) -> None:
+        code.sleep()
+        code.arrays(I64)[0].count()
+
+    counter = np.zeros(1, np.int64)
+    Plan(((compiled(sleep_and_count), [counter]),))()
+    assert counter[0] == 1
+
+
+def test_a_call_of_a_missing_function_does_not_compile() -> None:
+    with pytest.raises(OSError, match="calls no_such_function"):
+        compiled(lambda code: code.call("no_such_function", None))
 
 
 @pytest.mark.runs_on("asyncio")
