@@ -1,6 +1,6 @@
 """The memory, disk and traffic of a trusted node and a volunteer that train an adapter.
 
-To save time the samples are short, and a round has one step. Disk and traffic depend on neither.
+To save time the samples are short, and a round has two steps. Disk and traffic depend on neither.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from benchmarks.runtime import models
 from benchmarks.runtime.home_links import HomeLinks
 from benchmarks.runtime.results import Line, Results, Run, summarize
 
-ROUNDS = 8  # with the volunteer, after which the disks no longer fill
+COMMITS = 8  # with the volunteer, after which the disks no longer fill
+_EPOCHS = 100  # so that even a tiny model's job outlasts the measurement
 _SAMPLE_EVERY_S = 0.5
 _MIB = 1 << 20
 
@@ -48,8 +49,8 @@ def _lines(name: str, model: Path, parent: Path) -> list[Line]:
         trusted, volunteer = found_community(join, 2)
         log = EventLog(trusted)
         trusted.start("import", model, "--name", "base", "--context", 2048).line(JOB_S)
-        job = "--adapter", "r=8,rounds=1", "--data", data, "--batch-size", 2, "--detach"
-        trusted.start("train", "base", *job).line(JOB_S)
+        job = "--adapter", "r=8,rounds=2", "--data", data, "--batch-size", 2
+        trusted.start("train", "base", *job, "--epochs", _EPOCHS, "--detach").line(JOB_S)
         machines = {"trusted node": trusted, "volunteer": volunteer}
         used = _watch(machines, log)
     return [
@@ -65,16 +66,18 @@ def _lines(name: str, model: Path, parent: Path) -> list[Line]:
 def _watch(machines: dict[str, Machine], log: EventLog) -> dict[str, dict[str, float]]:
     """Waits for some rounds, and returns the bytes of each resource by machine."""
     disk = dict.fromkeys(machines, 0.0)
-    traffic: dict[int, dict[str, int]] = {}  # by the number of commits
+    traffic: dict[int, dict[str, int]] = {}  # at each new commit, by the number of rounds
+    commits = 0
     until = time.monotonic() + JOB_S
-    while len(traffic) <= ROUNDS:
+    while len(traffic) <= COMMITS:
         if time.monotonic() > until:
             raise Failed(f"too few rounds have ended; the last events were {log.events[-5:]}")
         time.sleep(_SAMPLE_EVERY_S)
         disk = {role: max(disk[role], each.disk_bytes()) for role, each in machines.items()}
-        commits = len(log.steps("committed"))
-        if log.steps("standing_gained") and commits not in traffic:
-            traffic[commits] = {role: each.traffic_bytes() for role, each in machines.items()}
+        before, commits = commits, len(log.steps("committed"))
+        if log.steps("standing_gained") and commits > before:
+            rounds = len(log.steps("round_over"))  # several may share a commit
+            traffic[rounds] = {role: each.traffic_bytes() for role, each in machines.items()}
     first, last = list(traffic)[2], max(traffic)  # before that, the volunteer fetches the weights
     return {
         "peak memory": {role: each.node.peak_bytes() for role, each in machines.items()},
