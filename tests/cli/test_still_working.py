@@ -8,6 +8,7 @@ from itertools import pairwise
 import click
 import pytest
 from click.testing import CliRunner
+from needs import needs
 
 from p2pnet.cli import cli, still_working
 from p2pnet.cli.options import CommonOptions
@@ -91,7 +92,15 @@ def test_bar_gives_its_count_and_a_prompt_is_quiet():
 
 
 @pytest.mark.parametrize("flags", [(), ("--json",)])
-@pytest.mark.parametrize("command", ["train x", "chat x", "propose", "export x --output o.npz"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "train x",
+        "export x --output o.npz",
+        pytest.param("chat x", marks=needs("language")),
+        pytest.param("propose", marks=needs("governance")),
+    ],
+)
 def test_commands_are_watched_unless_they_print_json(monkeypatch, command, flags):
     def connect(_):
         raise UsageError(f"no node; {len(still_working._active)} watching")
