@@ -16,7 +16,8 @@ import pytest
 from manual import ROOT, commands
 from objective_jobs import pairs, write_model
 from record_samples import written
-from swarm import CLI_S, Node, Swarm, preloaded_fork_server, run, until
+from scale import SCALE
+from swarm import CLI_S, Figure, Node, Swarm, preloaded_fork_server, run, until
 
 from benchmarks.peers import llama_cpp
 from p2pnet.features.language.checkpoints import hub
@@ -100,11 +101,11 @@ def test_a_tiny_model_learns_to_begin_with_a_digit(tmp_path: Path) -> None:
 @pytest.mark.more
 @pytest.mark.release
 @pytest.mark.skipif(not shutil.which(llama_cpp.SERVER), reason="llama.cpp is not installed")
-@pytest.mark.parametrize("seed", [0, 1])
-def test_smol_gains_25_points(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize("seed", [0, 1] if SCALE.as_written else [0])
+def test_smol_gains_25_points(tmp_path: Path, seed: int, figure: Figure) -> None:
     before, after = follow_guide(tmp_path, seed, {SMOL: str(hub.download(SMOL))})
     exported = reward_in_llama_cpp(tmp_path, REWARD)
-    sys.stdout.write(f"{before:.2f} before, {after:.2f} after, {exported:.2f} in llama.cpp\n")
+    figure(f"GRPO's guide: {before:.2f} before, {after:.2f} after, {exported:.2f} in llama.cpp")
     assert min(after, exported) >= before + GAIN
 
 
