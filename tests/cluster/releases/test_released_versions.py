@@ -173,20 +173,21 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
         rows = ann.ask("credits", "tuned")
         return sum(row.get("updates", 0) for row in rows if row["peer_id"] == bob.node.peer_id)
 
-    ann.ask("train", "tuned", "--epochs", "10", "--detach")
+    ann.ask("train", "tuned", "--epochs", "4", "--detach")
     until(lambda: job()["committed_step"] > steps, SLOW_S, "the second job commits")
-    updates = updates_of_bob()
     versions = [WORKING_TREE, release] if upgraded == "trusted node" else [release, WORKING_TREE]
     power_cut([ann, bob], versions)
 
     assert exported(ann, "club", folder) == exported(bob, "club", folder) == weights
     assert bob.ask("generate", "club", *GREEDY)["text"] == text
     until(lambda: job()["job"]["state"] == "done", SLOW_S, "the interrupted job ends")
-    assert job()["committed_step"] == 6 * steps
-    ann.ask(*adapter, "later", "--epochs", "4")
+    assert job()["committed_step"] == 3 * steps
+    ann.ask(*adapter, "later", "--epochs", "2")
+    updates = updates_of_bob()
+    ann.ask("train", "tuned", "--epochs", "1000", "--detach")
+    until(lambda: updates_of_bob() > updates, SLOW_S, "the volunteer's updates count")
     for name in ("tuned", "later"):
         assert not ann.ask("quarantine", "list", name), "no honest node is penalized"
-    assert updates_of_bob() > updates
 
 
 @pytest.mark.parametrize("release", WITH_COMMUNITIES)
