@@ -31,6 +31,7 @@ class Homes:
         self.processes: dict[str, Process] = {}
         self.peer_ids: dict[str, str] = {}
         self.bootstrap = ""
+        self.program: tuple[str, ...] = COMMAND  # that nodes run
 
     def join(self, host: str, *options: str) -> dict[str, Any]:
         """Starts a node, and returns its `ready` event."""
@@ -38,7 +39,7 @@ class Homes:
         data_dir = self.directory / host
         data_dir.mkdir(mode=0o700, exist_ok=True)
         (data_dir / CACHE_NAME).write_bytes(cached_speed_measurement())
-        command = [*COMMAND, "join", "--data-dir", str(data_dir), "--until-eof"]
+        command = [*self.program, "join", "--data-dir", str(data_dir), "--until-eof"]
         command += ["--json", "--device", "cpu", *options]
         process = Process(
             self.internet.command(host, *command),

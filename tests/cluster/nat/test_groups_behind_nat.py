@@ -14,7 +14,7 @@ import pytest
 from homes import Homes
 from model_families import saved
 from scale import SCALE
-from swarm import START_S, until
+from swarm import PYTHON, START_S, until
 from tokenizer_files import KINDS, files
 
 from p2pnet.features.demo.virtual_internet import missing_requirement
@@ -23,6 +23,13 @@ pytestmark = pytest.mark.skipif(bool(missing_requirement()), reason=missing_requ
 
 SMALL = ("--dedicated", "--cpus", "1", "--memory", "1GiB")
 MACHINE_S = 120.0  # for each machine to start and take its turn, since all share a few cores
+# On such fast links, the bandwidth probes of a few nodes add up to the size of the test's model.
+WITH_SMALL_PROBES = """\
+import runpy
+from p2pnet.node import bandwidth_probe
+bandwidth_probe.SIZES = bandwidth_probe.SIZES[:1]
+runpy.run_module("p2pnet", run_name="__main__")
+"""
 
 
 def office(homes: Homes, count: int) -> list[str]:
@@ -116,6 +123,7 @@ def test_a_lab_trains_a_private_model(
     base_bytes = write_model(model)
     texts.write_text("".join(json.dumps({"text": f"{n}+1={n + 1}"}) + "\n" for n in range(400)))
 
+    homes.program = PYTHON, "-c", WITH_SMALL_PROBES
     homes.join(founder, *SMALL)
     plain = homes.cli(founder, "community", "create", "atlas", "--private").json["link"]
     link = homes.cli(founder, "invite", "--machines", str(len(lab)), "--name", "lab").json["link"]
