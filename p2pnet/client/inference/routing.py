@@ -205,6 +205,8 @@ class InferenceRouter:
         self._on_demand = OnDemand(session, network, graph, self._recipients)
         self._only = [] if at is None else [_Route(0, dict(at), served=True)]
         self._routes: list[_Route] = []  # empty until they are looked up
+        self._lookup = asyncio.Lock()
+        self._lookup_error: P2PNetError | None = None  # of the last lookup that failed
         self._moved: dict[str, Place] = {}  # from redirects, which may be newer than the DHT
         self._served: list[_Route] = []  # one for each peer that serves the whole network
         self._looked_at = -math.inf  # when `_served` was last refreshed
@@ -333,8 +335,22 @@ class InferenceRouter:
     async def _replica_routes(self) -> list[_Route]:
         if loaded := await self._on_demand.load():
             self._routes = [_Route(0, loaded)]
-        if self._routes:
+        return self._routes or await self._look_up_once()
+
+    async def _look_up_once(self) -> list[_Route]:
+        """Concurrent requests share one lookup, or its error, as it takes a DHT query per VNode."""
+        earlier_error = self._lookup_error
+        async with self._lookup:
+            if self._lookup_error and self._lookup_error is not earlier_error:
+                raise self._lookup_error
+            try:
+                self._routes = self._routes or await self._look_up()
+            except P2PNetError as error:
+                self._lookup_error = error
+                raise
             return self._routes
+
+    async def _look_up(self) -> list[_Route]:
         rows = await self._session.where_is(self._network)
         places: dict[str, Place] = {}
         standbys: dict[str, list[Place]] = {}
@@ -348,12 +364,12 @@ class InferenceRouter:
                 places[vnode] = told
         self._moved = {}  # used only once, because a host may have been wrong
         others = min((len(standbys.get(vnode, ())) for vnode in places), default=0)
-        self._routes = [_Route(0, places)]
+        routes = [_Route(0, places)]
         if self.graph.experts == TRAIN:
-            return self._routes  # the other replicas apply steps later, so they may be stale
+            return routes  # the other replicas apply steps later, so they may be stale
         for r in range(others):
-            self._routes.append(_Route(r + 1, {vnode: standbys[vnode][r] for vnode in places}))
-        return self._routes
+            routes.append(_Route(r + 1, {vnode: standbys[vnode][r] for vnode in places}))
+        return routes
 
     async def _serving_routes(self) -> list[_Route]:
         if self.graph.experts != TRAIN and loop_time() >= self._looked_at + FIND_SERVERS_S:

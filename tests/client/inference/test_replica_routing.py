@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +13,7 @@ from small_network import plain_output, small_graph, submit, train
 
 from p2pnet.client.inference import batched as client
 from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.errors import UnreachableError
 from p2pnet.hops import timings
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -60,6 +62,34 @@ async def test_batch_may_take_as_long_as_its_upload_needs(
         x = np.random.default_rng(2).standard_normal((100, 6)).astype(np.float32)
         output = await InferenceRouter(session, network, GRAPH).try_once({"x": x})
         np.testing.assert_allclose(output, plain_output(0, x), rtol=1e-5, atol=1e-6)
+
+
+async def test_concurrent_requests_share_a_lookup_and_its_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        session = MemorySession(swarm)
+        network = await submit(session, swarm["a"].peer_id, replicas=2)
+        rows, lookups = await session.where_is(network), []
+
+        async def where_is(network):
+            lookups.append(network)
+            await asyncio.sleep(1)
+            if len(lookups) == 1:
+                raise UnreachableError("the DHT did not answer")
+            return rows
+
+        monkeypatch.setattr(session, "where_is", where_is)
+        router, x = InferenceRouter(session, network, GRAPH), np.ones((2, 6), np.float32)
+
+        async def ask_together():
+            requests = [router.try_once({"x": x}) for _ in range(8)]
+            return await asyncio.gather(*requests, return_exceptions=True)
+
+        assert {str(error) for error in await ask_together()} == {"the DHT did not answer"}
+        for output in await ask_together():
+            np.testing.assert_allclose(output, plain_output(0, x), rtol=1e-5, atol=1e-6)
+        assert len(lookups) == 2
 
 
 async def test_requests_avoid_a_dead_host(tmp_path: Path) -> None:
