@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import queue
+import re
 import signal
 import subprocess
 import sys
@@ -36,6 +37,7 @@ START_S = 60.0  # deadlines that are only reached if something hangs, even under
 STOP_S = 30.0
 CLI_S = 90.0
 _POLL_S = 0.05
+_WORK_COUNT = re.compile(r": \d+ of \d+$", re.MULTILINE)  # as `WorkCount` reports it
 
 Figure = Callable[[str], None]  # the `figure` fixture, which reports a measurement
 
@@ -185,10 +187,13 @@ class Process:
         return self.log.read_text()
 
     def next_line(self, timeout_s: float = START_S) -> str | None:
-        """Its next line on stdout; None at the end."""
+        """Its next line on stdout; None at the end. It times out only for lack of progress."""
+        counts = _WORK_COUNT.findall(self.err)
         try:
             line = self._lines.get(timeout=timeout_s)
         except queue.Empty:
+            if _WORK_COUNT.findall(self.err) != counts:
+                return self.next_line(timeout_s)
             raise AssertionError(f"nothing within {timeout_s:g} s: {self.describe()}") from None
         if line is None:
             self._lines.put(None)
