@@ -389,6 +389,8 @@ def _running(command: list[str], env: dict[str, str], url: str) -> Iterator[None
                         log.seek(0)
                         raise RuntimeError(log.read().decode()[-2000:]) from None
                     time.sleep(0.5)
+            else:
+                raise TimeoutError(f"{command[0]} has not started within two minutes")
             yield
         finally:
             server.terminate()
