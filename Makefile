@@ -66,15 +66,16 @@ R34 = tests/cluster/nat/test_r34_real_community.py
 OLLAMA_TESTS = tests/features/language/export/test_ollama.py
 TRL_TESTS = tests/features/language/objectives/test_objective_gradients.py
 
-# The tests that `release-others` leaves to the other parts.
-IN_OTHER_PARTS = tests/cluster/releases tests/bar $(R34) $(WINDOWS_NODES) $(OLLAMA_TESTS) $(TRL_TESTS)
+# The tests that have parts of their own.
+NOT_IN_CLUSTER = tests/cluster/releases $(R34) $(WINDOWS_NODES)
+NOT_IN_OTHERS = tests/cluster tests/bar $(OLLAMA_TESTS) $(TRL_TESTS)
 
 # The targets that `make release-check` runs. The long ones start first.
-PARTS = release-others release-r34 release-bar release-versions bench-smoke windows other-cpus core \
-  s3 lowest-versions ollama arm64 trl triton release-alone
+PARTS = release-cluster release-r34 release-bar release-versions bench-smoke windows release-others \
+  other-cpus core s3 lowest-versions ollama arm64 trl triton release-alone
 
-.PHONY: ollama triton lowest-versions
-.PHONY: arm64 release-versions release-bar release-r34 release-others release-alone bench-smoke
+.PHONY: arm64 bench-smoke ollama triton lowest-versions
+.PHONY: release-versions release-bar release-r34 release-cluster release-others release-alone
 .PHONY: demo test more coverage release-check core other-cpus s3 trl windows pythons lint bar soak bench programs \
   gpu dist docs clean setup
 
@@ -94,8 +95,8 @@ more: $(NEIGHBOUR)
 release-check: $(NEIGHBOUR) $(TRL)/.ready $(LLAMA)/.ready
 	@tools/release-check.sh $(PARTS)
 
-release-versions release-bar release-others: WORKERS := 2
-release-others bench-smoke: export PATH := $(PATH):$(CURDIR)/$(LLAMA)/bin
+release-versions release-bar release-cluster release-others: WORKERS := 2
+release-cluster release-others bench-smoke: export PATH := $(PATH):$(CURDIR)/$(LLAMA)/bin
 
 release-versions: $(READY)
 	$(TOGETHER) -m 'release and not alone' tests/cluster/releases
@@ -106,8 +107,11 @@ release-bar: $(NEIGHBOUR)
 release-r34: $(READY)
 	$(PYTEST) -s -m release $(R34)
 
-release-others: $(NEIGHBOUR) $(PROGRAMS)/.ready $(LLAMA)/.ready
-	$(TOGETHER) -m 'release and not alone' $(addprefix --ignore ,$(IN_OTHER_PARTS))
+release-cluster: $(NEIGHBOUR) $(PROGRAMS)/.ready $(LLAMA)/.ready
+	$(TOGETHER) -m 'release and not alone' tests/cluster $(addprefix --ignore ,$(NOT_IN_CLUSTER))
+
+release-others: $(NEIGHBOUR) $(LLAMA)/.ready
+	$(TOGETHER) -m 'release and not alone' $(addprefix --ignore ,$(NOT_IN_OTHERS))
 
 release-alone: $(NEIGHBOUR)
 	$(PYTEST) -m 'release and alone' --ignore $(WINDOWS_NODES)

@@ -3,9 +3,9 @@
 #
 #     tools/release-check.sh TARGET...
 #
-# Many parts mostly wait, so AT_ONCE of them run side by side. Those whose name ends in "-alone"
-# measure time, and run last, one by one. A part that fails does not stop the others. The results
-# and logs are in build/release-check/COMMIT.
+# Many parts mostly wait, so AT_ONCE of them run side by side, each with one test at a time. Those
+# whose name ends in "-alone" measure time, and run last, one by one. A part that fails does not
+# stop the others. The results and logs are in build/release-check/COMMIT.
 set -euo pipefail
 trap 'exit 130' INT # Ctrl-C ends the whole check, and not only its current parts
 
@@ -30,7 +30,7 @@ run_part() {
   is_unchanged || return 0
   echo "== $part has begun: $log"
   # Without the caller's options: with `make -i` or ARGS, a part would pass without being checked.
-  if ! MAKEFLAGS='' ARGS='' PYTHONUNBUFFERED=1 make "$part" >"$log" 2>&1; then
+  if ! MAKEFLAGS='' ARGS='' PYTHONUNBUFFERED=1 make "$part" WORKERS=1 >"$log" 2>&1; then
     echo "== $part has failed after $(elapsed):"
     tail -n 20 "$log"
   elif is_unchanged; then
