@@ -4,13 +4,13 @@ The shipped planner, inner loop and outer step run in one process, without trans
 has the defaults of `import --from-scratch`; one machine has the best settings that were found for
 it. `python -m benchmarks.community.loss --help` runs single jobs, for tuning.
 
-With `4500 --model large --batch 4 --machines 8` (1M parameters), 31 rounds of 35 steps reach a
-loss of 1.413; one machine reaches 1.433 in 2,250 steps, and 1.375 in 3,375. So the eight need 2.4
-times fewer sequential steps, or 1.9 times less time if a round costs 10 more steps.
+With `4500 --model large --batch 4 --machines 8` (1M parameters), 32 rounds of 34 steps reach a
+loss of 1.419; one machine reaches 1.482 in 2,250 steps, and 1.420 in 3,375. So the eight need 3.1
+times fewer sequential steps, or 2.4 times less time if a round costs 10 more steps.
 
 On one machine, Muon takes that model to 2.25 in 250 steps, and AdamW to 2.57, each at its default
-rate. All those jobs had a cosine schedule. With the default one and `--batch 4`, the small model
-reaches the following on 256 held-out samples. These figures and the ones above leave out each
+rate. Those two jobs had a cosine schedule. With the default one and `--batch 4`, the small model
+reaches the following on 256 held-out samples. This paragraph's figures and the table leave out each
 sample's last target, which cannot be predicted, so the program prints slightly higher ones.
 
                             python, seed 2          prose, seed 3
