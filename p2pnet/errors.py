@@ -4,7 +4,7 @@
     ├── UsageError            the user's request is invalid; the message says what to do
     │   ├── BatchError        a network cannot accept a training batch
     │   ├── SpecError         an invalid network spec
-    │   ├── TooLongError      a text is longer than a model's context
+    │   ├── TooLongError      a text exceeds a model's context, or its hosts' memory
     │   └── NotFoundError     no such network, VNode or peer
     ├── LocalError            this node failed
     │   ├── ResourceError     memory, disk, a port or a lock is exhausted or taken
@@ -45,7 +45,7 @@ class SpecError(UsageError):
 
 
 class TooLongError(UsageError):
-    """A text is longer than a model's context: shorten it, or drop a conversation's first turns."""
+    """A text exceeds the context or a host's memory: shorten it, or drop its first turns."""
 
 
 class NotFoundError(UsageError):

@@ -1,10 +1,12 @@
 """The memory that hosts reserve for a network. Sans-I/O.
 
-A host needs `vnode_bytes` for each of its VNodes, and `TrainingMode.working_bytes` once.
+A host needs `vnode_bytes` for each of its VNodes, and `TrainingMode.working_bytes` once. That
+covers a short text or pack. For a longer one it reserves `growth_bytes` more, while that is in use.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection
 
 from p2pnet.base.keys import sha256
@@ -12,7 +14,7 @@ from p2pnet.graph.compiled import (
     CompiledGraph,
     per_graph,
 )
-from p2pnet.graph.training_mode import mode_of
+from p2pnet.graph.training_mode import TrainingMode, mode_of, whole_steps
 
 # Memory of a hosted VNode besides its tensors: objects, queues and buffers.
 VNODE_OVERHEAD_BYTES = 256 << 10
@@ -22,30 +24,43 @@ KERNEL_BYTES = 100 << 20
 # Enough for the captured graphs of a few batch sizes, each with its logits.
 _CAPTURED_BYTES = 16 << 20
 
+LONGEST = sys.maxsize  # as `tokens`: the whole context, or a packed network's `max_length`
 
-def host_bytes(graph: CompiledGraph, vnodes: Collection[str] | None = None) -> int:
-    """The memory of a host with these VNodes, by default all, if it shares no weights."""
+
+def host_bytes(graph: CompiledGraph, vnodes: Collection[str] | None = None, tokens: int = 0) -> int:
+    """The memory of a host with these VNodes, by default all, if it shares no weights.
+
+    For `tokens`, see `mode_of`.
+    """
     vnodes = graph.vnodes() if vnodes is None else vnodes
-    once = mode_of(graph).working_bytes(alone=len(vnodes) == len(graph.vnodes())) if vnodes else 0
-    return once + sum(vnode_bytes(graph, vnode) for vnode in vnodes)
+    is_alone, sizes = len(vnodes) == len(graph.vnodes()), _bytes_by_vnode(graph, tokens)
+    once = mode_of(graph, tokens).working_bytes(alone=is_alone) if vnodes else 0
+    return once + sum(sizes[vnode] for vnode in vnodes)
 
 
-def vnode_bytes(graph: CompiledGraph, vnode: str) -> int:
+def growth_bytes(graph: CompiledGraph, vnodes: Collection[str], tokens: int) -> int:
+    """What a text, or a packed network's pack, of this length adds to a host's reservation."""
+    return host_bytes(graph, vnodes, tokens) - host_bytes(graph, vnodes)
+
+
+def vnode_bytes(graph: CompiledGraph, vnode: str, tokens: int = 0) -> int:
     """The memory that a host needs for a VNode with the largest batches.
 
     With replicas it also covers the all-reduce: the host's own sums, those that it reduces for
     others, and the result.
     """
-    return _bytes_by_vnode(graph)[vnode]
+    return _bytes_by_vnode(graph, tokens)[vnode]
 
 
-@per_graph
-def _bytes_by_vnode(graph: CompiledGraph) -> dict[str, int]:
-    return {vnode: _vnode_bytes(graph, vnode) for vnode in graph.vnodes()}
+def _bytes_by_vnode(graph: CompiledGraph, tokens: int) -> dict[str, int]:
+    if (key := (_bytes_by_vnode, whole_steps(tokens))) not in graph.computed:
+        mode = mode_of(graph, tokens)
+        graph.computed[key] = {vnode: _vnode_bytes(graph, mode, vnode) for vnode in graph.vnodes()}
+    sizes: dict[str, int] = graph.computed[key]
+    return sizes
 
 
-def _vnode_bytes(graph: CompiledGraph, vnode: str) -> int:
-    mode = mode_of(graph)
+def _vnode_bytes(graph: CompiledGraph, mode: TrainingMode, vnode: str) -> int:
     if not graph.trainable:
         return _inference_bytes(graph, vnode) + mode.kv_cache_bytes([vnode]) + VNODE_OVERHEAD_BYTES
     sums = 2 if graph.replicas_max > 1 else 0
@@ -71,14 +86,14 @@ def ram_beside_gpu_bytes(graph: CompiledGraph, vnodes: Collection[str], *, infer
     return min(total, host_bytes(graph, vnodes))
 
 
-def worker_bytes(graph: CompiledGraph, vnodes: Collection[str]) -> int:
+def worker_bytes(graph: CompiledGraph, vnodes: Collection[str], tokens: int = 0) -> int:
     """What each compute worker after the first needs beyond the reservation of these VNodes.
 
     Its parameter gradients wait until those of earlier micro-batches are added.
     """
     trained = (vnode for vnode in vnodes if not graph.is_frozen(vnode))
     gradients = sum(graph.node(vnode).param_bytes * len(graph.entries(vnode)) for vnode in trained)
-    return gradients + mode_of(graph).pass_bytes(vnodes)
+    return gradients + mode_of(graph, tokens).pass_bytes(vnodes)
 
 
 def sharing_key(graph: CompiledGraph, vnode: str, state_digest: bytes) -> bytes:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 from itertools import accumulate
 
 from p2pnet.graph.catalogue.components import ADAPTER, COMPONENTS
@@ -23,6 +24,16 @@ _HEAP = 1.4  # temporary tensors fragment the heap
 _BLAS_BYTES = 12 << 20  # the BLAS library's buffers
 _DEQUANTIZED_BYTES = 12 << 20  # a block of weights
 _LOGITS_BYTES = 64 << 20  # the most that the head has at a time
+
+
+def with_packs_of(graph: CompiledGraph, tokens: int) -> CompiledGraph:
+    """A graph for which these functions give the memory of shorter packs. It cannot be trained."""
+    if tokens >= graph.max_length:
+        return graph
+    if (key := (with_packs_of, tokens)) not in graph.computed:
+        graph.computed[key] = replace(graph, max_length=tokens)
+    shorter: CompiledGraph = graph.computed[key]
+    return shorter
 
 
 def training_bytes(graph: CompiledGraph, vnode: str) -> int:

@@ -19,10 +19,15 @@ from p2pnet.graph.packed import training_graph
 
 SLOW_FLOPS = 5 * 10**9  # per second, of a busy old core
 SLOW_BYTES_PER_S = 1_000_000  # of a volunteer's link
+TOKEN_STEP = 256  # hosts reserve memory for this many tokens at first, and then in such steps
 
 
 class TrainingMode(ABC):
-    """How a network is batched, timed, resumed, and held in memory."""
+    """How a network is batched, timed, resumed, and held in memory.
+
+    Attributes:
+        tokens: the length of the text or pack that its sizes are for.
+    """
 
     usual_batch_size: int
     batch_max: int  # the most samples in a step
@@ -36,8 +41,10 @@ class TrainingMode(ABC):
     keeps_quantized: bool  # hosts keep frozen weights in the format `weights`
     recomputes: bool  # activations that do not fit in the spare memory
 
-    def __init__(self, graph: CompiledGraph) -> None:
+    def __init__(self, graph: CompiledGraph, tokens: int) -> None:
         self._graph = graph
+        longest = graph.max_length if graph.is_packed else graph.context_tokens
+        self.tokens = min(longest, whole_steps(max(tokens, graph.part_tokens)))
 
     @property
     def default_batch_size(self) -> int:
@@ -69,10 +76,6 @@ class TrainingMode(ABC):
         """The part of a host's reservation that KV caches may use."""
 
     @abstractmethod
-    def session_bytes(self, vnodes: Collection[str], tokens: int) -> int:
-        """What a session of that length needs, if `kv_cache_bytes` may be too little; else 0."""
-
-    @abstractmethod
     def pass_bytes(self, vnodes: Collection[str]) -> int:
         """What one more pass at the same time needs, besides its parameter gradients."""
 
@@ -83,8 +86,8 @@ class FixedShape(TrainingMode):
     usual_batch_size, snapshot_age_max_s, holder_names_max = USUAL_BATCH, math.inf, sys.maxsize
     counts_tokens = resumes_mid_epoch = recomputes = False
 
-    def __init__(self, graph: CompiledGraph) -> None:
-        super().__init__(graph)
+    def __init__(self, graph: CompiledGraph, tokens: int) -> None:
+        super().__init__(graph, tokens)
         self.batch_max = self.placed_batch_size = graph.batch_max
         self.micro_batches = graph.micro_batches
         self.window, self.keeps_quantized = graph.window, not graph.trainable
@@ -106,12 +109,8 @@ class FixedShape(TrainingMode):
 
     def kv_cache_bytes(self, vnodes: Collection[str]) -> int:
         graph = self._graph
-        return graph.session_bytes(
-            vnodes, graph.context if graph.trainable else graph.context_tokens
-        )
-
-    def session_bytes(self, vnodes: Collection[str], tokens: int) -> int:
-        return 0
+        has_sessions = graph.context or not graph.trainable
+        return graph.session_bytes(vnodes, self.tokens if has_sessions else 0)
 
     def pass_bytes(self, vnodes: Collection[str]) -> int:
         """A node's output gradient, its input gradient, and a temporary."""
@@ -128,6 +127,10 @@ class Packed(TrainingMode):
     window = 1  # hosts have no room for a later step's packs, whose retries would hold up others
     snapshot_age_max_s, holder_names_max = 300.0, 2048
     counts_tokens = resumes_mid_epoch = keeps_quantized = recomputes = True
+
+    @property
+    def _sized(self) -> CompiledGraph:
+        return packed_memory.with_packs_of(self._graph, self.tokens)
 
     def size_of(self, samples: int, tokens: int = 0) -> int:
         return samples * min(tokens, self._graph.max_length)
@@ -146,26 +149,32 @@ class Packed(TrainingMode):
         return self.slow_step_s()
 
     def training_bytes(self, vnode: str) -> int:
-        return self._graph.weight_bytes(vnode) + packed_memory.training_bytes(self._graph, vnode)
+        return self._graph.weight_bytes(vnode) + packed_memory.training_bytes(self._sized, vnode)
 
     def working_bytes(self, *, alone: bool) -> int:
-        queued = 0 if alone else packed_memory.queue_bytes(self._graph)
-        return packed_memory.working_bytes(self._graph) + queued
+        queued = 0 if alone else packed_memory.queue_bytes(self._sized)
+        return packed_memory.working_bytes(self._sized) + queued
 
     def kv_cache_bytes(self, vnodes: Collection[str]) -> int:
         """Nothing is reserved for them: they borrow the memory of a pass."""
         return self.pass_bytes(vnodes)
 
-    def session_bytes(self, vnodes: Collection[str], tokens: int) -> int:
-        return self._graph.session_bytes(vnodes, tokens)
-
     def pass_bytes(self, vnodes: Collection[str]) -> int:
-        graph = self._graph
+        graph = self._sized
         nodes = (node for vnode in vnodes for node in graph.entries(vnode))
         checkpoints = sum(packed_memory.checkpoint_bytes(graph, node) for node in nodes)
         return checkpoints + packed_memory.working_bytes(graph)
 
 
-def mode_of(graph: CompiledGraph) -> TrainingMode:
-    """A network's mode. One that is only for inference has a fixed shape."""
-    return Packed(graph) if graph.is_packed else FixedShape(graph)
+def mode_of(graph: CompiledGraph, tokens: int = 0) -> TrainingMode:
+    """A network's mode. One that is only for inference has a fixed shape.
+
+    Args:
+        tokens: the length of a text or pack; by default the least that hosts reserve memory for.
+    """
+    return Packed(graph, tokens) if graph.is_packed else FixedShape(graph, tokens)
+
+
+def whole_steps(tokens: int) -> int:
+    """Rounds a length up to a multiple of `TOKEN_STEP`."""
+    return -(-tokens // TOKEN_STEP) * TOKEN_STEP

@@ -25,7 +25,14 @@ from p2pnet.client.inference.own_node import STANDBY, LocalRelease, Place
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.stored_network import OnDemand
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, RefusedError, UnreachableError
+from p2pnet.errors import (
+    MalformedError,
+    NotFoundError,
+    P2PNetError,
+    RefusedError,
+    TooLongError,
+    UnreachableError,
+)
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TRAIN
@@ -36,6 +43,7 @@ from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
 from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
+from p2pnet.vnode.inference.sessions import NO_ROOM
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 REDIRECTS_MAX = 4
@@ -118,6 +126,8 @@ async def send_to_vnode(
             place = new_place
             moved(place)
         elif means is Meaning.NEVER:
+            if NO_ROOM in refusal.detail:
+                raise TooLongError(refusal.detail)
             raise RefusedError(refusal.detail, code=refusal.code, host=host)
         else:
             raise TransientError(refusal.detail, vnode, host)
@@ -238,6 +248,7 @@ class InferenceRouter:
         Raises:
             TransientError: there was no output. The next attempt looks up the VNodes' hosts again.
             RefusedError: a host refused the inputs permanently.
+            TooLongError: a host lacks the memory for the session.
             UsageError: the local node has stopped.
         """
         after_step = max(after_step, self._after_step)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import host_bytes
+from p2pnet.graph.memory import growth_bytes, host_bytes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.cost_model import HostView
 
@@ -32,19 +32,38 @@ def memory_by_host(
 
 
 def with_working_memory(
-    graph: CompiledGraph, hosts: Sequence[HostView], begun: Collection[str], *, may_be_alone: bool
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    begun: Collection[str],
+    *,
+    may_be_alone: bool,
+    tokens: int = 0,
 ) -> Sequence[HostView]:
     """The hosts without the memory that they need once, unless they are in `begun`."""
-    mode = mode_of(graph)
+    mode = mode_of(graph, tokens)
     if not mode.working_bytes(alone=False):
         return hosts
-    whole = host_bytes(graph)
+    whole = host_bytes(graph, tokens=tokens)
 
     def left(host: HostView) -> int:
         fits = host.memory_free_bytes >= whole - shared_bytes(graph, host.shared, host)
         return max(0, host.memory_free_bytes - mode.working_bytes(alone=may_be_alone and fits))
 
     return [h if h.peer_id in begun else replace(h, memory_free_bytes=left(h)) for h in hosts]
+
+
+def with_growth(
+    graph: CompiledGraph, hosts: Sequence[HostView], placed: Mapping[str, str], tokens: int
+) -> list[HostView]:
+    """The hosts without the `growth_bytes` of the VNodes that are `placed` on them."""
+
+    def grown(host: HostView) -> HostView:
+        vnodes = [vnode for vnode, peer in placed.items() if peer == host.peer_id]
+        left = host.memory_free_bytes - growth_bytes(graph, vnodes, tokens)
+        return replace(host, memory_free_bytes=left)
+
+    begun = set(placed.values())
+    return [grown(host) if host.peer_id in begun else host for host in hosts]
 
 
 def with_memory_freed(

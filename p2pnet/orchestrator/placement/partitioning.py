@@ -31,14 +31,18 @@ class Unit:
     needs: tuple[str, ...]
 
 
-def units_of(graph: CompiledGraph) -> list[Unit]:
-    """All units of a network, ordered by their first VNode."""
+def units_of(graph: CompiledGraph, tokens: int = 0) -> list[Unit]:
+    """All units of a network, ordered by their first VNode. For `tokens`, see `mode_of`."""
     together: dict[tuple[str, str], list[str]] = {}
     for vnode in graph.vnodes():
         group = graph.node(vnode).group
         together.setdefault(("group", group) if group else ("", vnode), []).append(vnode)
     return [
-        Unit(tuple(vnodes), sum(vnode_bytes(graph, v) for v in vnodes), needs_of(graph, vnodes))
+        Unit(
+            tuple(vnodes),
+            sum(vnode_bytes(graph, v, tokens) for v in vnodes),
+            needs_of(graph, vnodes),
+        )
         for vnodes in together.values()
     ]
 

@@ -18,7 +18,9 @@ from p2pnet.base.keys import short
 from p2pnet.base.units import format_size
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_default_split
-from p2pnet.graph.memory import KERNEL_BYTES, headroom_bytes, host_bytes, uses_kernels
+from p2pnet.graph.memory import KERNEL_BYTES, LONGEST, headroom_bytes, host_bytes, uses_kernels
+from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.cost_model import (
     Forecast,
     HostView,
@@ -29,6 +31,7 @@ from p2pnet.orchestrator.placement.cost_model import (
 from p2pnet.orchestrator.placement.host_memory import (
     memory_by_host,
     shared_bytes,
+    with_growth,
     with_memory_freed,
     with_working_memory,
 )
@@ -60,7 +63,8 @@ def place(
 ) -> dict[str, str]:
     """Assigns every VNode of a network to a host.
 
-    If possible, newly used hosts keep `headroom_bytes` free.
+    If possible, newly used hosts keep `headroom_bytes` free. They also get room for the longest
+    text or pack if they can, which hosts before version 0.6.0 insist on.
 
     Args:
         batch_size: the samples per step to optimize for; 0 means `usual_batch`.
@@ -75,10 +79,11 @@ def place(
     hosts, current = sorted(hosts, key=lambda host: host.peer_id), current or {}
     many, batch_size = (hosts_min, hosts_max), batch_size or usual_batch(graph)
 
-    def attempt(hosts: Sequence[HostView], current: Mapping[str, str]) -> _Search:
+    def attempt(hosts: Sequence[HostView], current: Mapping[str, str], tokens: int) -> _Search:
         # Current hosts and those of the base model already count the kernels' memory as used.
         headroom, begun = headroom_bytes(graph), set(current.values())
-        hosts = with_working_memory(graph, hosts, begun, may_be_alone=hosts_min < 2)
+        hosts = with_growth(graph, hosts, current, tokens)
+        hosts = with_working_memory(graph, hosts, begun, may_be_alone=hosts_min < 2, tokens=tokens)
 
         def leaving(share: float) -> list[HostView]:
             return [
@@ -88,24 +93,25 @@ def place(
 
         offers = [leaving(0.0), hosts] if headroom else [hosts]
         largest = max((host.memory_free_bytes for host in hosts), default=0)
-        if graph.context and not graph.trainable and host_bytes(graph) > largest:
+        if graph.context and not graph.trainable and host_bytes(graph, tokens=tokens) > largest:
             search = _Search(
-                graph, leaving(ADAPTER_SHARE), batch_size, current, many, adds_ns or {}
+                graph, leaving(ADAPTER_SHARE), batch_size, current, many, adds_ns or {}, tokens
             )
             if search.place_all() and not search.is_scattered:
                 return search
         for offered in offers:
-            search = _Search(graph, offered, batch_size, current, many, adds_ns or {})
+            search = _Search(graph, offered, batch_size, current, many, adds_ns or {}, tokens)
             if search.place_all():
                 break
         return search
 
-    search = attempt(hosts, current)
-    if search.unplaced and search.kept:  # let all VNodes move, to make room
-        search = attempt(with_memory_freed(graph, hosts, current.items()), {})
-    if search.unplaced:
-        raise too_small(graph, hosts, search.unplaced, current)
-    return {vnode: search.assigned[vnode] for vnode in graph.vnodes()}
+    for tokens in dict.fromkeys(mode_of(graph, each).tokens for each in (LONGEST, PACK_TOKENS, 0)):
+        search = attempt(hosts, current, tokens)
+        if search.unplaced and search.kept:  # let all VNodes move, to make room
+            search = attempt(with_memory_freed(graph, hosts, current.items()), {}, tokens)
+        if not search.unplaced:
+            return {vnode: search.assigned[vnode] for vnode in graph.vnodes()}
+    raise too_small(graph, hosts, search.unplaced, current)
 
 
 def _without(host: HostView, share: float, size_bytes: int) -> HostView:
@@ -132,6 +138,7 @@ class _Search:
         current: Mapping[str, str],
         many: tuple[int, int],
         adds_ns: Mapping[str, int],
+        tokens: int,
     ) -> None:
         self._answers = graph.context > 0 and not graph.trainable
         self.forecast = Forecast(
@@ -141,7 +148,7 @@ class _Search:
             current=current,
             for_token=self._answers,
         )
-        self.units = units_of(graph)
+        self.units = units_of(graph, tokens)
         self.assigned: dict[str, str] = {}
         self.unplaced: list[Unit] = []
         self.is_scattered = False

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from p2pnet.base.units import CPU, MPS, format_size
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import ram_beside_gpu_bytes
+from p2pnet.graph.memory import LONGEST, growth_bytes, ram_beside_gpu_bytes
 from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 
@@ -25,6 +25,8 @@ def devices_with_room(
     vnodes: Sequence[str],
 ) -> list[str]:
     """Those of `devices` that can hold a network's reservation, in the same order.
+
+    Those that lack room for its longest text or pack are left out, if another has it.
 
     Raises:
         RefusedError: there is none (code NO_MEMORY).
@@ -41,6 +43,9 @@ def devices_with_room(
             f"{format_size(memory.limit_on(CPU))} of main memory",
             code=NO_MEMORY,
         )
+    growth = 0 if use is Use.ROUNDS else growth_bytes(graph, vnodes, LONGEST)
+    roomy = [each for each in fitting if usage[each][each] + growth <= memory.limit_on(each)]
+    fitting = roomy or fitting
     if MPS not in devices:
         return fitting
     # Apple's GPUs use the main memory, which may have no room for a second copy of shared weights.

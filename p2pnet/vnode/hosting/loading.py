@@ -78,6 +78,7 @@ class LoadedVNodes:
         net: their network.
         errors: by VNode, why it cannot continue.
         session_bytes: the memory that is reserved for their KV caches.
+        context_bytes: what those take for the whole context.
     """
 
     def __init__(self, net: HostedNetwork, vnodes: Sequence[str], context: HostContext) -> None:
@@ -85,6 +86,7 @@ class LoadedVNodes:
         self.errors: dict[str, str] = {}
         self.inference_stages = inference_stages_of(net.graph, vnodes)
         self.session_bytes = mode_of(net.graph).kv_cache_bytes(vnodes)
+        self.context_bytes = net.graph.session_bytes(vnodes, net.graph.context)
         self.net = net
         self._context = context
         self._make = context.compute.make_runner or context.faults.make_runner or StageRunner
@@ -93,6 +95,7 @@ class LoadedVNodes:
         self._hosted.kernels = reserve_kernels(context.memory, context.compute.device, net)
         self._hosted.cores = context.compute.cores
         self.spare_memory = SpareMemory(context.memory, context.compute.workers)
+        self._cache_bytes: dict[int, int] = {}  # by tokens
         self._made = False
         self._released = False
         self._loading = asyncio.Lock()
@@ -199,9 +202,20 @@ class LoadedVNodes:
         return self._hosted.decoder
 
     def session_excess(self, tokens: int) -> int:
-        """What a session of this length needs beyond `session_bytes`."""
-        needed = mode_of(self.net.graph).session_bytes(self.vnodes, tokens)
-        return max(0, needed - self.session_bytes)
+        """What a session of this length needs beyond `session_bytes`.
+
+        It may also use what training has added to the network's reservation.
+        """
+        graph, memory, network_id = self.net.graph, self._context.memory, self.net.network_id
+        if not graph.context:
+            return 0
+        if tokens not in self._cache_bytes:  # decoding asks for every token
+            self._cache_bytes[tokens] = graph.session_bytes(self.vnodes, tokens)
+        added = memory.size_bytes(Use.PACKS, self.spare_memory)
+        hosted = memory.size_bytes(Use.HOSTED, network_id)
+        if hosted and len(self.vnodes) == len(graph.vnodes()):
+            added += max(0, memory.size_bytes(Use.ROUNDS, network_id) - hosted)
+        return max(0, self._cache_bytes[tokens] - self.session_bytes - added)
 
     @contextmanager
     def capturing(self) -> Iterator[None]:

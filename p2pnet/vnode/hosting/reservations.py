@@ -1,8 +1,8 @@
 """The reservation table: accounts for all memory within a node's limit. Sans-I/O.
 
-Hosted VNodes and compiled kernels are never evicted. Their sum is what a node advertises as used,
-so a host accepts whatever an orchestrator finds to fit. Everything else uses the remaining memory,
-and is evicted when something of higher priority needs it.
+Hosted VNodes, their work in progress, and compiled kernels are never evicted. Their sum is what a
+node advertises as used, so a host accepts whatever an orchestrator finds to fit. Everything else
+uses the remaining memory, and is evicted when something of higher priority needs it.
 
 On a node with a GPU, each device has a limit too. A reservation counts against it from the time
 when its network is loaded there.
@@ -20,12 +20,14 @@ class Use(IntEnum):
 
     HOSTED = 1  # the VNodes of a network
     KERNELS = 2
-    ROUNDS = 3  # one DiLoCo inner loop: the peer's own, or the recomputation of another's
-    SERVED = 4  # a whole network, served from its last commit
-    KV_CACHES = 5  # beyond what their networks have reserved
-    CAPTURED_GRAPHS = 6
-    STATES = 7  # of uncommitted rounds, which would otherwise be written to the disk
-    ACTIVATIONS = 8  # of a packed network, which would otherwise be recomputed
+    PACKS = 3  # of synchronous training, beyond what their network has reserved
+    ROUNDS = 4  # one DiLoCo inner loop: the peer's own, or the recomputation of another's
+    SERVED = 5  # a whole network, served from its last commit
+    TEXTS = 6  # the KV cache of a text in progress, beyond what its network has reserved
+    KV_CACHES = 7  # likewise, of other texts
+    CAPTURED_GRAPHS = 8
+    STATES = 9  # of uncommitted rounds, which would otherwise be written to the disk
+    ACTIVATIONS = 10  # of a packed network, which would otherwise be recomputed
 
 
 _Key = tuple[Use, Hashable]
@@ -134,10 +136,36 @@ class Reservations:
         for key in sorted(lower, key=lambda key: -key[0]):
             if (used_bytes := self.used_bytes) <= self.limit_bytes:
                 break
+            if key not in self._table:  # an earlier eviction has released it
+                continue
             frees = self._total(other for other in self._table if other != key) < used_bytes
             if frees or self._table[key].weights.sizes:  # those are freed with their last user
                 self._evict(key)
         return True
+
+    def reserve_on(
+        self,
+        device: str,
+        use: Use,
+        name: Hashable,
+        size_bytes: int,
+        evict: Callable[[], None] | None = None,
+    ) -> bool:
+        """Like `reserve` and then `place`, for more memory of a network that is loaded."""
+        if size_bytes > self.room_on(device, use, name):
+            return False
+        self.reserve(use, name, size_bytes, evict)
+        self.place(device, use, name)
+        return True
+
+    def room_on(self, device: str, use: Use, name: Hashable = "") -> int:
+        """The largest size that `reserve_on` would grant."""
+        room_bytes = self.room_bytes(use, name)
+        if device in self.device_limits:
+            staying = (key for key in self._placed_on(device) if not _gives_way(key, use))
+            others = self._total(key for key in staying if key != (use, name))
+            room_bytes = min(room_bytes, self.limit_on(device) - others)
+        return max(0, room_bytes)
 
     def release(self, use: Use, name: Hashable = "") -> None:
         """Removes a reservation, if there is one."""
@@ -149,24 +177,19 @@ class Reservations:
         """The most memory that may be reserved on a device."""
         return self.device_limits.get(device, self.limit_bytes)
 
-    def free_on(self, device: str, use: Use, name: Hashable) -> int:
-        """The memory of a device that no other reservation than this one has."""
-        others = (key for key in self._placed_on(device) if key != (use, name))
-        return self.limit_on(device) - self._total(others)
-
     def usage_if_placed(self, device: str, use: Use, name: Hashable) -> dict[str, int]:
-        """By device, the reserved memory after `place`, without the activations that it may evict.
+        """By device, the reserved memory after `place`, without what it may evict.
 
         Weights that are on two devices count on both.
         """
         keys: dict[str, list[_Key]] = {device: []}
         for key, home in (self._devices | {(use, name): device}).items():
-            if key in self._table and key[0] is not Use.ACTIVATIONS:
+            if key in self._table and not _gives_way(key, use):
                 keys.setdefault(home, []).append(key)
         return {home: self._total(placed) for home, placed in keys.items()}
 
     def place(self, device: str, use: Use, name: Hashable) -> None:
-        """Counts a reservation against a device, which has room once activations are evicted."""
+        """Counts a reservation against a device, and evicts what `_gives_way` for room."""
         key = use, name
         if key not in self._table:  # its network was dropped while it loaded
             return
@@ -174,7 +197,7 @@ class Reservations:
             self._unplace(key)
             self._devices[key] = device
         for other in reversed(self._placed_on(device)):
-            is_evictable = other[0] is Use.ACTIVATIONS and other != key
+            is_evictable = other in self._table and _gives_way(other, use)
             if is_evictable and self._total(self._placed_on(device)) > self.limit_on(device):
                 self._evict(other)
 
@@ -204,6 +227,11 @@ class Reservations:
 
     def _count_pinned(self) -> None:
         self.pinned_bytes = self._total(k for k, v in self._table.items() if v.evict is None)
+
+
+def _gives_way(key: _Key, to: Use) -> bool:
+    """Whether a reservation is evicted when its device is full. Networks never are."""
+    return key[0] > max(to, Use.TEXTS)
 
 
 def _weights(reservations: Iterable[_Reservation]) -> dict[bytes, int]:

@@ -1,4 +1,4 @@
-"""Lends a node's free memory to training: for more workers, then to recompute less."""
+"""Lends a node's free memory to training: for long packs, more workers, and to recompute less."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from p2pnet.base.units import CPU
+from p2pnet.base.units import CPU, format_size
+from p2pnet.errors import ResourceError
 from p2pnet.graph.default_split import useful_workers
 from p2pnet.graph.draft import IN_FLIGHT_MAX
-from p2pnet.graph.memory import worker_bytes
+from p2pnet.graph.memory import growth_bytes, worker_bytes
 from p2pnet.graph.packed_memory import activation_bytes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.platforms.system import trim_heap
@@ -22,18 +23,37 @@ HELPER_BYTES = 32 << 20  # of a worker that computes only tiles: weights, logits
 
 
 class SpareMemory:
-    """One network's evictable reservation for workers and activations. Runs on the gRPC thread.
+    """What one network reserves only while it trains. Runs on the gRPC thread.
 
-    After an eviction, the packs in flight free their activations in their backward passes.
+    The memory for workers and activations may be evicted. The packs in flight then free their
+    activations in their backward passes.
+
+    Attributes:
+        pack_tokens: the longest pack for which memory is reserved; see `mode_of`.
     """
 
     def __init__(self, memory: Reservations, workers: int = 1) -> None:
         """`workers`: those of the node."""
         self._memory, self._workers = memory, workers
-        self._known: dict[int, tuple[int, int]] = {}  # the last result of `_wanted`
+        self.pack_tokens = 0
+        self._known: dict[tuple[int, int], tuple[int, int]] = {}  # the last result of `_wanted`
         self._lent = 0  # computations in progress
         self._user: Recomputation | None = None
         self._timer: asyncio.TimerHandle | None = None
+
+    def grow(self, runner: StageRunner, tokens: int) -> None:
+        """Reserves what hosted VNodes need for a pack, before `lent_to`; raises ResourceError."""
+        if tokens <= mode_of(runner.graph, self.pack_tokens).tokens:
+            return
+        size_bytes = growth_bytes(runner.graph, runner.vnodes, tokens)
+        if not self._memory.reserve_on(runner.device, Use.PACKS, self, size_bytes):
+            missing = size_bytes - self._memory.room_on(runner.device, Use.PACKS, self)
+            raise ResourceError(
+                f"a host of {runner.graph.name} lacks the memory to train on {tokens} tokens at "
+                f"once: raise its --memory by {format_size(missing)}, or train on shorter samples "
+                "or smaller batches"
+            )
+        self.pack_tokens = tokens
 
     @contextmanager
     def lent_to(self, runner: object, batch_samples: int = 0) -> Iterator[int]:
@@ -51,7 +71,8 @@ class SpareMemory:
             return
         self._stop_timer()
         self._user = user = runner.recomputation
-        room_bytes = self._room_bytes(runner.device)
+        user.reserved_tokens = mode_of(graph, self.pack_tokens).tokens
+        room_bytes = self._memory.room_on(runner.device, Use.ACTIVATIONS, self)
         # Tiles come first: they need much less memory than another pack.
         others = self._workers - 1 if runner.tile_workers and workers > 1 else 0
         others = min(others, room_bytes // HELPER_BYTES)
@@ -80,26 +101,22 @@ class SpareMemory:
         """Ends the reservation, and returns the memory that is free by now to the system."""
         self._stop_timer()
         self._memory.release(Use.ACTIVATIONS, self)
+        self._memory.release(Use.PACKS, self)
         self._evict()
-        self._user = None
-
-    def _room_bytes(self, device: str) -> int:
-        room_bytes = self._memory.room_bytes(Use.ACTIVATIONS, self)
-        if device in self._memory.device_limits:
-            room_bytes = min(room_bytes, self._memory.free_on(device, Use.ACTIVATIONS, self))
-        return max(0, room_bytes)
+        self._user, self.pack_tokens = None, 0
 
     def _wanted(self, runner: StageRunner, batch_samples: int) -> tuple[int, int]:
         """How many workers the network can use, and the memory of each further one."""
         if runner.device != CPU:
             return 1, 1
-        if batch_samples not in self._known:  # a host may have as many stages as VNodes
+        key = batch_samples, self.pack_tokens
+        if key not in self._known:  # a host may have as many stages as VNodes
             graph, vnodes, workers = runner.graph, runner.vnodes, 1
             if self._workers > 1 and not runner.needs_order:
                 workers = min(self._workers, useful_workers(graph, vnodes, batch_samples))
-            each_bytes = worker_bytes(graph, vnodes) if workers > 1 else 0
-            self._known = {batch_samples: (workers, max(1, each_bytes))}
-        return self._known[batch_samples]
+            each_bytes = worker_bytes(graph, vnodes, self.pack_tokens) if workers > 1 else 0
+            self._known = {key: (workers, max(1, each_bytes))}
+        return self._known[key]
 
     def _evict(self) -> None:
         if self._user is not None:
@@ -107,7 +124,10 @@ class SpareMemory:
             trim_heap()
 
     def _idle(self) -> None:
-        if not self._lent and (self._user is None or not self._user.held_bytes):
+        user = self._user
+        has_grown = self._memory.size_bytes(Use.PACKS, self) > 0
+        is_used = user is not None and (user.held_bytes or (has_grown and user.has_packs))
+        if not (self._lent or is_used):
             self.release()
 
     def _stop_timer(self) -> None:

@@ -22,6 +22,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
 from p2pnet.graph.stages import Stage, inference_stages_of
+from p2pnet.graph.training_mode import whole_steps
 from p2pnet.hops import tensors
 from p2pnet.hops.refusals import BAD_REQUEST, clip, refusal, refused_as
 from p2pnet.hops.spans import Fields, SpanContext, Tracing, named
@@ -51,7 +52,7 @@ from p2pnet.vnode.inference.request_validation import (
     validate_request,
     wanted,
 )
-from p2pnet.vnode.inference.sessions import SESSION_NETWORKS_MAX, SESSIONS_MAX, Sessions
+from p2pnet.vnode.inference.sessions import NO_ROOM, SESSION_NETWORKS_MAX, SESSIONS_MAX, Sessions
 from p2pnet.vnode.inference.top_logits import TopLogits
 from p2pnet.vnode.preemption import urgent
 from p2pnet.vnode.router import HopFailed, HopRouter, TermEnded
@@ -296,7 +297,12 @@ class Inference:
             self.compute.batches += 1
         if not first.common.session:
             return await self.compute.run(run_batch, hosted.do_infer, first.stage, nodes, run.parts)
-        return await self._continue(run, hosted, nodes)
+        owner = first.net.network_id, first.net.term
+        try:
+            with self._sessions.computing(owner, hosted.device, loop_time):
+                return await self._continue(run, hosted, nodes)
+        finally:
+            self._sessions_alarm.by(self._expire_sessions())
 
     async def _continue(
         self, run: RunBatch, hosted: StageRunner, nodes: Sequence[str]
@@ -309,18 +315,23 @@ class Inference:
             here = _pass_of(part)
             position, owner = here.common.position, (here.net.network_id, here.net.term)
             session = self._sessions.take((run.stage, part.session), position, loop_time())
+            end = position + here.tokens
+            tokens_max = min(whole_steps(end), here.net.graph.context_tokens)
             if session is None:
                 results[part.request] = evicted(here.stage, position)
-            elif (beyond := here.loaded.session_excess(position + here.tokens)) and not (
-                self._sessions.reserve_beyond(owner, beyond)
-            ):
+            elif not self._sessions.grow(owner, here.loaded.session_excess(tokens_max)):
                 results[part.request] = Failure(
-                    f"a host of {here.net.graph.name} lacks the memory for a text of "
-                    f"{position + here.tokens} tokens: shorten it, or raise that host's --memory"
+                    f"a host of {here.net.graph.name} {NO_ROOM} of {end} tokens: shorten it, or "
+                    "raise that host's --memory",
+                    # A reply's caller would start over for ever. A validation may wait for room.
+                    bad_input=not here.common.targets,
                 )
             else:
                 session.id, session.owner, session.group = part.session, owner, here.common.ip_group
                 session.reserved_bytes = here.loaded.session_bytes
+                session.context_bytes, session.tokens_max = here.loaded.context_bytes, tokens_max
+                if here.generation is not None:
+                    here.generation.count = min(here.generation.count, tokens_max - end + 1)
                 wants = here.choice, here.generation, here.common.targets
                 chunks.append(SessionChunk(part, session, position, *wants))
         first = _pass_of(run.parts[0])
@@ -343,7 +354,6 @@ class Inference:
                 generated = chunk.generation.tokens[:-1] if chunk.generation else ()
                 chunk.session.tokens = chunk.position + _pass_of(chunk.item).tokens + len(generated)
                 self._sessions.put((run.stage, chunk.item.session), chunk.session, loop_time())
-            self._sessions_alarm.by(self._expire_sessions())
         return [results[part.request] for part in run.parts]
 
     def _expire_sessions(self) -> float:

@@ -10,7 +10,8 @@ session, so one that opens many evicts only its own.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Hashable, Mapping
+from collections.abc import Callable, Container, Hashable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -20,9 +21,11 @@ from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 SESSIONS_MAX = 64
 SESSION_NETWORKS_MAX = 64
-SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
+SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond a whole context of each network
 SESSION_IDLE_S = 120.0
 IN_USE_S = 30.0  # less than clients wait for a host that has no room
+ACTIVE_S = 5.0  # after a chunk, for which its text counts as being in progress
+NO_ROOM = "lacks the memory for a text"  # clients match this text
 EVICTED = "the session was evicted"  # clients match this text
 
 
@@ -36,6 +39,8 @@ class Session:
         id: the same in all stages.
         owner: identifies the VNodes that it runs on: a network and a term.
         reserved_bytes: the part of the owner's reservation that is for all its sessions.
+        context_bytes: the size of a session of the whole context.
+        tokens_max: the length for which memory is reserved; 0: the whole context.
         group: the IP group of its client.
     """
 
@@ -47,19 +52,32 @@ class Session:
     id: Hashable = None
     owner: Hashable = None
     reserved_bytes: int = 0
+    context_bytes: int = 0
+    tokens_max: int = 0
     group: str = ""
+
+
+@dataclass(slots=True)
+class _Activity:
+    """An owner's texts are in progress while it `computes` any batches, and then `until`."""
+
+    device: str
+    computes: int = 0
+    until: float = 0.0
 
 
 class Sessions:
     """The sessions of one host, least recently used first.
 
-    A network's own reservation covers one sequence of maximum length, so a session that is alone
-    is never evicted for memory. Further sessions share that reservation and use free memory.
+    A network's own reservation covers a short text. It grows with the longest one in progress, so a
+    session that is alone is not evicted before its reply ends. Further sessions share that memory,
+    and use free memory.
     """
 
     def __init__(self, memory: Reservations) -> None:
         self._memory = memory
         self._sessions: dict[Hashable, Session] = {}
+        self._active: dict[Hashable, _Activity] = {}  # by owner
 
     def take(self, key: Hashable, position: int, now: float) -> Session | None:
         """Removes and returns the session for a chunk at `position`; None if it must restart.
@@ -83,24 +101,53 @@ class Sessions:
             del self._sessions[self._victim(self._sessions.keys() - {key}, lambda _: 1)]
         self._fit()
 
-    def reserve_beyond(self, owner: Hashable, size_bytes: int) -> bool:
-        """Reserves what an owner's latest session needs beyond the network's reservation.
+    @contextmanager
+    def computing(self, owner: Hashable, device: str, now: Callable[[], float]) -> Iterator[None]:
+        """Encloses a batch, from its first `take` to its last `put`."""
+        activity = self._active.setdefault(owner, _Activity(device))
+        activity.computes += 1
+        try:
+            yield
+        finally:
+            activity.computes -= 1
+            activity.until = now() + ACTIVE_S
 
-        That is for packed networks, which reserve no full context. It lasts until the owner has no
-        sessions, or higher priorities evict them.
-        """
-        if size_bytes <= self._memory.size_bytes(Use.KV_CACHES, owner):
+    def grow(self, owner: Hashable, size_bytes: int) -> bool:
+        """While `computing`, reserves what a text needs beyond its network's reservation."""
+        memory, device = self._memory, self._active[owner].device
+        if size_bytes <= memory.size_bytes(Use.TEXTS, owner):
             return True
-        evict = partial(self.drop_all_of, owner)
-        return self._memory.reserve(Use.KV_CACHES, owner, size_bytes, evict)
+        if size_bytes > memory.room_on(device, Use.TEXTS, owner):
+            return False
+        size_bytes = max(size_bytes, memory.size_bytes(Use.KV_CACHES, owner))
+        memory.release(Use.KV_CACHES, owner)
+        return memory.reserve_on(device, Use.TEXTS, owner, size_bytes)
 
     def expire(self, now: float) -> None:
-        """Drops sessions that were idle for SESSION_IDLE_S."""
+        """Drops sessions that were idle for SESSION_IDLE_S, and makes ended texts evictable."""
         self._drop(lambda session: session.used_at + SESSION_IDLE_S <= now)
+        for owner, activity in list(self._active.items()):
+            if not activity.computes and activity.until <= now:
+                self._end_activity(owner)
 
     def drop_all_of(self, owner: Hashable) -> None:
         """Drops the sessions of VNodes that are gone."""
         self._drop(lambda session: session.owner == owner)
+        if owner in self._active and not self._active[owner].computes:
+            self._end_activity(owner)
+
+    def _end_activity(self, owner: Hashable) -> None:
+        memory, device = self._memory, self._active.pop(owner).device
+        if size_bytes := memory.size_bytes(Use.TEXTS, owner):
+            memory.release(Use.TEXTS, owner)
+            if owner in self._latest():
+                evict = partial(self.drop_all_of, owner)
+                memory.reserve_on(device, Use.KV_CACHES, owner, size_bytes, evict)
+
+    def _reserved_for(self, session: Session) -> int:
+        """The memory of all sessions with this one's owner, without the free memory."""
+        grown = (self._memory.size_bytes(use, session.owner) for use in (Use.TEXTS, Use.KV_CACHES))
+        return session.reserved_bytes + sum(grown)
 
     def _drop(self, unwanted: Callable[[Session], bool]) -> None:
         if keys := [key for key, session in self._sessions.items() if unwanted(session)]:
@@ -110,7 +157,9 @@ class Sessions:
 
     def _fit(self) -> None:
         """Reserves what exceeds the owners' reservations; evicts sessions until there is room."""
-        room_bytes = min(SESSION_BYTES_MAX, self._memory.room_bytes(Use.KV_CACHES))
+        owners = {session.owner: session for session in self._sessions.values()}.values()
+        contexts = sum(max(0, each.context_bytes - self._reserved_for(each)) for each in owners)
+        room_bytes = min(contexts + SESSION_BYTES_MAX, self._memory.room_bytes(Use.KV_CACHES))
         while sum((excess := self._excess()).values()) > room_bytes:
             latest = self._latest()
             spare = {
@@ -152,7 +201,8 @@ class Sessions:
         latest, reserved = self._latest(), dict[Hashable, int]()
         total, of_latest = Counter[Hashable](), Counter[Hashable]()
         for session in self._sessions.values():
-            reserved[session.owner] = session.reserved_bytes
+            if session.owner not in reserved:
+                reserved[session.owner] = self._reserved_for(session)
             total[session.owner] += session.size_bytes
             if session.id == latest[session.owner]:
                 of_latest[session.owner] += session.size_bytes
@@ -162,9 +212,11 @@ class Sessions:
         }
 
     def deadline(self) -> float | None:
-        """When the next session expires."""
-        oldest = next(iter(self._sessions.values()), None)
-        return None if oldest is None else oldest.used_at + SESSION_IDLE_S
+        """When `expire` is next due."""
+        times = [each.until for each in self._active.values() if not each.computes]
+        if oldest := next(iter(self._sessions.values()), None):
+            times.append(oldest.used_at + SESSION_IDLE_S)
+        return min(times, default=None)
 
     @property
     def size_bytes(self) -> int:

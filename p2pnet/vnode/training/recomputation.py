@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from typing import TYPE_CHECKING
@@ -27,6 +27,7 @@ from p2pnet.graph.packable import mixes_tokens
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.packed_memory import checkpoint_bytes, saved_bytes
 from p2pnet.graph.training_mode import mode_of
+from p2pnet.hops.tensors import Array
 from p2pnet.platforms.system import trim_heap
 from p2pnet.vnode.stage_plan import Operation, StagePlan
 
@@ -71,6 +72,7 @@ class Recomputation:
     Attributes:
         spare_bytes: the memory beyond the network's reservation that later packs may fill. Any
             thread may set it.
+        reserved_tokens: the longest pack that the reservation covers.
         workers: how many packs of a stage have their checkpoints reserved.
         helpers: how many more workers have the memory to compute tiles.
         held_bytes: how much of the spare memory is in use.
@@ -79,12 +81,18 @@ class Recomputation:
 
     def __init__(self, graph: CompiledGraph) -> None:
         self.spare_bytes = self.held_bytes = self.recomputed = 0
+        self.reserved_tokens = graph.max_length
         self.workers, self.helpers = 1, 0
         self._lock = threading.RLock()  # for the packs and the counters
         self._graph, self._recomputes = graph, mode_of(graph).recomputes
         self._segments: dict[tuple[str, ...], list[_Segment]] = {}  # by a stage's nodes
         self._packs: dict[tuple[str, int, int], _Pack] = {}  # by first node, step and micro-batch
         self._in_flight = Counter[str]()  # by first node: the most packs at a time so far
+
+    @property
+    def has_packs(self) -> bool:
+        """Whether any pack waits for its backward pass."""
+        return bool(self._packs)
 
     def use_workers_of(self, other: Recomputation) -> None:
         """Uses the workers that another has memory for, while that one is idle."""
@@ -166,10 +174,10 @@ class Recomputation:
         segments, spare_bytes = self._segments_of(run), self.spare_bytes
         room = min(spare_bytes - self.held_bytes, spare_bytes // self._in_flight[run.ops[0].node])
         longest = self._graph.max_length
-        tokens = max(max(t.shape[1:2], default=1) for t in pack.outside.values())
+        tokens = pack_length(pack.outside.values())
         repeated = _shared_tokens(run, pack.outside) * max(s.mixing_share for s in segments)
         tokens = min(longest, tokens + math.ceil(repeated))
-        pack.is_long = tokens >= TRIMMED_LENGTH_SHARE * longest
+        pack.is_long = tokens >= TRIMMED_LENGTH_SHARE * self.reserved_tokens
         size = 0 if is_oldest else sum(s.checkpoint_bytes for s in segments) * tokens // longest
         pack.is_dropped = size > max(0, room)
         if pack.is_dropped:
@@ -187,6 +195,11 @@ class Recomputation:
         if run.shape.nodes not in self._segments:
             self._segments[run.shape.nodes] = list(_segments(self._graph, run))
         return self._segments[run.shape.nodes]
+
+
+def pack_length(inputs: Iterable[Tensor | Array]) -> int:
+    """The tokens of a pack, given a stage's inputs."""
+    return max(max(each.shape[1:2], default=1) for each in inputs)
 
 
 def _segments(graph: CompiledGraph, run: StagePlan) -> Iterator[_Segment]:

@@ -36,6 +36,7 @@ from p2pnet.vnode.state import InputGradients
 from p2pnet.vnode.training import step_events as m
 from p2pnet.vnode.training.all_reduce_shell import AllReduceShell
 from p2pnet.vnode.training.attestations import DigestRecorder
+from p2pnet.vnode.training.recomputation import pack_length
 from p2pnet.vnode.training.snapshots import StateSnapshots
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step import StepCore
@@ -448,6 +449,8 @@ class TrainingVNodes(LoadedVNodes):
                 if stage in self._elsewhere:
                     outputs = await self.elsewhere.forward(*at, inputs)
                 else:
+                    if self.net.graph.is_packed and isinstance(hosted, StageRunner):
+                        self.spare_memory.grow(hosted, pack_length(inputs))
                     self._batch_samples, sizes = batch_samples, (batch_samples, count)
                     outputs, metrics = await self._pass(hosted.do_forward, *at, inputs, *sizes)
                 return m.ForwardDone(*at, outputs, metrics, attempt, micro_batches=count)

@@ -96,7 +96,7 @@ folder, (config, weights, tokens) = Path(sys.argv[1]), json.loads(sys.argv[2])
 small = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 1, "vocab_size": 8192}
 peak(graph_of(config | small | {"num_attention_heads": 2, "num_key_value_heads": 1}, weights, 128))
 graph = graph_of(config, weights, tokens)
-print(peak(graph), host_bytes(graph))
+print(peak(graph), host_bytes(graph, tokens=tokens))
 """
 
 

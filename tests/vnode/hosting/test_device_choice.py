@@ -72,7 +72,7 @@ def test_a_mac_holds_a_base_model_twice_only_if_it_has_room(gib: int, device: st
 def test_activations_make_room_for_a_network() -> None:
     memory, evict = machine(cuda=4, cpu=16), Mock()
     load(memory, "first", 1)
-    assert memory.free_on("cuda", Use.ACTIVATIONS, "first") == 3 * GIB
+    assert memory.room_on("cuda", Use.ACTIVATIONS, "first") == 3 * GIB
     memory.reserve(Use.ACTIVATIONS, "first", 2 * GIB, evict)
     memory.place("cuda", Use.ACTIVATIONS, "first")
     assert (load(memory, "second", 1), evict.call_count) == ("cuda", 0)

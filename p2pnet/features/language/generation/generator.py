@@ -35,6 +35,7 @@ from p2pnet.features.language.text.tool_calls import before_partial
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
 from p2pnet.graph.incremental_decoding import first_noncausal_node
+from p2pnet.graph.training_mode import TOKEN_STEP
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.sessions import SESSION_BYTES_MAX
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits, log_softmax
@@ -119,7 +120,7 @@ class TextGenerator:
         # A cache may have allocated twice its length.
         self._budget = KVCacheBudget(
             self._fixed + self.context + SESSION_BYTES_MAX // cached,
-            self._fixed + self.context // 2,
+            self._fixed + min(self.context, TOKEN_STEP) // 2,
         )
         self._vocabulary: Vocabulary | None = None  # built at the first grammar
         self._idle: list[TextSession] = []  # the most recently used last

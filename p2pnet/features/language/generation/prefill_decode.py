@@ -56,16 +56,16 @@ class KVCacheBudget:
     """Admission control for KV cache memory, so that sequences do not evict each other's caches.
 
     Sequences are admitted in order of arrival. If their total length is too large, the newest wait
-    until others have ended.
+    until others have ended. Each eviction halves the tokens that are admitted, for REDUCED_S.
 
     Args:
         tokens_max: the capacity of hosts with free memory.
-        tokens_min: the capacity of every host; the limit for REDUCED_S after an eviction.
+        tokens_min: the capacity of every host.
     """
 
     def __init__(self, tokens_max: int, tokens_min: int = 0) -> None:
         self._tokens_max, self._tokens_min = tokens_max, tokens_min
-        self._crowded_until = -math.inf
+        self._reduced, self._crowded_until = tokens_max, -math.inf
         self._taken: dict[object, int] = {}  # the oldest first
         self._changed = asyncio.Event()
 
@@ -80,6 +80,8 @@ class KVCacheBudget:
         """After an eviction, waits until the sequence fits; returns whether it had to wait."""
         if text not in self._taken or self.is_quiet:
             return False
+        running = min(self._limit, sum(self._taken.values()))
+        self._reduced = max(self._tokens_min, running // 2)
         self._crowded_until = loop_time() + REDUCED_S
         must_wait = not self._fits(text)
         await self.reserve(text, self._taken[text])
@@ -95,14 +97,17 @@ class KVCacheBudget:
         """Whether at most one sequence is running, so that hosts are not batching."""
         return len(self._taken) < 2
 
+    @property
+    def _limit(self) -> int:
+        return self._reduced if loop_time() < self._crowded_until else self._tokens_max
+
     def _fits(self, text: object) -> bool:
         total, number = 0, 0
         for other, tokens in self._taken.items():
             total, number = total + tokens, number + 1
             if other is text:
                 break
-        limit = self._tokens_min if loop_time() < self._crowded_until else self._tokens_max
-        return number == 1 or (total <= limit and number <= TEXTS_MAX)
+        return number == 1 or (total <= self._limit and number <= TEXTS_MAX)
 
 
 class TextSession:

@@ -115,7 +115,7 @@ def sample_groups(
     """
     groups = [[_Rollout(seed, [], []) for seed in some] for some in seeds]
     decoder, graph = cast("LanguageDecoder", runner.decoder), runner.graph
-    room_bytes = mode_of(graph).pass_bytes(graph.vnodes())
+    room_bytes = mode_of(graph, graph.max_length).pass_bytes(graph.vnodes())
     decoder.captured_bytes_max = room_bytes // _CAPTURED_SHARE
     batch = _Batch(graph, decoder, temperature, ends)
     try:

@@ -143,6 +143,7 @@ class LanguageDecoder(Decoder):
         for chunk, caches in zip(chunks, sessions, strict=True):
             for cache in caches.values():
                 cache.tokens = chunk.position
+                cache.tokens_max = chunk.session.tokens_max or cache.tokens_max
         batch = {node: KVCacheBatch([caches[node] for caches in sessions]) for node in sessions[0]}
         targets = np.array(chunks[0].targets, np.int64)  # such a chunk is never batched
         infer = partial(self.do_infer, caches=batch, last=last, hidden=hidden or bool(len(targets)))

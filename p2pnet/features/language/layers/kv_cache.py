@@ -34,7 +34,7 @@ class KVCache:
         tokens: the number of cached tokens.
         keys, values: [samples, heads, capacity, values]; None before the first chunk.
         earliest: the earliest position to which the cache can rewind.
-        tokens_max: the sequence's maximum length; 0: unknown.
+        tokens_max: the length beyond which no room is made in advance; 0: none.
         stack: the stacked caches of which `keys` and `values` are rows, if any.
     """
 

@@ -24,7 +24,7 @@ from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.text.tokenizer import ByteTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import host_bytes
-from p2pnet.vnode.inference.sessions import SESSION_IDLE_S
+from p2pnet.vnode.inference.sessions import ACTIVE_S, SESSION_IDLE_S
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -136,6 +136,7 @@ async def test_packed_network_takes_free_memory_for_a_long_text_or_says_why_not(
             return
         await check_answer(writer, "Ab ovo")
         memory = swarm["a"].host._memory
+        await asyncio.sleep(ACTIVE_S + 1)
         assert memory.used_bytes > memory.pinned_bytes
         await asyncio.sleep(SESSION_IDLE_S + 1)
         assert memory.used_bytes == memory.pinned_bytes
