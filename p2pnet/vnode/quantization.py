@@ -44,11 +44,22 @@ def quantize(array: Array, kind: str, noise: Array | None = None) -> dict[str, A
         values = rounded(array / scales[:, None]).clip(-127, 127)
         return {INT8: values.astype(np.int8), SCALES: scales}
     groups = array.reshape(len(array), -1, GROUP)
-    low, high = groups.min(axis=2), groups.max(axis=2)
+    low, high = _extremes(groups)
     scales = np.stack([(high - low) / 15, low], axis=2).astype(np.float16)
     step = np.maximum(scales[..., :1].astype(np.float32), 1e-30)
-    values = rounded((groups - scales[..., 1:]) / step).clip(0, 15).astype(np.uint8)
+    offset = scales[..., 1:].astype(np.float32)  # or numpy would convert it for each value
+    values = rounded((groups - offset) / step).clip(0, 15).astype(np.uint8)
     return {INT4: joined(values.reshape(array.shape)), SCALES: scales}
+
+
+def _extremes(groups: Array) -> tuple[Array, Array]:
+    """Each group's minimum and maximum. numpy is six times as fast along a long axis."""
+    turned = np.ascontiguousarray(groups.transpose(2, 0, 1))
+    low, high = turned.min(axis=0), turned.max(axis=0)
+    if (np.abs(low) > 0).all():
+        return low, high
+    # The sign of a zero or NaN depends on the order of the comparisons, and digests include it.
+    return groups.min(axis=2), groups.max(axis=2)
 
 
 def joined(values: Array) -> Array:

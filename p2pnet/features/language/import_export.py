@@ -27,6 +27,7 @@ from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints.checkpoint import Checkpoint
 from p2pnet.features.language.checkpoints.model_files import FILES
+from p2pnet.features.language.checkpoints.row_blocks import convert_rows
 from p2pnet.features.language.export.base_model import named, without_paths
 from p2pnet.features.language.export.provenance import Provenance
 from p2pnet.features.language.models.architecture import Design, Source
@@ -104,7 +105,8 @@ class States(Mapping[str, bytes]):
                 if parts := self._checkpoint.read_quantized(source, kind):
                     parts = {key: source.taken(part, shape[0]) for key, part in parts.items()}
                 else:
-                    parts = quantize(self._read(source, shape[0]), kind)
+                    matrix = self._read(source, shape[0])
+                    parts = convert_rows(matrix.__getitem__, shape, partial(quantize, kind=kind))
                 tensors |= {f"{PARAM}{name}:{suffix}": part for suffix, part in parts.items()}
             else:
                 tensors[PARAM + name] = self._read(source, shape[0])
@@ -113,6 +115,9 @@ class States(Mapping[str, bytes]):
     def _read(self, source: Source, rows: int) -> Array:
         array = self._checkpoint.read(source.tensor, source.part, source.columns)
         return source.taken(array, rows)
+
+    def __contains__(self, vnode: object) -> bool:
+        return vnode in self._shapes  # Mapping's own would convert the weights
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._shapes)

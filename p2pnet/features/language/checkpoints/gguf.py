@@ -26,6 +26,7 @@ from p2pnet.features.language.checkpoints.gguf_names import (
 )
 from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
 from p2pnet.features.language.checkpoints.model_files import check_files
+from p2pnet.features.language.checkpoints.row_blocks import convert_rows
 from p2pnet.features.language.models.architecture import Source
 from p2pnet.features.language.models.config_json import CONFIG, POOLING
 from p2pnet.hops.tensors import Array
@@ -129,8 +130,14 @@ class GgufFile:
         from gguf import GGMLQuantizationType, dequantize
 
         data, wanted = self._blocks(tensor, part, columns)
-        array = dequantize(data, GGMLQuantizationType[self._tensors[tensor].type])
-        return np.asarray(array, np.float32)[..., wanted]
+        type = GGMLQuantizationType[self._tensors[tensor].type]
+
+        def convert(block: Array) -> dict[str, Array]:
+            return {"values": np.asarray(dequantize(block, type), np.float32)[..., wanted]}
+
+        if data.ndim != 2:
+            return convert(data)["values"]
+        return convert_rows(data.__getitem__, data.shape, convert)["values"]
 
 
 def check_headers(headers: Sequence[Header], name: str) -> tuple[dict[str, str], str]:

@@ -15,10 +15,11 @@ import numpy as np
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints import dequantization, model_files
 from p2pnet.features.language.checkpoints.dequantization import FP8_SCALES, MXFP4_PARTS
+from p2pnet.features.language.checkpoints.row_blocks import convert_rows
 from p2pnet.features.language.models.architecture import Source
 from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.quantization import quantize
+from p2pnet.vnode.quantization import BFLOAT16, dequantize, quantize
 
 logger = logging.getLogger(__name__)
 
@@ -30,8 +31,6 @@ _PREFIXES = (
 _EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "embeddings.word_embeddings.weight")
 # Some checkpoints fuse all experts of a layer into one tensor, with the gate rows first.
 _EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
-_BLOCK_VALUES = 1 << 17  # quantized at a time; they fit a CPU's cache
-_BLOCKS_MAPPED = 256
 _FLOATS, _FP8 = ("F64", "F32", "F16", "BF16"), ("F8_E4M3", "F8_E5M2")
 # Tensors that do not affect text logits: vision and audio towers, other tasks' heads, buffers
 # derived from the config, and the activation scales of FP8 kernels.
@@ -149,18 +148,21 @@ class Directory:
         name = self._name(source.tensor)
         if name is None or source != Source(source.tensor) or self._dtype(name) not in _FLOATS:
             return None
-        (rows, columns), found = self._shape(name), dict[str, Array]()
-        step = max(1, _BLOCK_VALUES // columns)
-        for block, begin in enumerate(range(0, rows, step)):
-            if block % _BLOCKS_MAPPED == 0:
-                matrix = self._reopened(name).get_slice(name)
-            some = slice(begin, min(begin + step, rows))
-            values = matrix[some].float().numpy()
-            for suffix, part in quantize(values, kind).items():
-                if suffix not in found:
-                    found[suffix] = np.empty((rows, *part.shape[1:]), part.dtype)
-                found[suffix][some] = part
-        return found
+        is_bfloat16 = self._dtype(name) == "BF16"
+
+        def read(rows: slice) -> Array:
+            import torch
+
+            tensor = self._reopened(name).get_slice(name)[rows]
+            array: Array = (tensor.view(torch.int16) if is_bfloat16 else tensor).numpy()
+            return array
+
+        def convert(block: Array) -> dict[str, Array]:
+            if is_bfloat16:
+                block = dequantize({BFLOAT16: block.view(np.uint16)})
+            return quantize(block.astype(np.float32, copy=False), kind)
+
+        return convert_rows(read, self._shape(name), convert)
 
     def unread(self, tensors: Iterable[str]) -> list[str]:
         """Logs a warning for unknown tensors outside the text model."""
