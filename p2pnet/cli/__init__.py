@@ -16,13 +16,14 @@ from functools import partial
 import click
 
 from p2pnet import __version__
+from p2pnet.base.memory_advice import FitsWithError
 from p2pnet.cli.log import TextLines, dated, plain, print_error
 from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
 from p2pnet.cli.output_queue import queued_output
 from p2pnet.cli.still_working import watching
 from p2pnet.cli.terminal import accept_any_locale, print_last
 from p2pnet.errors import P2PNetError
-from p2pnet.platforms.terminal import is_broken_pipe
+from p2pnet.platforms.terminal import command_line, is_broken_pipe
 from p2pnet.wiring import Slot
 
 # Others depend on these commands, so they must go on while their output is not being read.
@@ -133,6 +134,8 @@ def main() -> None:
 
 
 def _message(error: Exception) -> str:
+    if isinstance(error, FitsWithError):
+        return error.beginning_with(command_line("p2pnet", *error.corrected(sys.argv[1:])))
     if isinstance(error, P2PNetError):
         return str(error)
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pnet.base.memory_advice import FitsWithError, refusal_text
 from p2pnet.base.text import counted
 from p2pnet.cli.options import WEIGHT_FORMAT, AnyPath, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled
@@ -41,7 +42,7 @@ _HELPS_MIN = 0.9  # a speed-up below this is more than the estimate's error
     help="The most tokens in a language model's training sample.",
 )  # fmt: skip
 @click.option(
-    "--weights", type=WEIGHT_FORMAT, metavar="FORMAT",
+    "--weights", type=WEIGHT_FORMAT, metavar="FORMAT", show_default="as for import",
     help="The weight format to import the model with: float32, bfloat16, int8 or int4.",
 )  # fmt: skip
 @click.option(
@@ -109,7 +110,7 @@ def plan(
     If the swarm is too small, the exit code is 1, and the JSON is {"name", "error",
     "memory_missing_bytes", "peers_missing", "peer_bytes", "rejected", ...}: it would take
     `peers_missing` more peers with `peer_bytes` free each. With --adapter, "alternatives" lists
-    settings that would fit: {"weights", "context", "max_length"}.
+    settings that would fit: {"weights", "context", "max_length"}; "settings" has those planned.
     """
     if adapter:
         from p2pnet.client.inspection.adapter_plan import plan_adapter
@@ -125,7 +126,7 @@ def plan(
             ))  # fmt: skip
         common.print(found, () if "error" in found else list(_adapter_text(found)))
         if "error" in found:
-            raise UsageError(_advice(found))
+            raise _refusal(found)
         _check_disk(found)
     elif max_length or weights or context or datasets[1:]:
         raise UsageError(
@@ -161,7 +162,7 @@ def _plan_spec(spec: Path, batch_size: int | None, dataset: str, common: CommonO
             found["data"] = data
     common.print(found, () if "error" in found else [*_text(found), *explain(graph, made)])
     if "error" in found:
-        raise UsageError(f"{graph.name} cannot be placed: {found['error']}")
+        raise UsageError(refusal_text(graph.name, found["error"]))
     _check_disk(found)
 
 
@@ -261,14 +262,13 @@ def _workers_text(found: dict[str, Any]) -> Iterator[str]:
         yield f"A step uses {workers['used']} of a host's {workers['offered']} cores{advice}."
 
 
-def _advice(found: dict[str, Any]) -> str:
-    """Why an adapter does not fit, and the flags with which it would."""
-    flags = [
-        " ".join(f"--{key.replace('_', '-')} {value}" for key, value in settings.items())
-        for settings in found["alternatives"]
-    ]
-    others = f". It would fit with {', or with '.join(flags)}" if flags else ""
-    return f"{found['name']} does not fit: {found['error']}{others}"
+def _refusal(found: dict[str, Any]) -> UsageError:
+    """The error for an adapter that does not fit, with the closest settings that would."""
+    text, given = refusal_text(found["name"], found["error"]), found["settings"]
+    # Fewer bits do less harm than samples that are cut off.
+    best = max(found["alternatives"], key=lambda each: each["max_length"], default=given)
+    changes = {key: value for key, value in best.items() if value != given[key]}
+    return FitsWithError(changes, text) if changes else UsageError(text)
 
 
 def _text(found: dict[str, Any]) -> Iterator[str]:

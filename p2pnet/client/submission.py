@@ -13,6 +13,7 @@ from functools import partial
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import MANIFEST, KeyPair, sha256, short
+from p2pnet.base.memory_advice import refusal_text
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import auto_settings
 from p2pnet.client.connection import raise_refusal
@@ -49,6 +50,12 @@ SMALL_MODEL_BYTES = 4 << 20  # up to this size, the client itself uploads all re
 
 States = Mapping[str, bytes | Callable[[], Awaitable[bytes]]]
 """States by VNode, as bytes or as a function that fetches them."""
+
+
+class NoRoomError(UsageError):
+    """The members have too little free memory for the network `graph`."""
+
+    graph: CompiledGraph
 
 
 def name_taken(network: NetworkInfo) -> UsageError:
@@ -123,7 +130,7 @@ async def submit(
         copies, state_url = TRUSTED_HOLDERS, ""
     if (taken := await session.look_up(graph.name)) is not None:
         raise name_taken(taken)
-    members = await _members_for(session, policy, graph)
+    members = await members_for(session, policy, graph)
     alive = _new_enough(graph, [m for m in members if m.capabilities.hosting] or members)
     relayed = [member.peer_id for member in members if member.capabilities.relays]
     candidates = await _candidates(session, graph.name, alive, orchestrator, terms)
@@ -138,7 +145,9 @@ async def submit(
     if adapters_of(graph):  # even if it fits: its job needs room on every trusted node
         await unload_idle(session)
     if states or (graph.is_packed and graph.rounds):
-        await _check_fit(session, graph, {**(like or {}), **(kept or {})})
+        warning = await check_fit(session, graph, {**(like or {}), **(kept or {})})
+        if warning:
+            logger.warning("%s", warning)
     # With two machines there is one log replica. Put it on the orchestrator, so that the other
     # machine may fail.
     first = terms.allow or ([chosen] if len(alive) == 2 else ())
@@ -205,7 +214,7 @@ async def submit(
     return info
 
 
-async def _members_for(
+async def members_for(
     session: Session, policy: Policy, graph: CompiledGraph
 ) -> list[gossip_pb2.Advert]:
     """The live members that may orchestrate a new network, and hold its log and states.
@@ -287,18 +296,19 @@ def _check_layers(graph: CompiledGraph, members: Sequence[gossip_pb2.Advert]) ->
         )
 
 
-async def _check_fit(
+async def check_fit(
     session: Session, graph: CompiledGraph, kept: Mapping[str, common_pb2.BlobRef]
-) -> None:
-    """Raises UsageError if the members have too little free memory for a network."""
+) -> str:
+    """Raises NoRoomError, or returns a warning if the network fits only without its kernels."""
     digests = {vnode: ref.digest for vnode, ref in kept.items()}
     plan = await auto_settings.plan(session, graph, graph.batch_max, states=digests)
     if ("error" in plan or plan.get("kernel_warning")) and await unload_idle(session):
         plan = await auto_settings.plan(session, graph, graph.batch_max, states=digests)
     if "error" in plan:
-        raise UsageError(f"{graph.name} cannot be placed: {plan['error']}")
-    if warning := plan.get("kernel_warning"):
-        logger.warning("%s", warning)
+        error = NoRoomError(refusal_text(graph.name, plan["error"]))
+        error.graph = graph
+        raise error
+    return str(plan.get("kernel_warning", ""))
 
 
 async def _share(
@@ -341,7 +351,7 @@ async def _submit(
             if not is_not_orchestrator(error.code):
                 if request.states and error.code != common_pb2.REFUSAL_CODE_BUSY:
                     await reclaim(session, info.network_id, _holders(request.states))
-                raise UsageError(f"{info.name} cannot be placed: {error}") from None
+                raise UsageError(refusal_text(info.name, str(error))) from None
             problem = error
     assert problem is not None
     if isinstance(problem, RefusedError):

@@ -144,8 +144,7 @@ class Community:
     def hosts_note(self) -> str:
         return (
             f"; in {self.name} only trusted nodes and hosts with a governor's credential count: "
-            "give them more --memory, or add one with `p2pnet propose --add-trusted MACHINE` or "
-            "`p2pnet trust issue MACHINE`, or `p2pnet cancel` one of `p2pnet networks`"
+            "`p2pnet trust issue MACHINE` adds one"
         )
 
     @property

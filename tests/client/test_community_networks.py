@@ -177,7 +177,7 @@ async def test_error_says_that_only_trusted_nodes_count(tmp_path: Path) -> None:
         untrusted = [row["peer_id"] for row in plan["rejected"] if "not trusted" in row["reason"]]
         assert sorted(swarm.names(untrusted)) == list(VOLUNTEERS)
         for states in (WEIGHTS, {}):  # refused by the client, and by the orchestrator
-            with pytest.raises(UsageError, match=r"too small.* only trusted nodes .*more --memory"):
+            with pytest.raises(UsageError, match=r"^`p2pnet join --memory .* only trusted nodes"):
                 await submission.submit(session, small_graph(), OWNER, states)
 
 

@@ -184,7 +184,7 @@ async def test_hint_about_an_open_network_deletes_nothing(tmp_path: Path) -> Non
 async def test_nothing_is_uploaded_to_a_swarm_that_is_too_small(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
         swarm.add("a", memory_limit_bytes=1 << 19)
-        with pytest.raises(UsageError, match="base cannot be placed: the swarm is too small"):
+        with pytest.raises(UsageError, match=r"room for base: .* the swarm is too small"):
             await submit_base(MemorySession(swarm), swarm)
         assert not [call for call in swarm.sent_calls if call.method == "Blob/Put"]
 

@@ -12,7 +12,10 @@ from typing import Any
 import numpy as np
 
 from p2pnet import wiring
+from p2pnet.base.keys import short
+from p2pnet.base.memory_advice import join_advice
 from p2pnet.base.tasks import cancellable
+from p2pnet.base.units import format_size
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client import auto_settings, datasets
 from p2pnet.client.inspection.explain import history_of
@@ -20,6 +23,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.client.training.small_jobs import Recipe, can_rehearse, recipe_for, rehearsal_slowdown
 from p2pnet.client.training_version import outdated_peers, with_usual_version
+from p2pnet.client.weight_format import bytes_to_train, choose_format, free_bytes, hosts_of
 from p2pnet.data.packing import sample_lengths, trained_tokens
 from p2pnet.data.token_samples import samples_of
 from p2pnet.data.token_shards import holds_tokens
@@ -82,6 +86,8 @@ async def plan_adapter(
         SpecError, UsageError: the model, the settings or the data cannot be used.
     """
     original = await _find(session, name, context)
+    if not (weights or original.is_imported):
+        weights = (await choose_format(session, original.graph)).weights
     model = original.imported_with(weights, context)
     if data is not None:
         adaptation = await _with_rounds_to_rehearse(session, model, adaptation, data)
@@ -113,6 +119,11 @@ async def plan_adapter(
 
     found = await plan(model, graph.max_length) | {"imported": model.is_imported}
     if "error" in found:
+        if not model.is_imported:
+            found["error"] = await _refusal_with_import(session, model.graph, graph, found)
+        found["settings"] = {
+            "weights": graph.weights, "context": graph.context, "max_length": graph.max_length,
+        }  # fmt: skip
         return found | {"alternatives": await _alternatives(model, graph.max_length, plan)}
     if epoch is not None:
         if (found["rounds"] or {}).get("seconds"):
@@ -131,6 +142,23 @@ async def plan_adapter(
             seconds *= recipe.epochs * rehearsal_slowdown(recipe.rehearsal, batch_size, *size)
             found["small_job"] = recipe._asdict() | {"seconds": round(seconds, 1)}
     return found
+
+
+async def _refusal_with_import(
+    session: Session, model: CompiledGraph, adapted: CompiledGraph, plan: Mapping[str, Any]
+) -> str:
+    """Advises memory for both a model and its adapter; a node names only the first that fails."""
+    hosts, needed = await hosts_of(session, adapted, plan), bytes_to_train(model, adapted)
+    needs = f"importing it in {model.weights} and training it needs {format_size(needed)}"
+    if not hosts:
+        return f"{join_advice('the model', '', needed)} Now no peer here can host it, and {needs}"
+    best = max(hosts, key=free_bytes)
+    limit_bytes = best.capabilities.memory_used_bytes + needed
+    where = "on one peer" if adapted.rounds else "on one peer or on several"
+    return (
+        f"{join_advice('the model', short(best.peer_id), limit_bytes)} Now the swarm is too small: "
+        f"{needs}, {where}, and none has more than {format_size(free_bytes(best))} free"
+    )
 
 
 async def for_small_job(
@@ -235,9 +263,9 @@ async def _alternatives(
     graph, found = model.graph, []
     lengths = [max_length >> power for power in range(16) if max_length >> power >= _SHORTEST]
     formats = [kind for kind, bits in WEIGHTS.items() if bits <= WEIGHTS[graph.weights]]
-    short = min(graph.context, max(max_length, _SHORT_CONTEXT))
+    shorter = min(graph.context, max(max_length, _SHORT_CONTEXT))
     for weights in [graph.weights] if graph.trainable else formats:
-        contexts = dict.fromkeys((graph.context, graph.context if graph.trainable else short))
+        contexts = dict.fromkeys((graph.context, graph.context if graph.trainable else shorter))
         for context in contexts if lengths else ():
             other = model.imported_with(weights, context)
             if "error" in await plan(other, lengths[-1]):

@@ -273,13 +273,15 @@ class LanguageModel(NetworkInference, NetworkWeights):
             UsageError: the name is taken, or the swarm is too small.
             ForgedError: the network is a release, and its weights differ from the signed ones.
         """
+        from p2pnet.client.weight_format import suggesting_format
         from p2pnet.features.language.export.frozen_network import merge_network
 
         await self._steps.finish()
         network = self._network
-        info = await merge_network(
-            network.session, network.owner(), network.info, name, step, weights, progress
-        )
+        async with suggesting_format(network.session):
+            info = await merge_network(
+                network.session, network.owner(), network.info, name, step, weights, progress
+            )
         return type(self)(self._client, info, self._tokenizer)
 
     async def adapter(

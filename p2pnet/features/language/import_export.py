@@ -25,7 +25,7 @@ from p2pnet.client.training_version import outdated_peers
 from p2pnet.data.arrays import Samples
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, SpecError, UsageError
-from p2pnet.features.language.checkpoints.checkpoint import Checkpoint
+from p2pnet.features.language.checkpoints.checkpoint import Checkpoint, Preview
 from p2pnet.features.language.checkpoints.model_files import FILES
 from p2pnet.features.language.checkpoints.row_blocks import convert_rows
 from p2pnet.features.language.export.base_model import named, without_paths
@@ -127,13 +127,15 @@ class States(Mapping[str, bytes]):
 
 
 def network_of(
-    checkpoint: Checkpoint,
+    checkpoint: Checkpoint | Preview,
     name: str,
     context: int = 0,
     weights: str = "",
     train: Sequence[str] = (),
     optimizer: Mapping[str, Any] | None = None,
     max_length: int | None = None,
+    *,
+    warns: bool = True,
     **settings: Any,
 ) -> tuple[CompiledGraph, Design]:
     """Compiles the network for a checkpoint; also returns the sources of its weights.
@@ -143,6 +145,7 @@ def network_of(
         weights: see `Settings.weights`; "": the checkpoint's format.
         train, optimizer: see `with_trainable_nodes`; by default everything is frozen.
         max_length: see `Settings`. None: the usual one if a causal model is trained, otherwise 0.
+        warns: log the design's warning, if it has one.
         settings: further keys of the spec.
 
     Raises:
@@ -151,7 +154,7 @@ def network_of(
     from p2pnet.graph.spec import load_spec
 
     plan = design(checkpoint.config, context)
-    if plan.warning:
+    if plan.warning and warns:
         logger.warning(plan.warning)
     spec, kept = plan.spec, weights or checkpoint.weights
     if max_length is None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import ROUND_STEPS
 from p2pnet.records.manifest import open_manifest
@@ -51,6 +53,7 @@ class ModelImporter(Connected):
         seed: int = 0,
         check: str = "",
         training_version: int | None = None,
+        downloaded: Callable[[int, int], object] | None = None,
     ) -> AsyncNetwork:
         """Creates a network from a published language model, and waits until it is placed.
 
@@ -62,7 +65,8 @@ class ModelImporter(Connected):
                 Hugging Face hub ("owner/name"). With `from_scratch` also a lone config.json.
             context: the context length in tokens; 0 for the model's own.
             weights: `float32`, `bfloat16`, `int8` or `int4`. Quantized weights need less memory and
-                time, and are less accurate. Defaults to the checkpoint's format.
+                time, and are less accurate. By default the checkpoint's format, or if memory is
+                short, the best one that leaves room to train.
             train: the nodes to fine-tune, such as `layers.29` and `norm`. The others are frozen.
             optimizer: for the nodes in `train`; by default AdamW with a learning rate of 0.0001.
                 With `from_scratch` it is Muon, and settings of Muon or AdamW replace pre-training's
@@ -83,17 +87,22 @@ class ModelImporter(Connected):
             seed: of the random weights.
             check: `auto` or `all` to have other peers verify the training, as in a spec.
             training_version: as in a spec; a lower one lets outdated peers take part.
+            downloaded: called with the bytes of weights downloaded so far, and the total.
 
         Raises:
             SpecError: the model is not supported. This is raised before anything is uploaded.
             UsageError: the files cannot be read, the name is taken, or the swarm is too small.
+                Memory is checked before any weights are downloaded.
         """
         from p2pnet.client.training_version import with_usual_version
-        from p2pnet.features.language import import_export
+        from p2pnet.client.weight_format import suggesting_format
+        from p2pnet.features.language import import_export, import_fit
         from p2pnet.features.language.checkpoints.checkpoint import (
             Checkpoint,
+            Preview,
             checkpoint_path,
             open_checkpoint,
+            preview_checkpoint,
         )
         from p2pnet.features.language.checkpoints.model_files import TEMPLATE
         from p2pnet.features.language.end_tokens import warn_of_missing_end, warn_of_untrained_end
@@ -101,6 +110,7 @@ class ModelImporter(Connected):
         from p2pnet.features.language.export.provenance import Provenance
         from p2pnet.features.language.from_scratch import new_model
         from p2pnet.features.language.generation.draft_model import find_draft_model
+        from p2pnet.features.language.models.architecture import Design
         from p2pnet.features.language.models.families import FINE_TUNING_LR
         from p2pnet.features.language.models.pretraining import pretraining_optimizer
         from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, with_draft_model
@@ -138,10 +148,6 @@ class ModelImporter(Connected):
             checkpoint: Checkpoint = await new_model(session, Path(path), str(tokenizer), seed)
             train, settings["seed"] = ["*"], seed
             provenance = Provenance()
-        else:
-            found = await cancellable(checkpoint_path, Path(path))
-            checkpoint = await asyncio.to_thread(open_checkpoint, found)
-            provenance = await asyncio.to_thread(Provenance.of_checkpoint, found)
         taken = await with_timeout(session.look_up(name))
         theirs = None if taken is None else from_json((await session.status(taken)).graph)
         optimizer = dict(optimizer or {})
@@ -161,13 +167,31 @@ class ModelImporter(Connected):
             settings["rounds"] = {"steps": ROUND_STEPS if theirs is None else theirs.rounds}
         if "rounds" in settings:
             policy.check_round_check(check)
-        compiled = partial(
-            import_export.network_of, checkpoint, name, context, weights, train, optimizer
-        )
-        graph, plan = compiled(max_length, **settings)
+        if theirs is not None and not from_scratch:  # memory may have decided its format
+            weights = weights or theirs.weights
+
+        def compiled(model: Checkpoint | Preview, **changes: Any) -> tuple[CompiledGraph, Design]:
+            options = settings | {"weights": weights, "max_length": max_length, "warns": False}
+            return import_export.network_of(
+                model, name, context, train=train, optimizer=optimizer, **options | changes
+            )
+
+        if not from_scratch:
+            if taken is None and (preview := await cancellable(preview_checkpoint, Path(path))):
+                graph, _ = compiled(preview)
+                likely = weights or (await import_fit.format_for(session, graph)).weights
+                await import_fit.check_room(session, compiled(preview, weights=likely)[0])
+            found = await cancellable(checkpoint_path, Path(path), downloaded)
+            checkpoint = await asyncio.to_thread(open_checkpoint, found)
+            provenance = await asyncio.to_thread(Provenance.of_checkpoint, found)
+        graph, plan = compiled(checkpoint, warns=True)
         is_open = taken is None and max_length is None and not (from_scratch or settings)
         if is_open and await submission.needs_windows(session, graph):
-            graph, plan = compiled(0)
+            graph, plan = compiled(checkpoint, max_length=0)
+        elif not (weights or from_scratch):
+            choice = await import_fit.format_for(session, graph)
+            import_fit.report_choice(graph, choice)
+            graph, plan = compiled(checkpoint, weights=choice.weights)
         if train:
             graph = await import_export.with_usual_training(session, graph, theirs)
         graph = await with_usual_version(
@@ -207,9 +231,11 @@ class ModelImporter(Connected):
         owner = self.owner()
         dataset, upload = await import_export.prepare_files(session, owner, files)
         graph = replace(graph, tokenizer=dataset)
-        info = await submission.submit(
-            session, graph, owner, states, orchestrator, stored=report, after_upload=upload
-        )
+        unread = {vnode: partial(asyncio.to_thread, states.__getitem__, vnode) for vnode in states}
+        async with nullcontext() if from_scratch else suggesting_format(session):
+            info = await submission.submit(
+                session, graph, owner, unread, orchestrator, stored=report, after_upload=upload
+            )
         if is_preset:
             presets.report_rounds(policy, graph, "--rounds 0")
         provenance.report_conditions()

@@ -29,17 +29,14 @@ def outline(path: Path, context: int) -> CompiledGraph:
     elif ".gguf" in path.name:
         files, weights = hub.describe_gguf(path.as_posix())
     else:
-        files, weights = _read(hub.download_text_files(path.as_posix()), is_partial=True)
+        files, weights = model_files.describe(hub.download_text_files(path.as_posix()))
     spec = design(parse_object(CONFIG, files[CONFIG]), context).spec
     return with_local_files(load_spec({"name": "model", "weights": weights, **spec}), files)
 
 
-def _read(path: Path, *, is_partial: bool = False) -> tuple[dict[str, str], str]:
+def _read(path: Path) -> tuple[dict[str, str], str]:
     """A checkpoint's text files and the format of its weights, which a directory may lack."""
-    if not is_partial and (not path.is_dir() or any(path.glob("*.safetensors"))):
+    if not path.is_dir() or any(path.glob("*.safetensors")):
         checkpoint = open_checkpoint(path)
         return checkpoint.files, checkpoint.weights
-    files = model_files.read_text_files(path)
-    config = parse_object(CONFIG, files[CONFIG])
-    is_halved = "bfloat16" in (config.get("dtype"), config.get("torch_dtype"))
-    return files, "bfloat16" if is_halved or "quantization_config" in config else "float32"
+    return model_files.describe(path)

@@ -49,7 +49,7 @@ def test_small_swarm_and_invalid_spec_are_one_sentence(shared_swarm: Swarm, tmp_
     assert asked.rc == 1
     assert asked.json["memory_missing_bytes"] > 0
     assert asked.json["peers_missing"] > 0
-    assert asked.err.startswith("p2pnet: planned cannot be placed: the swarm is too small: VNode ")
+    assert asked.err.startswith("p2pnet: `p2pnet join --memory ")
     assert len(asked.err.splitlines()) == 1
     nodes[1]["config"] = {"in_features": 7, "out_features": 10}
     big.write_text(yaml.safe_dump({**SPEC, "nodes": nodes}))

@@ -133,8 +133,8 @@ async def test_plan_reads_only_a_config_and_says_what_would_fit(tmp_path: Path) 
     async with MemorySwarm(tmp_path / "swarm", "") as swarm:
         swarm.add("a", memory_limit_bytes=GIB * 5 // 2)
         session, name = MemorySession(swarm), str(tmp_path)
-        found = await plan_adapter(session, name, Adaptation())
-        assert "its model cannot be imported" in found["error"]
+        found = await plan_adapter(session, name, Adaptation(), weights="bfloat16")
+        assert "importing it in bfloat16 and training it needs" in found["error"]
         assert found["memory_missing_bytes"] > GIB
         assert [each["weights"] for each in found["alternatives"]] == ["int8", "int4"]
         for each in found["alternatives"]:

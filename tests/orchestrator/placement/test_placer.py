@@ -24,6 +24,7 @@ from scale import examples
 from tiny_language import CONTEXT, language_graph
 
 import p2pnet
+from p2pnet.base.units import parse_size
 from p2pnet.errors import UsageError
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
@@ -200,10 +201,9 @@ def test_too_small_swarm_error_gives_the_shortfall() -> None:
     with pytest.raises(SwarmTooSmallError) as error:
         place(DIGITS, hosts, batch_size=32)
     assert str(error.value) == (
-        "the swarm is too small: VNode fc1 needs 580.3 KiB and the most that a peer has free is "
-        "400.0 KiB; the network needs 2.3 MiB in all, 1.1 MiB more than the 1.2 MiB that 3 "
-        "peers have free: 3 more peers with 580.3 KiB free would do, or a larger --memory on "
-        "existing peers"
+        "`p2pnet join --memory 3MiB` would make room for digits: restart peer p2 with it. Now the "
+        "swarm is too small: it needs 2.3 MiB, and 3 peers have 1.2 MiB free; 3 more peers with "
+        "580.3 KiB free would do too"
     )
     total = host_bytes(DIGITS)
     assert error.value.shortage.memory_missing_bytes == total - 3 * (400 << 10)
@@ -212,6 +212,16 @@ def test_too_small_swarm_error_gives_the_shortfall() -> None:
     )  # fmt: skip
     more = hosts + [host(f"q{number}", error.value.shortage.peer_bytes) for number in range(3)]
     assert place(DIGITS, more, batch_size=32)
+
+
+@pytest.mark.parametrize("count", [1, 2, 5])
+def test_the_advised_memory_is_enough(count: int) -> None:
+    graph = replace(DIGITS, batch_max=1024)
+    hosts = [host(f"p{number}", host_bytes(graph) // (count + 1)) for number in range(count)]
+    with pytest.raises(SwarmTooSmallError, match=f"restart peer p{count - 1} ") as error:
+        place(graph, hosts)
+    size = str(error.value).split("`")[1].removeprefix("p2pnet join --memory ")
+    assert place(graph, [*hosts[:-1], host(hosts[-1].peer_id, parse_size(size))])
 
 
 def test_too_small_swarm_error_suggests_a_batch_size() -> None:
@@ -233,7 +243,7 @@ def test_too_small_swarm_error_suggests_a_batch_size() -> None:
         assert error.value.shortage.batch_max == batch_max
         assert place(replace(graph, batch_max=batch_max), hosts, batch_size=32)
     many = [host(f"p{number}", memory=400 << 10) for number in range(9)]
-    with pytest.raises(SwarmTooSmallError, match=r"9 peers have 3\.5 MiB free, but in pieces"):
+    with pytest.raises(SwarmTooSmallError, match=r"its layer fc1 alone needs 580\.3 KiB"):
         place(DIGITS, many, batch_size=32)
     assert isinstance(error.value, UsageError)
     with pytest.raises(SwarmTooSmallError, match="no peer here hosts VNodes"):
@@ -516,7 +526,7 @@ def test_group_is_placed_on_one_host_or_not_at_all() -> None:
     assert placed["fc0"] == placed["loss"]
     assert placed["fc3"] == placed["fc4"]
     small = [host(f"p{n}", memory=ends - 1) for n in range(9)]
-    with pytest.raises(SwarmTooSmallError, match="VNode fc0 needs"):
+    with pytest.raises(SwarmTooSmallError, match="its group ends alone needs"):
         place(graph, small, batch_size=8)
     # A group moves as a whole when its host is lost.
     left = [view for view in hosts if view.peer_id != placed["fc3"]]

@@ -132,6 +132,7 @@ class Node(SimulatedPNode):
             capabilities=gossip_pb2.Capabilities(
                 hosting=self._hosting,
                 memory_bytes=self.advertised_bytes,
+                memory_used_bytes=self.host.usage.memory_bytes,
                 guards=True,
                 packs=self.packs,
                 reward_version=self.reward_version,

@@ -6,15 +6,17 @@ Tensors are read one at a time, so that a model larger than this machine's memor
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
+from p2pnet.data.hub_cache import OnProgress
 from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints import hub
 from p2pnet.features.language.checkpoints.gguf import GgufFile
 from p2pnet.features.language.checkpoints.safetensors_directory import Directory
 from p2pnet.features.language.models.architecture import Source
-from p2pnet.features.language.models.config_json import CONFIG
+from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.hops.tensors import Array
 
 
@@ -50,10 +52,27 @@ class Checkpoint(Protocol):
         """The text model's tensors that would be lost if only `tensors` were read."""
 
 
-def checkpoint_path(path: Path) -> Path:
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """What is known of a `Checkpoint` before its weights are downloaded."""
+
+    config: dict[str, Any]
+    weights: str
+
+
+def preview_checkpoint(path: Path) -> Preview | None:
+    """Describes a model on the hub; None if the weights at `path` need no download."""
+    found = hub.preview(path.as_posix()) if hub.is_name(path.expanduser()) else None
+    if found is None:
+        return None
+    files, weights = found
+    return Preview(parse_object(CONFIG, files[CONFIG]), weights)
+
+
+def checkpoint_path(path: Path, on_progress: OnProgress | None = None) -> Path:
     """Where a checkpoint is on this machine, after downloading it if `path` is a model's name."""
     path = path.expanduser()
-    return hub.download(path.as_posix()) if hub.is_name(path) else path
+    return hub.download(path.as_posix(), on_progress) if hub.is_name(path) else path
 
 
 def open_checkpoint(path: Path) -> Checkpoint:

@@ -62,6 +62,20 @@ def download(name: str, on_progress: OnProgress | None = None) -> Path:
     return path
 
 
+def preview(name: str) -> tuple[dict[str, str], str] | None:
+    """A model's text files and the likely format of its weights, if those are not cached yet.
+
+    Raises the same errors as `download`.
+    """
+    repo, file, revision = _parse(name)
+    listing = hub.list_files(repo, revision)
+    path = repo.path(listing.commit) if file else _download_text_files(repo, listing)
+    weights = names_of_parts(file) if file else _weight_files(repo, listing, path)
+    if all(repo.path(listing.commit, part).exists() for part in weights):
+        return None
+    return _check_gguf(repo, listing.commit, file) if file else model_files.describe(path)
+
+
 def download_text_files(name: str) -> Path:
     """Downloads a model's config and tokenizer, and no weights; returns their directory.
 

@@ -116,3 +116,11 @@ def read_text(path: Path) -> str | None:
         raise UsageError(f"{path} cannot be used: {error}") from None
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
+
+
+def describe(path: Path) -> tuple[dict[str, str], str]:
+    """A directory's text files, and the format that its config gives for the weights."""
+    files = read_text_files(path)
+    config = parse_object(CONFIG, files[CONFIG])
+    is_halved = "bfloat16" in (config.get("dtype"), config.get("torch_dtype"))
+    return files, "bfloat16" if is_halved or "quantization_config" in config else "float32"

@@ -72,11 +72,11 @@ _IMPORT_SECTIONS = {
 @click.option("--name", required=True, help="The network's name.")
 @click.option(
     "--context", type=Integer(1), default=None, metavar="TOKENS", show_default="the model's own",
-    help="The context length, for which hosts reserve KV cache memory.",
+    help="The context length: the most tokens in a conversation.",
 )  # fmt: skip
 @click.option(
     "--weights", type=WEIGHT_FORMAT, default=None,
-    show_default="the checkpoint's format",
+    show_default="the checkpoint's, or a smaller one if memory is short",
     help="Quantization: fewer bits need less memory and time, and are less accurate.",
 )  # fmt: skip
 @click.option(
@@ -174,7 +174,7 @@ def import_model(
 
     With --from-scratch only the config is read, so PATH may be a lone config.json.
 
-    JSON: {"network_id", "name", "vnodes", "parameters", "context", "orchestrator"}.
+    JSON: {"network_id", "name", "vnodes", "parameters", "context", "weights", "orchestrator"}.
     """
     from p2pnet.features.language.checkpoints import hub
     from p2pnet.features.language.models.families import FINE_TUNING_LR
@@ -199,8 +199,9 @@ def import_model(
             "effect with --base-model: to change these, import the base model with them",
             err=True,
         )
-    if hub.is_name(path) and not from_scratch:  # before joining the swarm
-        path = hub.download(path.as_posix(), _progress_events("downloaded") if events else None)
+    downloaded = _progress_events("downloaded") if events else None
+    if base_model and hub.is_name(path):
+        path = hub.download(path.as_posix(), downloaded)
     with (
         common.connect() as client,
         ProgressBar(not common.as_json, "Sending weights (MiB)") as bar,
@@ -227,6 +228,7 @@ def import_model(
                 chat_template=template,
                 draft_model=draft_model,
                 stored=_progress_events("stored") if events else bar.show_mib,
+                downloaded=downloaded,
                 from_scratch=from_scratch,
                 tokenizer=tokenizer,
                 seed=seed,
@@ -243,6 +245,7 @@ def import_model(
         "vnodes": list(info.vnodes),
         "parameters": size,
         "context": graph.context_tokens,
+        "weights": graph.weights,
         "orchestrator": info.orchestrator,
     }
     use = f"chat {name}" if text.converses else f"generate {name} --prompt TEXT"
