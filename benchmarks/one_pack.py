@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from statistics import median
@@ -54,8 +54,16 @@ def graph_of(sizes: Sequence[int], weights: str, tokens: int) -> CompiledGraph:
 
 
 def random_base(graph: CompiledGraph) -> StageRunner:
-    """Loads the frozen VNodes. A quantized matrix repeats its first rows, which saves time."""
-    base, rng = StageRunner(graph, graph.vnodes()), np.random.default_rng(0)
+    """Loads the frozen VNodes."""
+    base = StageRunner(graph, graph.vnodes())
+    for vnode, state in random_states(graph):
+        base.do_make(vnode, state)
+    return base
+
+
+def random_states(graph: CompiledGraph) -> Iterator[tuple[str, bytes]]:
+    """The frozen VNodes' states. A quantized matrix repeats its first rows, which saves time."""
+    rng = np.random.default_rng(0)
     for node in map(graph.node, filter(graph.is_frozen, graph.vnodes())):
         kind, tensors = packed_as(COMPONENTS[node.type], graph.weights, node.type), {}
         for name, shape in node.param_shapes.items():
@@ -64,8 +72,7 @@ def random_base(graph: CompiledGraph) -> StageRunner:
                 continue
             for suffix, part in quantize(rng.normal(0, 0.02, (ROWS, shape[1])), kind).items():
                 tensors[f"{PARAM}{name}:{suffix}"] = np.resize(part, (shape[0], *part.shape[1:]))
-        base.do_make(node.id, encode_state(tensors, 0))
-    return base
+        yield node.id, encode_state(tensors, 0)
 
 
 async def measure(case: str, workers: int) -> None:

@@ -38,7 +38,7 @@ def _llama(vocabulary: int, width: int, hidden: int, layers: int, *heads: int) -
     return _LLAMA | dict(zip((*keys, *keys_of_heads), sizes, strict=True))
 
 
-_CONFIGS: dict[str, dict[str, Any]] = {
+CONFIGS: dict[str, dict[str, Any]] = {
     SMOL: _LLAMA,
     SMOL_LARGE: _llama(49152, 2048, 8192, 24, 32, 32),
     GPT2: _GPT2,
@@ -71,7 +71,7 @@ def stand_in(name: str, directory: Path) -> Path:
     """A checkpoint with random weights, which all rows share."""
     path = directory.parent / "models" / name
     if not path.exists():
-        _write_stand_in(_CONFIGS[name], path)
+        _write_stand_in(CONFIGS[name], path)
     return path
 
 
@@ -79,7 +79,7 @@ def stand_in_gguf(name: str, directory: Path) -> Path:
     """An untied Llama with random 4-bit weights, written one tensor at a time."""
     import gguf
 
-    config, path = _CONFIGS[name], directory / f"{name}.gguf"
+    config, path = CONFIGS[name], directory / f"{name}.gguf"
     size, width, hidden = (
         config[key] for key in ("vocab_size", "hidden_size", "intermediate_size")
     )

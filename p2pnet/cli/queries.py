@@ -161,7 +161,8 @@ def status(name: str | None, common: CommonOptions) -> None:
     machine: {"activity", "network", "why"}; activity: training, verifying, aggregating,
         loading, downloading, waiting, paused or routing
     share: {"share", "samples", "updates", "replays"} of this machine, in all networks
-    cost: {"network", "download_bytes", "round_bytes", "disk_bytes", "memory_bytes"}
+    cost: {"network", "download_bytes", "round_bytes", "disk_bytes", "memory_bytes",
+        "least_memory_bytes"}; the last is for a machine that keeps the weights on its disk
     release: {"number", "name", "step"}; it and the three before it may be null
     text: the sentences that are printed, by topic
 

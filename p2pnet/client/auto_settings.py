@@ -35,6 +35,7 @@ async def plan(
     states: Mapping[str, bytes] | None = None,
     base: CompiledGraph | None = None,
     sample_tokens: int = 0,
+    longest_tokens: int = 0,
     trained_share: float = 0.0,
     job_samples: int = 0,
 ) -> dict[str, Any]:
@@ -49,12 +50,15 @@ async def plan(
         states=states,
         base=b"" if base is None else base.to_json(),
         sample_tokens=sample_tokens,
+        longest_tokens=longest_tokens,
         trained_share=trained_share,
         job_samples=job_samples,
     )
     found = dict(json.loads((await session.ask_node(request, PLAN_TIMEOUT_S)).json))
     if found.get("rounds") and (await session.policy()).community_id:
-        found["participation"] = await participation(session, host_bytes(graph))
+        needs = found["rounds"].get("needs", {}).get("volunteer", {})
+        least_bytes = needs.get("least_memory_bytes") or host_bytes(graph)  # from 0.6.0 on
+        found["participation"] = await participation(session, least_bytes)
         trainers = math.ceil(found["rounds"].get("trainers", 1))  # 0.2.0 does not report them
         stored = RoomRequest(digests=request.states.values())
         found["disk_error"] = await why_disk_is_short(session, graph, stored, trainers)

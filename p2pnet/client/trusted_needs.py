@@ -8,8 +8,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.training_version import named_peers
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import host_bytes
-from p2pnet.graph.round_needs import trusted_needs
+from p2pnet.graph.round_needs import least_memory_bytes, trusted_needs
 from p2pnet.v1.vnode_pb2 import RoomRequest
 
 ROOM_TIMEOUT_S = 10.0
@@ -46,7 +45,7 @@ async def why_disk_is_short(
     replies = await call_each(session, [each.peer_id for each in records], stored, ROOM_TIMEOUT_S)
     for record in records:
         offer = record.capabilities
-        may_aggregate = offer.memory_bytes >= host_bytes(graph)
+        may_aggregate = offer.memory_bytes >= least_memory_bytes(graph, 0, aggregates=True)
         needed = trusted_needs(graph, trainers if may_aggregate else 0, kept=kept).disk_bytes
         room_bytes, reply = offer.disk_bytes, replies.get(record.peer_id)
         if reply is not None and not reply.HasField("refusal"):  # from version 0.5.0 on

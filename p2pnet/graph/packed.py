@@ -33,6 +33,16 @@ def training_graph(graph: CompiledGraph) -> CompiledGraph:
     return _derive(graph) if graph.is_packed and POSITIONS not in graph.inputs else graph
 
 
+def pack_tokens(graph: CompiledGraph, longest: int, samples: int) -> int:
+    """The pack length whose memory is enough for any batch of so many samples of up to `longest`.
+
+    A pack with shared prefixes may stand for `max_length` tokens. Only attention repeats those, and
+    needs less than half of a layer's memory.
+    """
+    total = min(graph.max_length, samples * longest)
+    return min(total, max(longest, PACK_TOKENS, total // 2))
+
+
 def scores_whole_samples(graph: CompiledGraph) -> bool:
     """Whether evaluation takes samples of any length up to the context, which hosts score."""
     return graph.is_packed or (graph.context > 0 and not why_not_packable(graph))

@@ -66,6 +66,16 @@ def activation_bytes(graph: CompiledGraph, vnodes: Iterable[str]) -> int:
 @per_graph
 def working_bytes(graph: CompiledGraph) -> int:
     """The most that computing one block, or serializing one state, needs for a moment."""
+    return _working_bytes(graph, _HEAP)
+
+
+@per_graph
+def trimmed_working_bytes(graph: CompiledGraph) -> int:
+    """Like `working_bytes`, if the heap's free pages go back to the system after each node."""
+    return _working_bytes(graph, 1.0)
+
+
+def _working_bytes(graph: CompiledGraph, heap: float) -> int:
     saved, passing = Counter[str](), Counter[str]()
     for node in graph.nodes:
         block, home = graph.block(node.id), graph.node(graph.home(node.id))
@@ -79,7 +89,7 @@ def working_bytes(graph: CompiledGraph) -> int:
     computing = max(saved[block] + passing[block] for block in saved)
     largest = max(node.param_bytes for node in graph.nodes)
     products = _BLAS_BYTES + (graph.weights != "float32") * _DEQUANTIZED_BYTES
-    return int(_HEAP * computing) + min(products, 8 * largest)
+    return int(heap * computing) + min(products, 8 * largest)
 
 
 @per_graph

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import host_bytes
+from p2pnet.graph.memory import KERNEL_BYTES, host_bytes
+from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.graph.streaming import streamed_vnodes, streaming_bytes
 
 # Bytes per trained value.
 WEIGHT_BYTES = 4
@@ -31,11 +33,13 @@ class Needs:
 
     Attributes:
         memory_bytes: what `--memory` must allow for full speed. That includes an outer step.
+        least_memory_bytes: what is enough if it streams the frozen weights from its disk.
         download_bytes: before its first round.
         round_bytes: its downloads and uploads in each round.
     """
 
     memory_bytes: int
+    least_memory_bytes: int
     disk_bytes: int
     download_bytes: int
     round_bytes: int
@@ -80,27 +84,39 @@ def copy_bytes(graph: CompiledGraph, training: int, storing: int) -> int:
     return DELTA_BYTES * min(DELTA_COPIES, training) + state_bytes(graph) * min(1, storing)
 
 
-def volunteer_needs(graph: CompiledGraph) -> Needs:
-    """The needs of a member that trains and verifies."""
+def least_memory_bytes(graph: CompiledGraph, tokens: int, *, aggregates: bool) -> int:
+    """The least `--memory` for inner loops with packs of this length; see `streaming_bytes`."""
+    in_memory = host_bytes(graph, tokens=tokens)
+    if not streamed_vnodes(graph):
+        return in_memory
+    return min(in_memory, streaming_bytes(graph, tokens, aggregates=aggregates) + KERNEL_BYTES)
+
+
+def volunteer_needs(graph: CompiledGraph, tokens: int = PACK_TOKENS) -> Needs:
+    """The needs of a member that trains and verifies packs of this length."""
     values, frozen = trained_values(graph), frozen_bytes(graph)
     start_bytes = WEIGHT_BYTES if graph.rules.publishes_weights else state_bytes(graph)
     saved = 2 * (DELTA_BYTES - sent_delta_bytes(graph))  # it fetches a delta, and passes one on
     moved = graph.rules.round_bytes - saved if graph.rounds else 0
     return Needs(
-        memory_bytes=host_bytes(graph),
+        memory_bytes=host_bytes(graph, tokens=tokens),
+        least_memory_bytes=least_memory_bytes(graph, tokens, aggregates=False),
         disk_bytes=frozen + _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES) * values,
         download_bytes=frozen + start_bytes * values,
         round_bytes=round(_WITH_HEADERS * moved * values),
     )
 
 
-def trusted_needs(graph: CompiledGraph, trainers: int, copies: int = 0, kept: int = 1) -> Needs:
+def trusted_needs(
+    graph: CompiledGraph, trainers: int, copies: int = 0, kept: int = 1, tokens: int = PACK_TOKENS
+) -> Needs:
     """The needs of a trusted node, including the disk for one release.
 
     Args:
         trainers: of a round that it aggregates; 0 if it only stores commits.
         copies: the result of `copy_bytes`.
         kept: the commits that the job keeps besides the last ones, such as its best.
+        tokens: of the longest pack.
     """
     values, frozen = trained_values(graph), frozen_bytes(graph)
     lasting = frozen + (graph.keep + kept) * state_bytes(graph) * values
@@ -114,7 +130,8 @@ def trusted_needs(graph: CompiledGraph, trainers: int, copies: int = 0, kept: in
     else:
         moved = pinned = state_bytes(graph)
     return Needs(
-        memory_bytes=host_bytes(graph) + in_memory_bytes(graph) if trainers else 0,
+        memory_bytes=host_bytes(graph, tokens=tokens) + in_memory_bytes(graph) if trainers else 0,
+        least_memory_bytes=least_memory_bytes(graph, tokens, aggregates=True) if trainers else 0,
         disk_bytes=lasting + max(pinned * values, release),
         download_bytes=frozen + WEIGHT_BYTES * values,
         round_bytes=round(_WITH_HEADERS * moved * values),

@@ -9,9 +9,12 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict
+from functools import lru_cache
 
-from p2pnet.errors import MalformedError
+from p2pnet.errors import MalformedError, SpecError
+from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiler import from_json
+from p2pnet.graph.draft import PLANNED
 from p2pnet.graph.round_needs import volunteer_needs
 from p2pnet.log.community_credits import by_peer, credits_in, current_logs, summed
 from p2pnet.log.history import History
@@ -125,8 +128,16 @@ def _recency(log: History) -> tuple[bool, int]:
 def cost_of(log: History) -> pb.TrainingCost:
     """What a volunteer needs for a network; raises MalformedError for an unknown graph."""
     assert log.genesis is not None
-    graph = from_json(log.genesis.graph)
+    return _cost_of(bytes(log.genesis.graph))
+
+
+@lru_cache(maxsize=4)  # all members ask for it, again and again
+def _cost_of(graph_json: bytes) -> pb.TrainingCost:
+    graph = from_json(graph_json)
     cost = pb.TrainingCost(name=graph.name, **asdict(volunteer_needs(graph)))
     if not graph.trainable:  # a job would train an adapter, which needs only these weights
         cost.download_bytes = cost.disk_bytes = sum(node.state_bytes for node in graph.nodes)
+        with suppress(SpecError):  # it can have none
+            usual = volunteer_needs(with_adapters(graph, Adaptation(rounds=PLANNED)))
+            cost.least_memory_bytes = min(cost.memory_bytes, usual.least_memory_bytes)
     return cost

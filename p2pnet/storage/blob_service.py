@@ -220,6 +220,14 @@ class BlobService:
                 return await asyncio.to_thread(self._store.open, ref.digest.hex())
         return io.BytesIO(await self.fetch(ref, network_id, "", guard))
 
+    def open_unverified(self, digest: bytes) -> IO[bytes]:
+        """Opens a state after `hold`, in any thread; raises NotFoundError or ResourceError."""
+        return self._store.open_unverified(digest.hex())
+
+    async def room_bytes(self, without: Iterable[bytes]) -> int:
+        """The room for blobs on this disk, if those with these digests were not there."""
+        return await asyncio.to_thread(self._store.room_bytes, {each.hex() for each in without})
+
     async def adopt(self, ref: common_pb2.BlobRef, network_id: str) -> bool:
         """Whether a state is on this disk and the network may use it; it is then kept for it."""
         if not (self._guards.is_for(ref.digest, network_id) and await self._has(ref.digest)):
@@ -514,10 +522,7 @@ class BlobService:
         if self._swarm.keypair.peer_id not in self._swarm.policy().trusted:
             raise RefusedError("this peer is no community's trusted node", code=NOT_GRANTED)
         available = self._needs.available_to(request.network_id, set(request.digests))
-        names = {digest.hex() for digest in available}
-        return vnode_pb2.RoomReply(
-            room_bytes=await asyncio.to_thread(self._store.room_bytes, names)
-        )
+        return vnode_pb2.RoomReply(room_bytes=await self.room_bytes(available))
 
     async def _retain(
         self, request: vnode_pb2.RetainRequest, caller: Caller

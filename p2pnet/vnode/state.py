@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+import math
+import operator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from typing import IO, TYPE_CHECKING, Any, TypeVar
@@ -44,7 +46,8 @@ PARAM = "param."
 BUFFER = "buffer."
 OPTIMIZER = "opt."
 
-_HEADER_BYTES_MAX = 1 << 20
+_DIMENSIONS_MAX = 64
+HEADER_BYTES_MAX = 1 << 20
 _STEP_MAX = 2**63 - 1
 _DTYPES = {
     "F64": "<f8", "F32": "<f4", "F16": "<f2", "I64": "<i8", "I32": "<i4", "I8": "i1", "U16": "<u2",
@@ -102,22 +105,45 @@ def view_state(data: bytes | mmap) -> tuple[dict[str, Array], int]:
 
     The safetensors library would copy each tensor, and an embedding may take gigabytes.
     """
-    header, step = _header_of(data)
-    end = 8 + int.from_bytes(data[:8], "little")
-    found, body = {}, memoryview(data)[end:].toreadonly()
-    try:
-        at = 0
+    places, step = layout_of(data, len(data))
+    found, whole = {}, memoryview(data).toreadonly()
+    with _as_malformed():  # numpy limits the dimensions
+        for name, (offset, dtype, shape) in places.items():
+            array = np.frombuffer(whole, dtype, math.prod(shape), offset).reshape(shape)
+            found[name] = array if array.flags.aligned else array.copy()
+    return found, step
+
+
+def layout_of(
+    start: bytes | mmap, size_bytes: int
+) -> tuple[dict[str, tuple[int, np.dtype[Any], tuple[int, ...]]], int]:
+    """Each tensor's offset, dtype and shape, and the step; raises MalformedError.
+
+    Args:
+        start: of a state of `size_bytes`, with at least its header.
+    """
+    header, step = _header_of(start)
+    body, found, at = 8 + int.from_bytes(start[:8], "little"), {}, 0
+    with _as_malformed():
         for name, about in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
-            (begin, stop), shape = about["data_offsets"], about["shape"]
-            if not at == begin <= stop <= len(body) or min(shape, default=0) < 0:
+            begin, stop = map(operator.index, about["data_offsets"])
+            dtype = np.dtype(_DTYPES[about["dtype"]])
+            shape = tuple(map(operator.index, about["shape"]))
+            is_shape = len(shape) <= _DIMENSIONS_MAX and min(shape, default=0) >= 0
+            if not (is_shape and at == begin == stop - math.prod(shape) * dtype.itemsize):
                 raise ValueError(f"{name[:80]!r} has a wrong offset or shape")
-            array = np.frombuffer(body[begin:stop], _DTYPES[about["dtype"]]).reshape(shape)
-            found[name], at = array if array.flags.aligned else array.copy(), stop
-        if at != len(body):
-            raise ValueError("it has bytes after its tensors")
+            found[name], at = (body + begin, dtype, shape), stop
+        if body + at != size_bytes:
+            raise ValueError("its size is not that of its tensors")
+    return dict(sorted(found.items())), step
+
+
+@contextmanager
+def _as_malformed() -> Iterator[None]:
+    try:
+        yield
     except (ValueError, TypeError, KeyError, OverflowError) as error:
         raise MalformedError(f"a state is not valid safetensors: {error}") from None
-    return dict(sorted(found.items())), step
 
 
 class StateFile:
@@ -222,7 +248,7 @@ def _contiguous(array: Array) -> Array:
 def _header_of(data: bytes | mmap) -> tuple[dict[str, Any], int]:
     """Reads the list of tensors, and the step, which `safetensors.numpy.load` does not return."""
     length = int.from_bytes(data[:8], "little")
-    if len(data) < 8 or length > min(len(data) - 8, _HEADER_BYTES_MAX):
+    if len(data) < 8 or length > min(len(data) - 8, HEADER_BYTES_MAX):
         raise MalformedError("a state is not valid safetensors: its header is too long")
     with suppress(ValueError, KeyError, TypeError, AttributeError, RecursionError):
         header: Any = json.loads(data[8 : 8 + length])

@@ -43,7 +43,7 @@ from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
 from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
-from p2pnet.vnode.inference.sessions import NO_ROOM
+from p2pnet.vnode.inference.sessions import LACKS_MEMORY
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 REDIRECTS_MAX = 4
@@ -126,7 +126,7 @@ async def send_to_vnode(
             place = new_place
             moved(place)
         elif means is Meaning.NEVER:
-            if NO_ROOM in refusal.detail:
+            if LACKS_MEMORY in refusal.detail:
                 raise TooLongError(refusal.detail)
             raise RefusedError(refusal.detail, code=refusal.code, host=host)
         else:

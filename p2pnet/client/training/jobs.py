@@ -24,6 +24,7 @@ from p2pnet.client.participation import participation
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import Data
 from p2pnet.client.training.evaluation import accuracy_of, score_json
+from p2pnet.client.training.job_memory import check_job_fits, job_memory_bytes
 from p2pnet.client.training.job_queue import earlier_failure
 from p2pnet.client.training.rollout_figures import rollouts_json
 from p2pnet.client.training.small_jobs import AUTOMATIC, REHEARSAL_DATA, warn_if_small
@@ -39,7 +40,6 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, WSD, parse_schedule, usual_schedule
-from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.jobs import (
     BY_PROGRAM,
@@ -249,6 +249,7 @@ async def begin(
     if terms.validation:
         terms.validate_every = terms.validate_every or in_epoch
         terms.keep_best = True
+    await check_job_fits(session, status, graph, terms)
     if access.in_community and graph.rounds:
         await _check_community(session, status, graph, terms)
     await check_reward_version(session, terms, status.orchestrator)
@@ -262,6 +263,7 @@ async def begin(
         await OBJECTIVE_REFERENCE.load()(session, network, status, terms)
     if terms.HasField("rehearsal"):
         terms.rehearsal.dataset = await REHEARSAL_DATA.load()(session, network, key, terms)
+        await check_job_fits(session, status, graph, terms)  # its samples may be longer
     if access.in_community:
         used = dict.fromkeys(datasets_of(terms))
         unlisted = [await datasets.existing(session, n) for n in used if n not in access.datasets]
@@ -282,7 +284,8 @@ async def _check_community(
     terms: log_pb2.JobBegin,
 ) -> None:
     """Raises UsageError if a job cannot fit on the trusted nodes, and says who is left out."""
-    await check_trusted_can_train(session, graph.name, host_bytes(graph))
+    memory_bytes = await job_memory_bytes(session, graph, terms, aggregates=True)
+    await check_trusted_can_train(session, graph.name, memory_bytes)
     # About half of the machines train, while the others verify.
     trainers = len(await session.hosting_member_records()) // 2 + 1
     trainers = min(trainers, TRAINER_SLOTS.load()(graph, terms))
@@ -291,7 +294,8 @@ async def _check_community(
     stored = vnode_pb2.RoomRequest(network_id=status.network_id, digests=digests)
     if why := await why_disk_is_short(session, graph, stored, trainers, kept):
         raise UsageError(why)
-    for warning in (await participation(session, host_bytes(graph)))["warnings"]:
+    memory_bytes = await job_memory_bytes(session, graph, terms, aggregates=False)
+    for warning in (await participation(session, memory_bytes))["warnings"]:
         logger.warning("%s", warning)
 
 

@@ -83,7 +83,7 @@ def status_of(seen: Observed) -> dict[str, Any]:
     if community.charter is not None and 2 * len(seen.online) <= len(community.trusted):
         state = "offline"
     release, cost = community.release, overview.cost
-    sizes = "download_bytes round_bytes disk_bytes memory_bytes"
+    sizes = "download_bytes round_bytes disk_bytes memory_bytes least_memory_bytes"
     status: dict[str, Any] = {
         "community": community.community_id,
         "name": community.name,
@@ -188,7 +188,7 @@ def _why_without_work(offer: Capabilities, status: Row) -> str:
         return "no job is running"
     if jobs and not any(job["in_rounds"] for job in jobs):
         return "this job does not train in rounds, so volunteers take no part"
-    if cost and cost["memory_bytes"] > offer.memory_bytes:
+    if cost and _least_memory(cost) > offer.memory_bytes:
         return f"it contributes too little memory for {cost['network']}"
     return ""
 
@@ -297,5 +297,17 @@ def _cost_text(cost: Row, offer: Capabilities | None) -> str:
             f"disk, and about {memory} of memory or more"
         )
     if offer is not None and 0 < offer.memory_bytes < cost["memory_bytes"]:
-        text += f"; this machine offers {format_size(offer.memory_bytes)}, so raise --memory"
+        text += f"; this machine offers {format_size(offer.memory_bytes)}, so "
+        least_bytes = _least_memory(cost)
+        if offer.memory_bytes >= least_bytes:
+            text += "it reads the weights from its disk, layer by layer"
+        elif least_bytes < cost["memory_bytes"]:
+            text += f"raise --memory to {format_size(least_bytes)}, to train from its disk"
+        else:
+            text += "raise --memory"
     return text
+
+
+def _least_memory(cost: Row) -> int:
+    """Trusted nodes before version 0.6.0 know only the memory for all weights."""
+    return int(cost["least_memory_bytes"] or cost["memory_bytes"])

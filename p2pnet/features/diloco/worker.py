@@ -33,10 +33,9 @@ from p2pnet.records.manifest import network_id_of, open_manifest
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.hosting.admission import Limits, reserve_or_refuse, validate_history
+from p2pnet.vnode.hosting.admission import Limits, Offer, validate_history
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.extensions import RoundWorker
-from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
 
@@ -176,6 +175,7 @@ class DilocoWorker(RoundWorker):
             self._logs.open(network_id, request.manifest, request.keepers),
             InnerLoop(self._compute, self._faults.make_runner, spare),
             self._admit,
+            partial(self._end, network_id),
             trusted,
         )
         worker_class = CommunityWorker if trusted else OpenSwarmWorker
@@ -185,18 +185,12 @@ class DilocoWorker(RoundWorker):
         entry = self._networks[network_id] = _Lease(trainer, worker)
         return entry
 
-    def _admit(self, history: History) -> HostedNetwork:
-        """Reserves the memory for a network, if this host's limits and policy allow it."""
-        offer, network_id = validate_history(history, self._limits, wall_ms()), history.network_id
+    def _admit(self, history: History) -> Offer:
+        """Raises RemoteError unless this host's policy allows it to train a network."""
+        offer = validate_history(history, self._limits, wall_ms())
         if not offer.graph.rounds:
             raise RefusedError("that network does not train in rounds")
-        evict = partial(self._end, network_id)
-        reserve_or_refuse(
-            self._memory, Use.ROUNDS, network_id, offer.size_bytes, evict, offer.weights
-        )
-        net = offer.network(0 if history.commit is None else int(history.commit.step))
-        net.access_changed(history.access)
-        return net
+        return offer
 
     def _expire(self) -> float:
         now = loop_time()

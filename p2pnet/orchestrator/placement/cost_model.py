@@ -19,6 +19,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
 from p2pnet.graph.draft import DTYPE, TARGET
 from p2pnet.graph.muon import muon_flops
+from p2pnet.graph.packed import pack_tokens
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 
@@ -85,10 +86,19 @@ class HostView:
 
 @dataclass(frozen=True, slots=True)
 class Samples:
-    """A packed network's samples: their mean length, and the share of tokens that are targets."""
+    """A packed network's samples: their mean length, and the share of tokens that are targets.
+
+    Attributes:
+        longest: the tokens of the longest one; 0 if the data is unknown.
+    """
 
     tokens: int = 512
     trained: float = 1.0
+    longest: int = 0
+
+    def pack_tokens(self, graph: CompiledGraph, batch_size: int) -> int:
+        """The pack length for which their job reserves memory."""
+        return pack_tokens(graph, self.longest or self.tokens, batch_size)
 
 
 USUAL_SAMPLES = Samples()

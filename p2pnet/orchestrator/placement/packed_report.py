@@ -9,9 +9,10 @@ from typing import Any
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas
-from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, lendable_bytes, uses_kernels
+from p2pnet.graph.memory import KERNEL_BYTES, growth_bytes, host_bytes, lendable_bytes, uses_kernels
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.packed_memory import activation_bytes
+from p2pnet.graph.round_needs import least_memory_bytes
 from p2pnet.orchestrator.placement.cost_model import Forecast, HostView, Samples, packed_work
 from p2pnet.orchestrator.placement.host_memory import memory_by_host, shared_bytes
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
@@ -59,7 +60,8 @@ def training_json(
         count = min(graph.lanes, full_replicas(replicas))  # the others only stand by
         rows = [{vnode: peers[at] for vnode, peers in replicas.items()} for at in range(count)]
         tokens = -(-tokens // count)
-    found = [_row(graph, hosts, row, samples, tokens) for row in rows]
+    longest = samples.pack_tokens(graph, -(-tokens // samples.tokens))
+    found = [_row(graph, hosts, row, samples, tokens, longest) for row in rows]
     rates = [tokens / step_s for step_s, _ in found]
     usual = median(rates)
     rate = sum(min(each, 2 * usual) for each in rates)  # the limit of a peer's share of a round
@@ -73,9 +75,19 @@ def training_json(
     }
 
 
-def trains_alone(graph: CompiledGraph, host: HostView) -> bool:
-    """Whether a host has the memory for the whole network."""
-    return host_bytes(graph) - shared_bytes(graph, host.shared, host) <= host.memory_free_bytes
+def trains_alone(
+    graph: CompiledGraph, host: HostView, tokens: int = 0, *, aggregates: bool = True
+) -> bool:
+    """Whether a host has the memory for inner loops; see `least_memory_bytes`."""
+    return inner_loop_bytes(graph, host, tokens, aggregates=aggregates) <= host.memory_free_bytes
+
+
+def inner_loop_bytes(
+    graph: CompiledGraph, host: HostView, tokens: int, *, aggregates: bool = True
+) -> int:
+    """The least free memory with which a host trains the whole network."""
+    sharing_bytes = host_bytes(graph, tokens=tokens) - shared_bytes(graph, host.shared, host)
+    return min(sharing_bytes, least_memory_bytes(graph, tokens, aggregates=aggregates))
 
 
 def _row(
@@ -84,8 +96,9 @@ def _row(
     placed: Mapping[str, str],
     samples: Samples,
     tokens: int,
+    longest: int,
 ) -> tuple[float, list[dict[str, Any]]]:
-    """The step time of one replica, and its hosts."""
+    """The step time of one replica, and its hosts, which reserve for packs of `longest` tokens."""
     hosts = [host for host in hosts if host.peer_id in set(placed.values())]
     forecast, taken = (
         Forecast(graph, hosts, batch_size=tokens),
@@ -96,15 +109,21 @@ def _row(
     for host in hosts:
         here = [vnode for vnode, peer in placed.items() if peer == host.peer_id]
         wanted = in_flight * activation_bytes(graph, here) * pack // graph.max_length
-        spare = max(0, host.memory_free_bytes - taken[host.peer_id] - _kernel_bytes(graph, host))
+        size_bytes = taken[host.peer_id] + growth_bytes(graph, here, longest)
+        least_bytes = inner_loop_bytes(graph, host, longest) if graph.rounds else size_bytes
+        if streams := size_bytes > max(least_bytes, host.memory_free_bytes):
+            size_bytes = least_bytes
+        spare = max(0, host.memory_free_bytes - size_bytes - _kernel_bytes(graph, host))
         recomputed = max(0.0, 1 - spare / max(1, wanted))
         for vnode in here:
             forecast.work[vnode] = packed_work(graph, vnode, tokens, samples, recomputed)
         found.append({
             "peer_id": host.peer_id,
             "vnodes": len(here),
-            "memory_bytes": taken[host.peer_id],
-            "shared_bytes": shared_bytes(graph, here, host),
+            "memory_bytes": size_bytes,
+            "missing_bytes": max(0, size_bytes - host.memory_free_bytes),
+            "streams": streams,
+            "shared_bytes": 0 if streams else shared_bytes(graph, here, host),
             "recomputed": round(recomputed, 2),
             "recomputation_saves_bytes": max(0, wanted - spare),
         })  # fmt: skip

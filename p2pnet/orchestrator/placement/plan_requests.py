@@ -44,7 +44,9 @@ async def answer_plan(
         ],
         base=from_json(request.base) if request.base else None,
         samples=Samples(
-            request.sample_tokens or USUAL_SAMPLES.tokens, request.trained_share or 1.0
+            request.sample_tokens or USUAL_SAMPLES.tokens,
+            request.trained_share or 1.0,
+            request.longest_tokens,
         ),
     )
     found = await asyncio.to_thread(plan, graph, members)  # may take seconds

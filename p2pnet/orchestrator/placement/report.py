@@ -19,8 +19,9 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas
 from p2pnet.graph.default_split import is_splittable, useful_workers, worthwhile_split
 from p2pnet.graph.draft import IN_FLIGHT_MAX, OFF, REPLICAS_MAX
-from p2pnet.graph.memory import host_bytes, vnode_bytes
+from p2pnet.graph.memory import vnode_bytes
 from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.graph.round_needs import least_memory_bytes
 from p2pnet.graph.tiles import is_tiled
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
@@ -36,9 +37,13 @@ from p2pnet.orchestrator.placement.cost_model import (
     speed_of,
     work_of,
 )
-from p2pnet.orchestrator.placement.host_memory import shared_bytes
 from p2pnet.orchestrator.placement.out_of_memory import Shortage, SwarmTooSmallError
-from p2pnet.orchestrator.placement.packed_report import after_import, training_json, trains_alone
+from p2pnet.orchestrator.placement.packed_report import (
+    after_import,
+    inner_loop_bytes,
+    training_json,
+    trains_alone,
+)
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 from p2pnet.orchestrator.placement.placer import kernel_warning, place, rejected
 from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_for
@@ -153,8 +158,9 @@ def plan_json(
         step_s = predict(graph, serial, placed, batch_size=size).step_s
     training: dict[str, Any] = {}
     if graph.is_packed:
-        if graph.rounds and not any(trains_alone(graph, host) for host in hosts):
-            problem = _too_large_for_rounds(graph, hosts, in_community)
+        tokens = samples.pack_tokens(graph, batch_size) if samples.longest else 0
+        if graph.rounds and not any(trains_alone(graph, host, tokens) for host in hosts):
+            problem = _too_large_for_rounds(graph, hosts, tokens, in_community)
             return {"name": graph.name, **problem, "rejected": out}
         training = training_json(graph, hosts, replicas, samples, batch_size)
     verified = as_verified(policy, graph)
@@ -225,10 +231,10 @@ def _how_to_use_more(graph: CompiledGraph, size: int) -> str:
 
 
 def _too_large_for_rounds(
-    graph: CompiledGraph, hosts: Sequence[HostView], in_community: bool
+    graph: CompiledGraph, hosts: Sequence[HostView], tokens: int, in_community: bool
 ) -> dict[str, Any]:
-    needed = host_bytes(graph)
-    missing = min(needed - shared_bytes(graph, h.shared, h) - h.memory_free_bytes for h in hosts)
+    needed = least_memory_bytes(graph, tokens, aggregates=True)
+    missing = min(inner_loop_bytes(graph, h, tokens) - h.memory_free_bytes for h in hosts)
     one, how = ("a trusted node", " (rounds=0, --rounds 0)") if in_community else ("one", "")
     error = (
         f"in rounds each peer trains the whole network, which needs {format_size(needed)}: give "

@@ -11,14 +11,13 @@ from functools import cached_property
 
 from p2pnet.base import keys
 from p2pnet.base.keys import sha256, short
-from p2pnet.base.units import format_size
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError
 from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas, replicas_of
 from p2pnet.graph.memory import host_bytes, lendable_bytes, sharing_key
-from p2pnet.hops.refusals import NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE, bad_request
+from p2pnet.hops.refusals import NOT_GRANTED, NOT_IN_SERVICE, bad_request
 from p2pnet.log.entries import parse_entry, placement_of, standbys_of
 from p2pnet.log.history import History, manifest_grants
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms, open_terms
@@ -26,7 +25,7 @@ from p2pnet.records.manifest import grants, network_id_of, open_manifest
 from p2pnet.records.service import Serves, serves_all
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
-from p2pnet.vnode.hosting.reservations import NO_WEIGHTS, Reservations, Use, Weights
+from p2pnet.vnode.hosting.reservations import Weights
 
 LEASE_S_MAX = 3600
 _MISMATCH = "the allocation's graph or VNodes do not match the network's manifest"
@@ -207,24 +206,6 @@ def validate_history(history: History, limits: Limits, wall_ms: int) -> Offer:
     )
     offer = validate_manifest(request, history.orchestrator, limits, wall_ms)
     return replace(offer, term=history.term, terms=history.terms)
-
-
-def reserve_or_refuse(
-    memory: Reservations,
-    use: Use,
-    network_id: str,
-    size_bytes: int,
-    evict: Callable[[], None],
-    weights: Weights = NO_WEIGHTS,
-) -> None:
-    """Reserves memory to serve a whole network or train it in rounds; raises RefusedError."""
-    if not memory.reserve(use, network_id, size_bytes, evict, weights):
-        raise RefusedError(
-            f"this peer lacks the memory to {'serve' if use is Use.SERVED else 'train'} it: "
-            f"{format_size(size_bytes)} are needed, and "
-            f"{format_size(memory.room_bytes(use, network_id, weights))} free",
-            code=NO_MEMORY,
-        )
 
 
 def claim_in(signed: common_pb2.Signed, network_id: str, caller: str) -> log_pb2.Claim:

@@ -56,14 +56,20 @@ class SpareMemory:
         self.pack_tokens = tokens
 
     @contextmanager
-    def lent_to(self, runner: object, batch_samples: int = 0) -> Iterator[int]:
+    def lent_to(
+        self, runner: object, batch_samples: int = 0, pack_tokens: int = 0
+    ) -> Iterator[int]:
         """Gives the enclosed training the workers and activations that the free memory allows.
 
         Yields the number of workers.
+
+        Args:
+            pack_tokens: the longest pack, if the caller has reserved for it instead of `grow`.
         """
         if not isinstance(runner, StageRunner):  # simulated
             yield 1
             return
+        self.pack_tokens = pack_tokens or self.pack_tokens
         graph, vnodes, recomputes = runner.graph, runner.vnodes, mode_of(runner.graph).recomputes
         workers, each_bytes = self._wanted(runner, batch_samples)
         if workers == runner.workers == 1 and not recomputes:
@@ -77,6 +83,7 @@ class SpareMemory:
         others = self._workers - 1 if runner.tile_workers and workers > 1 else 0
         others = min(others, room_bytes // HELPER_BYTES)
         further = min(workers - 1, (room_bytes - others * HELPER_BYTES) // each_bytes)
+        further = 0 if user.streams else further
         user.workers = workers = 1 + further
         user.helpers = max(0, others - further)
         workers_bytes = further * each_bytes + others * HELPER_BYTES

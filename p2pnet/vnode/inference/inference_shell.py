@@ -52,7 +52,12 @@ from p2pnet.vnode.inference.request_validation import (
     validate_request,
     wanted,
 )
-from p2pnet.vnode.inference.sessions import NO_ROOM, SESSION_NETWORKS_MAX, SESSIONS_MAX, Sessions
+from p2pnet.vnode.inference.sessions import (
+    LACKS_MEMORY,
+    SESSION_NETWORKS_MAX,
+    SESSIONS_MAX,
+    Sessions,
+)
 from p2pnet.vnode.inference.top_logits import TopLogits
 from p2pnet.vnode.preemption import urgent
 from p2pnet.vnode.router import HopFailed, HopRouter, TermEnded
@@ -321,7 +326,7 @@ class Inference:
                 results[part.request] = evicted(here.stage, position)
             elif not self._sessions.grow(owner, here.loaded.session_excess(tokens_max)):
                 results[part.request] = Failure(
-                    f"a host of {here.net.graph.name} {NO_ROOM} of {end} tokens: shorten it, or "
+                    f"a host of {here.net.graph.name} {LACKS_MEMORY} of {end} tokens: shorten it, or "
                     "raise that host's --memory",
                     # A reply's caller would start over for ever. A validation may wait for room.
                     bad_input=not here.common.targets,

@@ -20,9 +20,10 @@ from typing import TYPE_CHECKING
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import Alarm, TaskSet, loop_time
+from p2pnet.base.units import format_size
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BUSY, CLOSED, NOT_HOSTED, bad_request, clip, refused
+from p2pnet.hops.refusals import BUSY, CLOSED, NO_MEMORY, NOT_HOSTED, bad_request, clip, refused
 from p2pnet.log.cache import LogCache
 from p2pnet.log.frozen import States, is_community_release, pin_of
 from p2pnet.log.history import History
@@ -30,7 +31,7 @@ from p2pnet.log.network_log import Log
 from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
-from p2pnet.vnode.hosting.admission import Limits, reserve_or_refuse, validate_history
+from p2pnet.vnode.hosting.admission import Limits, validate_history
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, StateOf
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.preemption import urgent
@@ -260,7 +261,13 @@ class Serving:
         if offer.graph.trainable:  # two commits are in memory during a switch
             size_bytes = 2 * size_bytes - sum(weights.sizes.values())
         evict = partial(self._end, network_id, "VNodes need its memory")
-        reserve_or_refuse(self.memory, Use.SERVED, network_id, size_bytes, evict, weights)
+        if not self.memory.reserve(Use.SERVED, network_id, size_bytes, evict, weights):
+            room_bytes = self.memory.room_bytes(Use.SERVED, network_id, weights)
+            raise RefusedError(
+                f"this peer lacks the memory to serve it: {format_size(size_bytes)} are needed, "
+                f"and {format_size(room_bytes)} free",
+                code=NO_MEMORY,
+            )
         me = dict.fromkeys(offer.graph.vnodes(), (self.limits.me,))
         net = replace(offer, term=SERVED_TERM, replicas=me).network(newest[1])
         net.access_changed(history.access)

@@ -24,6 +24,7 @@ from p2pnet.vnode.layers.frozen_weights import load_frozen, unfilled
 from p2pnet.vnode.layers.input_validation import InputValidator, dtype_and_shape
 from p2pnet.vnode.layers.modules import Embedding, module_factory
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, to_array, to_tensor
+from p2pnet.vnode.streaming.disk_state import DiskState
 
 # CUDA has no deterministic kernels for these. They have no weights, so the CPU computes them.
 _ON_CPU = ("AdaptiveAvgPool1d", "AdaptiveAvgPool2d", "AdaptiveMaxPool2d", "Upsample")
@@ -154,16 +155,20 @@ class InferenceComponent:
         with torch.enable_grad(), self.translating_errors(inputs), self._evaluating():
             return self._compute([tensor.to(self.device) for tensor in inputs], entry)
 
-    def load_frozen(self, tensors: Mapping[str, Array], *, exact: bool = False) -> None:
+    def load_frozen(self, tensors: Mapping[str, Array] | DiskState, *, exact: bool = False) -> None:
         """Loads weights that are never trained; quantized ones stay quantized.
 
-        With `exact`, the component `is_exact`. Its inference has the same bits either way.
+        With `exact`, the component `is_exact`. Its inference has the same bits either way. With a
+        `DiskState` it can only train.
 
         Raises:
             MalformedError: a wrong name, shape or dtype; nothing has changed.
         """
+        on_disk = None
+        if isinstance(tensors, DiskState):
+            on_disk, tensors = tensors, cast(Mapping[str, Array], tensors.tensors)
         self.module = load_frozen(
-            self.module, tensors, self._expected(), self.device, self.kernels, exact
+            self.module, tensors, self._expected(), self.device, self.kernels, exact, on_disk
         )
         self._params = dict(self.module.named_parameters())
         self._buffers = Buffers(self.module)

@@ -15,10 +15,19 @@ from p2pnet import wiring
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import quantized_parts
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
+from p2pnet.vnode.streaming.disk_state import DiskState
 
 QUANTIZED_LAYERS: wiring.Hook[
     Callable[
-        [nn.Module, dict[str, dict[str, Array]], dict[str, Array], torch.device, bool, bool],
+        [
+            nn.Module,
+            dict[str, dict[str, Array]],
+            dict[str, Array],
+            torch.device,
+            bool,
+            bool,
+            DiskState | None,
+        ],
         nn.Module,
     ]
 ] = wiring.Hook("quantized layers")
@@ -49,6 +58,7 @@ def load_frozen(
     device: torch.device,
     kernels: bool,
     exact: bool,
+    on_disk: DiskState | None = None,
 ) -> nn.Module:
     """Loads the weights; returns the module, or an equivalent one with quantized layers.
 
@@ -56,6 +66,7 @@ def load_frozen(
         expected: the dtype and shape of each weight when it is not quantized.
         kernels: whether compiled CPU kernels may be used instead of torch.
         exact: the module must be able to pass gradients.
+        on_disk: the state that has `tensors`, if its quantized ones are to stay there.
 
     Raises:
         MalformedError: a wrong name, shape or dtype; nothing has changed.
@@ -69,7 +80,7 @@ def load_frozen(
     rest = {name: array for name, array in tensors.items() if name not in taken}
     check_state(rest, {name: expected[name] for name in expected if name not in quantized})
     if quantized:
-        module = QUANTIZED_LAYERS.load()(module, quantized, rest, device, kernels, exact)
+        module = QUANTIZED_LAYERS.load()(module, quantized, rest, device, kernels, exact, on_disk)
     for name, array in rest.items():
         path, _, last = name.removeprefix(PARAM).removeprefix(BUFFER).rpartition(".")
         tensor = torch.from_numpy(np.array(array)).to(device)

@@ -73,6 +73,8 @@ class Recomputation:
         spare_bytes: the memory beyond the network's reservation that later packs may fill. Any
             thread may set it.
         reserved_tokens: the longest pack that the reservation covers.
+        streams: the frozen weights stay on the disk. There is then memory for one layer's, so one
+            pack runs at a time, and none for a fragmented heap.
         workers: how many packs of a stage have their checkpoints reserved.
         helpers: how many more workers have the memory to compute tiles.
         held_bytes: how much of the spare memory is in use.
@@ -81,7 +83,7 @@ class Recomputation:
 
     def __init__(self, graph: CompiledGraph) -> None:
         self.spare_bytes = self.held_bytes = self.recomputed = 0
-        self.reserved_tokens = graph.max_length
+        self.reserved_tokens, self.streams = graph.max_length, False
         self.workers, self.helpers = 1, 0
         self._lock = threading.RLock()  # for the packs and the counters
         self._graph, self._recomputes = graph, mode_of(graph).recomputes
@@ -139,7 +141,10 @@ class Recomputation:
                         trim_heap()
                     _run(segment.ops, pack.checkpoints.pop(index), pack.outside, compute, keep=True)
                     self.recomputed += 1
-                yield from reversed(segment.ops)
+                for op in reversed(segment.ops):
+                    if self.streams and pack.is_long:
+                        trim_heap()
+                    yield op
         finally:
             self._forget(key)
 

@@ -45,6 +45,7 @@ from p2pnet.vnode.state import (
     view_state,
     without_optimizer,
 )
+from p2pnet.vnode.streaming.disk_state import DiskState
 from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.all_reduce import rounded
 from p2pnet.vnode.training.attestations import DigestRecorder
@@ -138,6 +139,7 @@ class StageRunner(InferenceRunner):
     def share(self, vnode: str, other: StageRunner) -> None:
         """Shares another runner's frozen component."""
         self._components[vnode] = other._components[vnode]
+        self.recomputation.streams = other.recomputation.streams
 
     def open(self, vnodes: Sequence[str]) -> tuple[int, ...]:
         """Returns the indexes of the stages for exactly these VNodes, and adds any new stages.
@@ -193,6 +195,13 @@ class StageRunner(InferenceRunner):
         made = make_component(self.graph, vnode, self.device, empty=True, kernels=self.kernels)
         made.adopt(other)
         self._add(vnode, made)
+
+    def do_make_streamed(self, vnode: str, state: DiskState) -> None:
+        """Creates a frozen component that reads its weights from the disk in each pass."""
+        made = make_component(self.graph, vnode, self.device, empty=True, kernels=self.kernels)
+        made.load_frozen(state, exact=True)
+        self._add(vnode, made)
+        self.recomputation.streams = True
 
     def do_save(self, step: int, vnodes: Collection[str] | None = None) -> dict[str, bytes]:
         """Returns the states after `step` as safetensors, for `vnodes` or all local VNodes.

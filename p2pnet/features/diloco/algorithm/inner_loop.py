@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -105,6 +105,7 @@ class InnerLoop:
 
     Attributes:
         device: where it computes.
+        pack_tokens: the longest pack for which its caller has reserved memory.
     """
 
     def __init__(
@@ -114,7 +115,7 @@ class InnerLoop:
         spare: SpareMemory | None = None,
     ) -> None:
         self._compute, self._spare = compute, spare
-        self.device = compute.device
+        self.device, self.pack_tokens = compute.device, 0
         self._make_runner = make_runner or StageRunner
         self._frozen: StageRunner | None = None
         self._lacks_kernels = False
@@ -131,7 +132,7 @@ class InnerLoop:
         return usual
 
     async def move_to(self, device: str) -> None:
-        """Changes the device, while no inner loop runs. `load_frozen` must follow."""
+        """Unloads the frozen VNodes, while no inner loop runs. `load_frozen` must follow."""
         async with self._loading:
             self.device, self._frozen = device, None
             self.release()
@@ -194,7 +195,9 @@ class InnerLoop:
         rollouts = pnode_pb2.RolloutTotals()
         for number, rows in enumerate(batches):
             terms = _terms(start, assignment, number)
-            lent = self._spare.lent_to(trainer.runner, len(rows)) if self._spare else nullcontext(1)
+            lent: AbstractContextManager[int] = nullcontext(1)
+            if self._spare is not None:
+                lent = self._spare.lent_to(trainer.runner, len(rows), self.pack_tokens)
             with _refusing(), _stopping(trainer), _stopping(fixed), lent:
                 if objective is None:
                     batch = WeightedBatch(await run_for(self, _micro_batches, graph, data, rows))

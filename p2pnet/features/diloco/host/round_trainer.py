@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import cache
+from dataclasses import dataclass, replace
+from functools import cache, partial
 from importlib import metadata
 
 from p2pnet.base import clock, keys, source_code
 from p2pnet.base.units import CPU
+from p2pnet.data.job_packs import job_pack_tokens
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, UsageError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.assignments import Assignment, ranges_of
 from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress, RoundStart
+from p2pnet.features.diloco.host.round_memory import reserve_inner_loop
 from p2pnet.features.diloco.host.starting_point import StartingPoint
 from p2pnet.features.diloco.host.worker_data import WorkerData
+from p2pnet.graph.streaming import streamed_vnodes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, FAILED, NOT_GRANTED, clip, refused
@@ -27,16 +31,20 @@ from p2pnet.log.network_log import Log
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.hosting.admission import Offer
 from p2pnet.vnode.hosting.device_choice import devices_with_room
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import load_vnode, loading_order, reserve_kernels
 from p2pnet.vnode.hosting.reservations import Reservations, Use
+from p2pnet.vnode.streaming.disk_state import DamagedStateError
+from p2pnet.vnode.streaming.loading import load_streamed
 from p2pnet.vnode.training.objective import OBJECTIVE, Objective
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 logger = logging.getLogger(__name__)
 
 FETCHED_AT_ONCE = 4
+REPAIRS_MAX = 2  # of streamed weights, in one inner loop
 PREEMPTED_S = 600.0  # for which a reply may be the reason that work is late
 
 
@@ -46,11 +54,23 @@ def _software() -> str:
     return f"{source_code.pin()} {metadata.version('torch')}"[:FINGERPRINT_CHARS_MAX]
 
 
+@dataclass(frozen=True, slots=True)
+class _Reserved:
+    """The job that memory is reserved for: its `longest` sample, and the `tokens` of a pack."""
+
+    offer: Offer
+    job: log_pb2.JobBegin
+    longest: int
+    tokens: int
+    streams: bool = False
+
+
 class RoundTrainer:
     """Trains one network on this host. Runs on the gRPC thread. Methods raise P2PNetError.
 
     Args:
-        admit: validates the network of a log, and reserves its memory.
+        admit: validates the network of a log.
+        evict: ends this host's part, because other work needs its memory.
         trusted: the trusted nodes of a community's network; otherwise empty.
 
     Attributes:
@@ -65,15 +85,16 @@ class RoundTrainer:
         memory: Reservations,
         log: Log,
         inner_loop: InnerLoop,
-        admit: Callable[[History], HostedNetwork],
+        admit: Callable[[History], Offer],
+        evict: Callable[[], None],
         trusted: tuple[str, ...],
     ) -> None:
         self.log, self.trusted, self.caller = log, trusted, ""
         self._swarm, self._blobs, self._compute, self._memory = swarm, blobs, compute, memory
-        self._inner_loop, self._admit = inner_loop, admit
+        self._inner_loop, self._admit, self._evict = inner_loop, admit, evict
         self._data = WorkerData(swarm, blobs, trusted)
         self._objective: tuple[bytes, Objective] | None = None  # with its job's statement
-        self._placed_job: log_pb2.JobBegin | None = None  # for which the device was chosen
+        self._reserved: _Reserved | None = None
         self._lock = asyncio.Lock()  # there is only memory for one inner loop
 
     @property
@@ -112,41 +133,73 @@ class RoundTrainer:
 
     async def load(self, history: History, commit: log_pb2.Commit) -> StartingPoint:
         """A commit as a starting point without states. Loads the data and frozen VNodes, once."""
-
-        async def load(runner: StageRunner, vnodes: Sequence[str]) -> None:
-            if mode_of(net.graph).keeps_quantized:
-                runner.kernels = reserve_kernels(self._memory, runner.device, net)
-            for vnode in loading_order(net.graph, vnodes):
-                ref = commit.states.get(vnode)
-                await load_vnode(self._compute, self._blobs, runner, net, vnode, ref)
-
-        net = self._admit(history)
+        offer = self._admit(history)
+        net = offer.network(0 if history.commit is None else int(history.commit.step))
+        net.access_changed(history.access)
         job = log_pb2.JobBegin() if history.job is None else history.job.begin
         net.check_dataset(job)
+        if self._reserved is None or job != self._reserved.job:
+            longest = 0
+            if net.graph.is_packed:  # without disturbing the data of an inner loop in progress
+                longest = await WorkerData(self._swarm, self._blobs, self.trusted).longest(job)
+            tokens = job_pack_tokens(net.graph, job, longest)
+            async with self._lock:
+                await self._reserve(net, _Reserved(offer, job, longest, tokens))
         await self._data.prepare(net.graph, job)
-        await self._compute.warm()
-        if self._compute.device != CPU and job != self._placed_job:
-            async with self._lock:  # no inner loop may run while the frozen VNodes move
-                await self._choose_device(net, job)
-                await self._inner_loop.load_frozen(net.graph, load)
-                self._placed_job = job
-        await self._inner_loop.load_frozen(net.graph, load)
+        await self._load_frozen(net, commit.states)
         objective = await self._objective_of(net, history.job)
         start = RoundStart(net.graph, int(commit.step), {}, history.terms, objective)
         statements, digest = rounds.job_statements(history), rounds.base_in(history, commit)
         return StartingPoint(net, start, job, dict(commit.states), statements, digest)
 
-    async def _choose_device(self, net: HostedNetwork, job: log_pb2.JobBegin) -> None:
-        """On a node with a GPU, decides where a job trains. That sets its fingerprint."""
-        devices = self._compute.devices
+    async def _reserve(self, net: HostedNetwork, wanted: _Reserved) -> None:
+        """Changes the reservation while no inner loop runs. `_load_frozen` must follow."""
+        before, device = self._reserved, self._inner_loop.device
+        aggregates = not self.trusted or self._swarm.keypair.peer_id in self.trusted
+        streams = reserve_inner_loop(
+            self._memory,
+            wanted.offer,
+            wanted.job,
+            wanted.tokens,
+            self._evict,
+            aggregates=aggregates,
+        )
+        await self._compute.warm()
+        if self._compute.device != CPU:
+            # Within a job the device stays, since it sets the fingerprint.
+            is_same_job = before is not None and before.job == wanted.job
+            devices = (device,) if is_same_job else self._compute.devices
+            device = self._choose_device(net, wanted.job, devices)
+        if device != self._inner_loop.device or (before and before.streams != streams):
+            await self._inner_loop.move_to(device)
+        self._reserved = replace(wanted, streams=streams)
+        self._inner_loop.pack_tokens = wanted.tokens
+
+    async def _load_frozen(
+        self, net: HostedNetwork, states: Mapping[str, common_pb2.BlobRef]
+    ) -> None:
+        async def load(runner: StageRunner, vnodes: Sequence[str]) -> None:
+            if mode_of(net.graph).keeps_quantized:
+                runner.kernels = reserve_kernels(self._memory, runner.device, net)
+            on_disk: set[str] = set()
+            if self._reserved and self._reserved.streams:
+                on_disk = await load_streamed(self._compute, self._blobs, runner, net, states)
+            for vnode in loading_order(net.graph, [v for v in vnodes if v not in on_disk]):
+                await load_vnode(self._compute, self._blobs, runner, net, vnode, states.get(vnode))
+
+        await self._inner_loop.load_frozen(net.graph, load)
+
+    def _choose_device(
+        self, net: HostedNetwork, job: log_pb2.JobBegin, devices: Sequence[str]
+    ) -> str:
+        """On a node with a GPU, decides where a job trains."""
         if job.objective.kind == GRPO and CPU in devices:
             devices = (CPU,)  # only the CPU's kernels sample the same tokens on all machines
         device, *_ = devices_with_room(
             devices, self._memory, Use.ROUNDS, net.network_id, net.graph, net.graph.vnodes()
         )
         self._memory.place(device, Use.ROUNDS, net.network_id)
-        if device != self._inner_loop.device:
-            await self._inner_loop.move_to(device)
+        return device
 
     def reserve_states(self, size_bytes: int) -> bool:
         """Reserves free memory for rounds' results. An eviction shows in the next call."""
@@ -197,12 +250,35 @@ class RoundTrainer:
         """Runs a peer's inner loop. Returns its update, and its unit without that."""
         data = await self._data.load(base.net.graph, base.job, peer, assignment)
         async with self._lock:
-            update, unit = await self._inner_loop.train(
-                base.start, peer, data, assignment, progress
-            )
+            reserved = self._reserved
+            assert reserved is not None  # `load` has made the starting point
+            tokens = job_pack_tokens(base.net.graph, base.job, reserved.longest, assignment.samples)
+            if tokens > reserved.tokens:
+                await self._reserve(base.net, replace(reserved, tokens=tokens))
+            await self._load_frozen(base.net, base.refs)
+            run = partial(self._inner_loop.train, base.start, peer, data, assignment, progress)
+            update, unit = await self._with_repairs(base, progress, run)
         unit.network_id, unit.base = base.net.network_id, base.digest
         unit.software = self.software
         return update, unit
+
+    async def _with_repairs(
+        self,
+        base: StartingPoint,
+        progress: Progress,
+        run: Callable[[], Awaitable[tuple[bytes, pnode_pb2.Unit]]],
+    ) -> tuple[bytes, pnode_pb2.Unit]:
+        """Runs an inner loop, and starts over after fetching damaged weights again."""
+        net = base.net
+        for _ in range(REPAIRS_MAX):
+            try:
+                return await run()
+            except DamagedStateError as error:
+                logger.warning("%s, so it is fetched again", error)
+            progress.steps, progress.step_share = 0, 0.0
+            for vnode in filter(base.refs.__contains__, streamed_vnodes(net.graph)):
+                await self._blobs.hold(base.refs[vnode], net.network_id, net.guard)  # verifies it
+        return await run()
 
     async def sample_lengths(self, base: StartingPoint, positions: Sequence[int]) -> list[int]:
         """The tokens of the job's samples at these positions."""

@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 
 from p2pnet.data.arrays import Samples
+from p2pnet.data.job_packs import longest_in, trained_datasets
 from p2pnet.data.packing import sample_lengths
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UnreachableError
@@ -66,6 +67,11 @@ class WorkerData:
         fetch = partial(self._fetch, dataset)
         _, targets = await self._samples_in(graph, dataset).load(job, "", positions, fetch)
         return [*map(int, sample_lengths(targets[np.arange(len(targets))]))]
+
+    async def longest(self, job: log_pb2.JobBegin) -> int:
+        """The tokens of the longest sample that a packed network trains on. Raises P2PNetError."""
+        found = [await self._open(each) for each in trained_datasets(job)]
+        return longest_in(each.about for each in found)
 
     async def whole(self, dataset_id: str, bytes_max: int) -> Samples:
         """Downloads all of a small dataset, such as a tokenizer. Raises P2PNetError."""

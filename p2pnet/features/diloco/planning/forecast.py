@@ -53,7 +53,13 @@ def forecast(
     size = mode_of(graph).size_of(batch_size, job.kind.tokens)
     flops = [work_of(graph, vnode, size) for vnode in graph.vnodes()]
     parallelism = parallelism_of(graph, size)
-    able = [h for h in (*hosts, *job.volunteers) if trains_alone(graph, h) or h.peer_id == me]
+    tokens = job.kind.pack_tokens(graph, batch_size)
+    able = [
+        host
+        for group, aggregates in ((hosts, True), (job.volunteers, False))
+        for host in group
+        if trains_alone(graph, host, tokens, aggregates=aggregates) or host.peer_id == me
+    ]
     if not able:
         return None
     one_worker_s = {h.peer_id: sum(compute_ns(each, h) for each in flops) / 1e9 for h in able}
@@ -107,13 +113,15 @@ def forecast(
         "outlook": choice.outlook(len(able)),
         "advice": speed_advice(work, given, choice) if job.samples else "",
         "seconds": round(choice.seconds, 1) if job.samples else None,
-        **(_community_json(graph, given, choice) if job.in_community else {}),
+        **(_community_json(graph, given, choice, tokens) if job.in_community else {}),
     }
 
 
-def _community_json(graph: CompiledGraph, given: Conditions, choice: Choice) -> dict[str, Any]:
-    volunteer = volunteer_needs(graph)
-    trusted = trusted_needs(graph, math.ceil(choice.trainers), given.copy_bytes)
+def _community_json(
+    graph: CompiledGraph, given: Conditions, choice: Choice, tokens: int
+) -> dict[str, Any]:
+    volunteer = volunteer_needs(graph, tokens)
+    trusted = trusted_needs(graph, math.ceil(choice.trainers), given.copy_bytes, tokens=tokens)
     download_s = distribution_s(volunteer.download_bytes, given) if given.machines > 1 else 0.0
     return {
         "download_s": round(download_s, 1),

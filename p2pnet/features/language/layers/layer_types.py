@@ -15,10 +15,12 @@ from p2pnet.features.language.layers.quantized import QuantizedEmbedding, Quanti
 from p2pnet.features.language.layers.quantized_kernels import KernelEmbedding, KernelLinear
 from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.features.language.layers.short_conv import ShortConv
+from p2pnet.features.language.layers.streamed import StreamedEmbedding, StreamedLinear, StreamedRows
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.modules import Embedding
 from p2pnet.vnode.quantization import dequantize
 from p2pnet.vnode.state import PARAM
+from p2pnet.vnode.streaming.disk_state import DiskState
 
 _TYPES = (
     RotaryAttention, KVProjection, SharedKVAttention, GatedDeltaNet, ShortConv, GatedMLP, Router,
@@ -34,6 +36,7 @@ def load_quantized(
     device: torch.device,
     kernels: bool,
     exact: bool,
+    on_disk: DiskState | None = None,
 ) -> nn.Module:
     """Replaces the layers that have quantized weights; returns the module to use.
 
@@ -43,17 +46,27 @@ def load_quantized(
         kernels: whether compiled CPU kernels may be used instead of torch.
         exact: the layers must be able to pass gradients. One that cannot has a false
             attribute `is_exact`.
+        on_disk: the state that has these tensors, if they are to stay there.
     """
-    if kernels := kernels and quantized_kernels.has_kernels():
+    kernels = kernels and quantized_kernels.has_kernels()
+    if kernels and on_disk is None:
         _fuse(module, quantized, rest, exact)
     for name, parts in quantized.items():
         path, _, last = name.removeprefix(PARAM).rpartition(".")
         if last != "weight":
-            rest[name] = dequantize(parts)
+            rest[name] = dequantize({suffix: np.asarray(part) for suffix, part in parts.items()})
             continue
         layer: nn.Module
         bias = rest.pop(f"{name.removesuffix(last)}bias", None)
-        if isinstance(module.get_submodule(path), Embedding):
+        is_embedding = isinstance(module.get_submodule(path), Embedding)
+        if on_disk is not None:
+            if is_embedding:
+                layer = StreamedEmbedding(parts, None, device)
+            elif on_disk.layer is None:
+                layer = StreamedRows(parts, bias, device)
+            else:
+                layer = StreamedLinear(parts, bias, device, kernels, on_disk.window, on_disk.layer)
+        elif is_embedding:
             layer = KernelEmbedding(parts) if kernels else QuantizedEmbedding(parts, device)
         elif kernels:  # only a top-level Linear can be the LM head
             layer = KernelLinear(parts, bias, scores=not path, exact=exact)

@@ -45,11 +45,9 @@ class KernelLinear(FrozenMatrix):
         scores: bool = False,
         exact: bool = False,
     ) -> None:
-        from p2pnet.features.language.kernels.codegen import this_cpu
-
         super().__init__()
         self.on_arrays = _product(parts, bias, scores, exact)
-        self.can_add_product = this_cpu().has("avx2", "fma")  # on ARM, a BLAS may have matrix units
+        self.can_add_product = can_add_products()
         self.is_exact = self.on_arrays.is_exact
         self.bias = None if bias is None else copied(bias)
         self.vocabulary, self.columns = StoredWeight(parts).shape
@@ -111,6 +109,13 @@ def _product(parts: Mapping[str, Array], bias: Array | None, scores: bool, exact
 
     is_large = StoredWeight(parts).shape[0] >= _VOCABULARY
     return Product(parts, bias, scores=scores and is_large, exact=exact)
+
+
+def can_add_products() -> bool:
+    """Whether this CPU trains short packs with `float_matmul`."""
+    from p2pnet.features.language.kernels.codegen import this_cpu
+
+    return this_cpu().has("avx2", "fma")  # on ARM, a BLAS may have matrix units
 
 
 @cache

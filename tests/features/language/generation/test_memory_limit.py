@@ -11,19 +11,26 @@ from chat_models import ALTERNATING, ScriptedReplyModel
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
+from scripted_model import config
 from tiny_language import CONTEXT, language_graph, plain_greedy
 
 from p2pnet.base.tasks import all_of
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data.corpora import decode, encode
-from p2pnet.errors import P2PNetError
+from p2pnet.errors import P2PNetError, TooLongError
 from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.prefill_decode import REDUCED_S, TEXTS_MAX, KVCacheBudget
 from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.models.families import design
 from p2pnet.features.language.text.tokenizer import ByteTokenizer
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import host_bytes
+from p2pnet.graph.memory import LONGEST, growth_bytes, host_bytes
+from p2pnet.graph.spec import load_spec
+from p2pnet.graph.training_mode import TOKEN_STEP
+from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.placer import place
+from p2pnet.vnode.hosting.reservations import Use
 from p2pnet.vnode.inference.sessions import ACTIVE_S, SESSION_IDLE_S
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -140,3 +147,42 @@ async def test_packed_network_takes_free_memory_for_a_long_text_or_says_why_not(
         assert memory.used_bytes > memory.pinned_bytes
         await asyncio.sleep(SESSION_IDLE_S + 1)
         assert memory.used_bytes == memory.pinned_bytes
+
+
+@pytest.mark.more
+async def test_a_chat_reserves_as_it_grows_and_keeps_that_until_it_ends(tmp_path: Path) -> None:
+    spec = design(config(num_hidden_layers=1, max_position_embeddings=8192)).spec
+    graph = load_spec({**spec, "name": "long"})
+    growth = growth_bytes(graph, graph.vnodes(), 2 * TOKEN_STEP)
+    async with MemorySwarm(tmp_path, "") as swarm:
+        writer = await hosting_the_model(swarm, growth, graph)
+        memory = swarm["a"].host._memory
+
+        async def reply(prompt_tokens: int, token: int = 65) -> list[str]:
+            pieces = writer.write([token] * prompt_tokens, Sampling(tokens=6, temperature=0))
+            return [piece.text async for piece in pieces]
+
+        short = await reply(TOKEN_STEP - 6)
+        assert memory.pinned_bytes == size_of(graph)
+        await reply(TOKEN_STEP - 3)
+        assert memory.pinned_bytes == size_of(graph) + growth
+        assert not memory.reserve(Use.HOSTED, "later", 1)
+
+        with pytest.raises(TooLongError, match="lacks the memory for a text of 513 tokens"):
+            await reply(2 * TOKEN_STEP - 3)
+        assert await reply(TOKEN_STEP - 6) == short
+        async with asyncio.timeout(10):  # they fit only one after the other
+            await all_of(reply(400, token) for token in range(4))
+
+        await asyncio.sleep(ACTIVE_S + 1)
+        assert memory.reserve(Use.HOSTED, "later", growth)
+        memory.check()
+
+
+def test_a_model_is_split_if_that_leaves_room_for_its_whole_context() -> None:
+    spec = design(config(num_hidden_layers=4, max_position_embeddings=1 << 17)).spec
+    graph = load_spec({**spec, "name": "long"})
+    for share, used in ((1.0, 1), (0.7, 2), (0.3, 1)):
+        free_bytes = int(share * host_bytes(graph, tokens=LONGEST))
+        hosts = [HostView(name, 1, free_bytes, 10) for name in "ab"]
+        assert len(set(place(graph, hosts).values())) == used

@@ -1,0 +1,87 @@
+"""Checks before a job in rounds that a machine has the free memory for its data's longest pack."""
+
+from __future__ import annotations
+
+from p2pnet.base.keys import short
+from p2pnet.base.memory_advice import join_advice
+from p2pnet.base.tasks import call_each
+from p2pnet.base.units import format_size
+from p2pnet.client import datasets
+from p2pnet.client.session import Session
+from p2pnet.client.unloading import unload_idle
+from p2pnet.data.job_packs import job_pack_tokens, longest_in, trained_datasets
+from p2pnet.errors import UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.memory import headroom_bytes, host_bytes, sharing_key
+from p2pnet.graph.round_needs import least_memory_bytes
+from p2pnet.log.jobs import GRPO
+from p2pnet.v1.log_pb2 import JobBegin
+from p2pnet.v1.orchestrator_pb2 import StatusReply
+from p2pnet.v1.pnode_pb2 import DescribeRequest
+
+ASKED_MAX = 16  # of an open swarm's hosts, the largest first
+DESCRIBE_TIMEOUT_S = 10.0
+
+
+async def job_memory_bytes(
+    session: Session, graph: CompiledGraph, job: JobBegin, *, aggregates: bool
+) -> int:
+    """The least `--memory` of a machine that trains a job; see `least_memory_bytes`."""
+    tokens = await _pack_tokens(session, graph, job)
+    if job.objective.kind == GRPO:
+        return host_bytes(graph, tokens=tokens)
+    return least_memory_bytes(graph, tokens, aggregates=aggregates)
+
+
+async def check_job_fits(
+    session: Session, status: StatusReply, graph: CompiledGraph, job: JobBegin
+) -> None:
+    """Raises UsageError unless a trusted node, or any host of an open swarm, has room for a job.
+
+    One that is offline or does not answer is assumed to have it, and so is any for a queued job,
+    since the earlier one will free its memory.
+    """
+    if not (graph.is_packed and graph.rounds) or job.HasField("after"):
+        return
+    live = await session.live_member_records()
+    limits = {record.peer_id: record.capabilities.memory_bytes for record in live}
+    largest = sorted(limits, key=lambda peer: -limits[peer])[:ASKED_MAX]
+    peers = [peer for peer in (await session.policy()).trusted or largest if limits.get(peer) != 0]
+    if not peers or any(peer not in limits for peer in peers):
+        return
+    tokens = await _pack_tokens(session, graph, job)
+    least_bytes = await job_memory_bytes(session, graph, job, aggregates=True)
+    weights = {
+        key: graph.weight_bytes(vnode)
+        for vnode, ref in status.states.items()
+        if (key := sharing_key(graph, vnode, ref.digest))
+    }
+    request = DescribeRequest(network_id=status.network_id, weights=weights)
+
+    async def nearest() -> tuple[int, str]:
+        """The least memory that any peer lacks, and that peer."""
+        missing = dict.fromkeys(peers, 0)
+        for peer, reply in (await call_each(session, peers, request, DESCRIBE_TIMEOUT_S)).items():
+            if reply.HasField("room_bytes"):
+                shared = sum(weights.get(key, 0) for key in reply.weights)
+                needed = min(least_bytes, host_bytes(graph, tokens=tokens) - shared)
+                missing[peer] = needed - reply.room_bytes
+        return min((size_bytes, peer) for peer, size_bytes in missing.items())
+
+    missing_bytes, peer = await nearest()
+    if missing_bytes > 0 and await unload_idle(session):
+        missing_bytes, peer = await nearest()
+    if missing_bytes > 0:
+        limit_bytes = limits[peer] + missing_bytes + headroom_bytes(graph)
+        raise UsageError(
+            f"{join_advice(graph.name, short(peer), limit_bytes)} This job trains up to {tokens:,} "
+            f"tokens at once, for which {format_size(missing_bytes)} are missing. A smaller "
+            "--max-length or --batch-size needs less."
+        )
+
+
+async def _pack_tokens(session: Session, graph: CompiledGraph, job: JobBegin) -> int:
+    if not graph.is_packed:
+        return 0
+    found = [await datasets.existing(session, each) for each in trained_datasets(job)]
+    return job_pack_tokens(graph, job, longest_in(dataset.about for dataset, _ in found))

@@ -1,0 +1,69 @@
+"""Reserves an inner loop's memory, and decides whether its frozen weights stay on the disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from p2pnet.base.units import format_size
+from p2pnet.errors import RefusedError
+from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, uses_kernels
+from p2pnet.graph.streaming import streamed_vnodes, streaming_bytes
+from p2pnet.hops.refusals import NO_MEMORY
+from p2pnet.log.jobs import GRPO, needs_reference
+from p2pnet.v1.log_pb2 import JobBegin
+from p2pnet.vnode.hosting.admission import Offer
+from p2pnet.vnode.hosting.reservations import NO_WEIGHTS, Reservations, Use, Weights
+
+
+class _Option(NamedTuple):
+    streams: bool
+    size_bytes: int
+    weights: Weights
+
+
+def reserve_inner_loop(
+    memory: Reservations,
+    offer: Offer,
+    job: JobBegin,
+    tokens: int,
+    evict: Callable[[], None],
+    *,
+    aggregates: bool,
+) -> bool:
+    """Reserves for packs of this length; returns whether the frozen weights must be streamed.
+
+    Streaming costs less time than doing without the compiled kernels.
+
+    Raises:
+        RefusedError: neither way fits (code NO_MEMORY). An earlier reservation stays.
+    """
+    graph, network_id = offer.graph, offer.network_id
+    options = [_Option(False, host_bytes(graph, tokens=tokens), offer.weights)]
+    # Sampling reads all weights for each token, and a store's states are not kept on this disk.
+    if streamed_vnodes(graph) and not (
+        job.objective.kind == GRPO or offer.parsed_manifest.state_url
+    ):
+        size_bytes = streaming_bytes(
+            graph, tokens, has_reference=needs_reference(job), aggregates=aggregates
+        )
+        options.append(_Option(True, size_bytes, NO_WEIGHTS))
+
+    def left_by(option: _Option) -> int:
+        return memory.room_bytes(Use.ROUNDS, network_id, option.weights) - option.size_bytes
+
+    kernel_bytes = KERNEL_BYTES - memory.size_bytes(Use.KERNELS) if uses_kernels(graph) else 0
+    # The job of a hosted network is never ended for another network's memory.
+    is_pinned = graph.is_packed and memory.size_bytes(Use.HOSTED, network_id) > 0
+    for spare_bytes in (kernel_bytes, 0):
+        for option in options:
+            if left_by(option) >= spare_bytes:
+                end = None if is_pinned else evict
+                memory.reserve(Use.ROUNDS, network_id, option.size_bytes, end, option.weights)
+                return option.streams
+    nearest = max(options, key=left_by)
+    raise RefusedError(
+        f"this peer lacks the memory to train it: {format_size(nearest.size_bytes + kernel_bytes)} "
+        f"are needed, and {format_size(nearest.size_bytes + left_by(nearest))} free",
+        code=NO_MEMORY,
+    )
