@@ -90,7 +90,8 @@ def plan(
         including verifiers; limit: machines, length, batch, bandwidth, verification or
         slots; seconds: of an epoch of --data; without that, null, and a long job is assumed
         In a community also download_s: until all members have the model; needs: for "trusted"
-        and "volunteer", {"memory_bytes", "disk_bytes", "download_bytes", "round_bytes"}
+        and "volunteer", {"memory_bytes", "disk_bytes", "download_bytes", "round_bytes",
+        "least_memory_bytes"}; the last is for a machine that keeps the weights on its disk
     disk_error: for a community's rounds, which trusted node lacks disk (exit code 1), or ""
     checks: with `check` in the spec: repeated: the minimum fraction of steps verified;
         unseen: the probability that 1, 10 or 100 wrong results go undetected
@@ -101,10 +102,12 @@ def plan(
     data: with --data but no --adapter, as in `p2pnet data show`
     training: for a network with `max_length`: {"max_length", "weights", "sample_tokens",
         "tokens_per_s", "step_s", "hosts"}; hosts: {"peer_id", "vnodes", "memory_bytes",
-        "shared_bytes", "recomputed", "recomputation_saves_bytes"}; shared_bytes: weights that
-        it has already; recomputed: the share of its layers that it computes twice
+        "shared_bytes", "recomputed", "recomputation_saves_bytes", "streams", "missing_bytes"};
+        shared_bytes: weights that it has already; recomputed: the share of its layers that it
+        computes twice; streams: it keeps the weights on its disk; missing_bytes: what it lacks
+        for the longest samples
     imported: with --adapter: false if the plan includes importing the model
-    epoch: with --adapter and --data: {"samples", "tokens", "trained_tokens", "seconds"}
+    epoch: with --adapter and --data: {"samples", "tokens", "trained_tokens", "longest", "seconds"}
     small_job: for a few conversations, the defaults of `train`: {"epochs", "rehearsal", "seconds"}
 
     If the swarm is too small, the exit code is 1, and the JSON is {"name", "error",
@@ -211,6 +214,10 @@ def _training_text(found: dict[str, Any]) -> Iterator[str]:
         if saved := host["recomputation_saves_bytes"]:
             again = f"recomputes {host['recomputed']:.0%} of its layers"
             again += f" (none with {format_size(saved)} more --memory)"
+        if host.get("streams"):
+            memory += ", with the weights on its disk"
+        if missing := host.get("missing_bytes"):
+            again = f"it needs {format_size(missing)} more --memory for these samples"
         yield f"  {host['peer_id']}: {memory}; {again}"
     if len(hosts) > _ROWS_MAX:
         yield f"  ... and {len(hosts) - _ROWS_MAX} more; --json shows all"
@@ -235,6 +242,11 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
             f"A {role} node needs {sizes['memory_bytes']} of memory and {sizes['disk_bytes']} of "
             f"disk, and transfers about {sizes['round_bytes']} per round."
         )
+        if role == "volunteer" and 0 < needs.get("least_memory_bytes", 0) < needs["memory_bytes"]:
+            yield (
+                f"With less, down to {sizes['least_memory_bytes']}, it reads the weights from its "
+                "disk, layer by layer."
+            )
     if rounds.get("download_s", 0) >= 1:
         yield f"The model takes about {format_duration(rounds['download_s'])} to reach all members."
     if rounds["trainers"] > 1:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from p2pnet.base.keys import short
+from p2pnet.base.memory_advice import join_advice
 from p2pnet.base.tasks import call_each
 from p2pnet.base.units import format_size
 from p2pnet.client.session import Session
@@ -24,10 +26,11 @@ async def check_trusted_can_train(session: Session, name: str, memory_bytes: int
     trusted = (await session.policy()).trusted
     most = max((offered.get(peer, memory_bytes) for peer in trusted), default=memory_bytes)
     if most < memory_bytes:
+        largest = max(trusted, key=offered.__getitem__)
         raise UsageError(
-            f"a trusted node must train {name} too, which needs {format_size(memory_bytes)}, but "
-            f"none contributes more than {format_size(most)}: give one more --memory, or trust a "
-            "larger machine with `p2pnet propose --add-trusted MACHINE`"
+            f"{join_advice(name, short(largest), memory_bytes)} In a community a trusted node must "
+            f"train it too, and none contributes more than {format_size(most)}. Or trust a larger "
+            "machine with `p2pnet propose --add-trusted MACHINE`."
         )
 
 

@@ -113,6 +113,7 @@ async def plan_adapter(
             states=model.states,
             base=None if model.is_imported else model.graph,
             sample_tokens=round(epoch["tokens"] / epoch["samples"]) if epoch else 0,
+            longest_tokens=epoch["longest"] if epoch else 0,
             trained_share=epoch["trained_tokens"] / epoch["tokens"] if epoch else 0.0,
             job_samples=epoch["samples"] if epoch else 0,
         )
@@ -246,14 +247,20 @@ async def _count(session: Session, graph: CompiledGraph, data: TrainingData) -> 
     """The samples and tokens of an epoch."""
     x, y = await data.samples(session, graph)
     if (stored := samples_of(x, y)) is not None:
-        tokens, trained, _ = stored.totals
+        tokens, trained, longest = stored.totals
     elif graph.is_packed:
-        tokens, trained = int(sample_lengths(y).sum()), trained_tokens(y)
+        lengths = sample_lengths(y)
+        tokens, trained, longest = (
+            int(lengths.sum()),
+            trained_tokens(y),
+            int(lengths.max(initial=0)),
+        )
     else:
         tokens = trained = int(np.size(y))
+        longest = 0
     if not trained:
         raise UsageError(f"{data.ref} has nothing to train on")
-    return {"samples": len(y), "tokens": tokens, "trained_tokens": trained}
+    return {"samples": len(y), "tokens": tokens, "trained_tokens": trained, "longest": longest}
 
 
 async def _alternatives(

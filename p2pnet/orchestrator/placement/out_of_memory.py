@@ -101,11 +101,11 @@ def too_small(
     return SwarmTooSmallError(f"{advice} Now {cause}", Shortage(missing, peers, each, smaller))
 
 
-def too_large_for_rounds(graph: CompiledGraph, hosts: Sequence[HostView]) -> str:
+def too_large_for_rounds(graph: CompiledGraph, hosts: Sequence[HostView], tokens: int) -> str:
     """The message for a network in rounds that these hosts could only train together."""
     return (
-        f"{_more_memory(graph, hosts)} In rounds each peer trains the whole network; without them "
-        "(rounds=0, --rounds 0) it trains as a pipeline"
+        f"{_more_memory(graph, hosts, max(tokens, PACK_TOKENS))} In rounds each peer trains the "
+        "whole network; with rounds=0 or --rounds 0 it trains without rounds, as a pipeline"
     )
 
 
@@ -119,10 +119,10 @@ def _name_of(graph: CompiledGraph, unit: Unit) -> str:
     return f"group {group}" if group else f"layer {unit.vnodes[0]}"
 
 
-def _more_memory(graph: CompiledGraph, hosts: Sequence[HostView]) -> str:
-    """Advises a `--memory` for one host, with room for the kernels and texts of a usual length."""
+def _more_memory(graph: CompiledGraph, hosts: Sequence[HostView], tokens: int = PACK_TOKENS) -> str:
+    """Advises a `--memory` for one host, with room for the kernels and texts of this length."""
     kernels = headroom_bytes(graph)
-    whole = host_bytes(graph, tokens=PACK_TOKENS) + kernels
+    whole = host_bytes(graph, tokens=tokens) + kernels
     if not hosts:
         return join_advice(graph.name, "", whole)
 
@@ -133,8 +133,8 @@ def _more_memory(graph: CompiledGraph, hosts: Sequence[HostView]) -> str:
     needed = whole - saved(best)
     if not _is_whole(graph):
         # The placer gives up only when each other host has less left than the largest unit.
-        units = [unit.memory_bytes for unit in units_of(graph, PACK_TOKENS)]
-        once, most = mode_of(graph, PACK_TOKENS).working_bytes(alone=False) + kernels, max(units)
+        units = [unit.memory_bytes for unit in units_of(graph, tokens)]
+        once, most = mode_of(graph, tokens).working_bytes(alone=False) + kernels, max(units)
         elsewhere = sum(max(0, host.memory_free_bytes - once - most) for host in others)
         if (rest := once + max(most, sum(units) - elsewhere)) > best.memory_free_bytes:
             needed = min(needed, rest)  # otherwise the owner limits the number of hosts

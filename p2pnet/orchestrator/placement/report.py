@@ -13,7 +13,6 @@ from statistics import median_low
 from typing import Any, Protocol
 
 from p2pnet import wiring
-from p2pnet.base.units import format_size
 from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Replicas
@@ -37,7 +36,11 @@ from p2pnet.orchestrator.placement.cost_model import (
     speed_of,
     work_of,
 )
-from p2pnet.orchestrator.placement.out_of_memory import Shortage, SwarmTooSmallError
+from p2pnet.orchestrator.placement.out_of_memory import (
+    Shortage,
+    SwarmTooSmallError,
+    too_large_for_rounds,
+)
 from p2pnet.orchestrator.placement.packed_report import (
     after_import,
     inner_loop_bytes,
@@ -160,7 +163,7 @@ def plan_json(
     if graph.is_packed:
         tokens = samples.pack_tokens(graph, batch_size) if samples.longest else 0
         if graph.rounds and not any(trains_alone(graph, host, tokens) for host in hosts):
-            problem = _too_large_for_rounds(graph, hosts, tokens, in_community)
+            problem = _too_large_for_rounds(graph, hosts, tokens)
             return {"name": graph.name, **problem, "rejected": out}
         training = training_json(graph, hosts, replicas, samples, batch_size)
     verified = as_verified(policy, graph)
@@ -231,16 +234,11 @@ def _how_to_use_more(graph: CompiledGraph, size: int) -> str:
 
 
 def _too_large_for_rounds(
-    graph: CompiledGraph, hosts: Sequence[HostView], tokens: int, in_community: bool
+    graph: CompiledGraph, hosts: Sequence[HostView], tokens: int
 ) -> dict[str, Any]:
     needed = least_memory_bytes(graph, tokens, aggregates=True)
     missing = min(inner_loop_bytes(graph, h, tokens) - h.memory_free_bytes for h in hosts)
-    one, how = ("a trusted node", " (rounds=0, --rounds 0)") if in_community else ("one", "")
-    error = (
-        f"in rounds each peer trains the whole network, which needs {format_size(needed)}: give "
-        f"{one} {format_size(missing)} more with --memory, or train it without rounds{how}, as a "
-        "pipeline"
-    )
+    error = too_large_for_rounds(graph, hosts, tokens)
     return {"error": error, **asdict(Shortage(missing, 1, needed))}
 
 

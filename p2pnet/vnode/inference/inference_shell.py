@@ -326,8 +326,8 @@ class Inference:
                 results[part.request] = evicted(here.stage, position)
             elif not self._sessions.grow(owner, here.loaded.session_excess(tokens_max)):
                 results[part.request] = Failure(
-                    f"a host of {here.net.graph.name} {LACKS_MEMORY} of {end} tokens: shorten it, or "
-                    "raise that host's --memory",
+                    f"a host of {here.net.graph.name} {LACKS_MEMORY} of {end} tokens: shorten "
+                    "it, or raise that host's --memory",
                     # A reply's caller would start over for ever. A validation may wait for room.
                     bad_input=not here.common.targets,
                 )
