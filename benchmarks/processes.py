@@ -65,6 +65,17 @@ class Process:
         line, _, self._read = self._read.partition(b"\n")
         return line.decode()
 
+    def last_line(self, timeout_s: float = START_S) -> str:
+        """Closes its stdin, waits until it has ended without an error, and returns that line."""
+        try:
+            output, _ = self._popen.communicate(timeout=timeout_s)
+        except subprocess.TimeoutExpired:
+            raise Failed(f"no end within {timeout_s:g} s; {self._error_output()}") from None
+        lines: list[bytes] = (self._read + output).splitlines()
+        if self._popen.returncode or not lines:
+            raise Failed(f"failed; {self._error_output()}")
+        return lines[-1].decode()
+
     def send(self, **command: object) -> None:
         """Sends a command."""
         assert self._popen.stdin is not None

@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.community import adapter, loss, needs, paced, plot, pretraining, simulated
+from benchmarks.community import adapter, laptop, loss, needs, paced, plot, pretraining, simulated
 from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
@@ -36,6 +36,11 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     "community-lab": ("A lab's adapter in the simulator", simulated.measure_lab),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),
     "community-needs": ("What a trusted node and a volunteer need", needs.measure),
+    "laptop": ("SmolLM2-1.7B on a founder's laptop", laptop.measure_founder),
+    "laptop-chat": ("A chat with SmolLM2-1.7B", laptop.measure_chat),
+    "laptop-volunteer": ("A small volunteer trains SmolLM2-1.7B", laptop.measure_volunteer),
+    "streaming-memory": ("The memory of streamed steps", laptop.measure_steps),
+    "streaming-speed": ("The speed of streamed steps", laptop.measure_speed),
     LOSS: ("Loss per step, without transfers", loss.measure),
 }
 

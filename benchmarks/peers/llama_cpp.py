@@ -1,9 +1,10 @@
 """llama.cpp's server, at its defaults and with one thread; driven over a pipe.
 
-    python -m benchmarks.peers.llama_cpp MODEL FILE.gguf
+    python -m benchmarks.peers.llama_cpp [MODEL] FILE.gguf
 
 It first converts MODEL, which must have SmolLM2's architecture, to FILE.gguf. Like
-`llama-quantize`, it uses Q4_0 with an 8-bit embedding.
+`llama-quantize`, it uses Q4_0 with an 8-bit embedding. Without MODEL, it serves FILE.gguf with
+little memory, and reports its peak.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Any
 
 import gguf
 import numpy as np
+import psutil
 from gguf import GGMLQuantizationType as Type
 
 from benchmarks.peers import control
@@ -122,5 +124,19 @@ def main(model: str, path: str) -> None:
             control.write_reply(**_write(port, command["prompt"], command["tokens"]))
 
 
+def report_memory(path: str) -> None:
+    """Like `main`, with one short KV cache, and no mapped copy of the weights that it repacks."""
+    with _server(path, "--ctx-size", "256", "--parallel", "1", "--no-mmap") as port:
+        (server,) = psutil.Process().children()
+        control.write_reply(ready=True)
+        while command := control.listen():
+            _write(port, command["prompt"], command["tokens"])
+            status = Path(f"/proc/{server.pid}/status").read_text()
+            control.write_reply(peak=1024 * int(status.partition("VmHWM:")[2].split()[0]))
+
+
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    if len(sys.argv) == 2:
+        report_memory(sys.argv[1])
+    else:
+        main(*sys.argv[1:])

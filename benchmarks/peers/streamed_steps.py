@@ -1,6 +1,6 @@
 """Times an adapter's steps with the frozen weights in memory, or streamed from a slow disk.
 
-    python -m benchmarks.peers.streamed_steps MODEL FOLDER memory|disk
+    python -m benchmarks.peers.streamed_steps FOLDER
 
 It is driven over a pipe. The weights are random, in int4. The process has one core, so reading,
 checking and laying out the weights take their time from the arithmetic.
@@ -30,7 +30,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.streaming import streamed_vnodes
 from p2pnet.graph.training_mode import mode_of
-from p2pnet.platforms.system import share_heap
+from p2pnet.platforms.system import share_heap, trim_heap
 from p2pnet.vnode.executor import keep_memory
 from p2pnet.vnode.streaming.disk_state import CheckedFile, DiskState
 from p2pnet.vnode.streaming.layer_window import LayerWindow
@@ -81,22 +81,28 @@ def _step(trainer: LocalTrainer, tokens: int, recomputes: bool) -> dict[str, Any
     return {"took_s": time.perf_counter() - began, "loss": loss}
 
 
+def _load(folder: Path, model: str, streams: bool) -> LocalTrainer:
+    base = load_spec({**design(CONFIGS[model]).spec, "name": "m", "weights": "int4"})
+    graph = with_adapters(base, Adaptation(training_version=4))
+    trainer = LocalTrainer(graph, {}, 0, frozen=_frozen(graph, folder, streams=streams))
+    trainer.runner.fuses_products = graph.rules.fuses_products
+    _step(trainer, 8, recomputes=True)  # compiles the kernels
+    trim_heap()
+    return trainer
+
+
 def main() -> None:
-    """Loads the model, and trains a step for each command."""
-    model, folder, where = sys.argv[1:]
+    """Executes a command `load`, and then any number of `step`."""
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     share_heap()
     keep_memory()
     torch.set_num_threads(1)
-    base = load_spec({**design(CONFIGS[model]).spec, "name": "m", "weights": "int4"})
-    graph = with_adapters(base, Adaptation(training_version=4))
-    frozen = _frozen(graph, Path(folder), streams=where == "disk")
-    trainer = LocalTrainer(graph, {}, 0, frozen=frozen)
-    trainer.runner.fuses_products = graph.rules.fuses_products
-    _step(trainer, 8, recomputes=True)  # compiles the kernels
     control.write_reply(ready=True)
-    while command := control.listen():
-        control.write_reply(**_step(trainer, command["tokens"], command["recomputes"]))
+    if command := control.listen():
+        trainer = _load(Path(sys.argv[1]), command["model"], command["streams"])
+        control.write_reply()
+        while command := control.listen():
+            control.write_reply(**_step(trainer, command["tokens"], command["recomputes"]))
 
 
 if __name__ == "__main__":

@@ -43,7 +43,7 @@ CONFIGS: dict[str, dict[str, Any]] = {
     SMOL_LARGE: _llama(49152, 2048, 8192, 24, 32, 32),
     GPT2: _GPT2,
     DISTILGPT2: {**_GPT2, "n_layer": 6},
-    LLAMA_8B: _llama(128256, 4096, 14336, 32, 32, 8),
+    LLAMA_8B: _llama(128256, 4096, 14336, 32, 32, 8) | {"tie_word_embeddings": False},
     LLAMA_1B: _llama(128256, 2048, 8192, 16, 32, 8),
     LLAMA_20M: _llama(49152, 256, 1024, 8, 4, 2),
     NARROW: _llama(257, 64, 64, 30, 4, 4),
