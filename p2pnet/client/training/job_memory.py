@@ -8,6 +8,7 @@ from p2pnet.base.tasks import call_each
 from p2pnet.base.units import format_size
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
+from p2pnet.client.trusted_needs import ROOM_TIMEOUT_S
 from p2pnet.client.unloading import unload_idle
 from p2pnet.data.job_packs import job_pack_tokens, longest_in, trained_datasets
 from p2pnet.errors import UsageError
@@ -20,7 +21,6 @@ from p2pnet.v1.orchestrator_pb2 import StatusReply
 from p2pnet.v1.pnode_pb2 import DescribeRequest
 
 ASKED_MAX = 16  # of an open swarm's hosts, the largest first
-DESCRIBE_TIMEOUT_S = 10.0
 
 
 async def job_memory_bytes(
@@ -61,7 +61,7 @@ async def check_job_fits(
     async def nearest() -> tuple[int, str]:
         """The least memory that any peer lacks, and that peer."""
         missing = dict.fromkeys(peers, 0)
-        for peer, reply in (await call_each(session, peers, request, DESCRIBE_TIMEOUT_S)).items():
+        for peer, reply in (await call_each(session, peers, request, ROOM_TIMEOUT_S)).items():
             if reply.HasField("room_bytes"):
                 shared = sum(weights.get(key, 0) for key in reply.weights)
                 needed = min(least_bytes, host_bytes(graph, tokens=tokens) - shared)

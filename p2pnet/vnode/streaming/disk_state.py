@@ -24,7 +24,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import HEADER_BYTES_MAX, layout_of
 from p2pnet.vnode.streaming.layer_window import LayerWindow
 
-CHUNK_BYTES = 128 << 10
+CHECKED_BYTES = 128 << 10  # of a chunk
 
 
 class DamagedStateError(LocalError):
@@ -42,7 +42,7 @@ class CheckedFile:
         self._checksums: list[int] = []
         whole = hashlib.sha256()
         with self._opened() as file:
-            while chunk := file.read(CHUNK_BYTES):
+            while chunk := file.read(CHECKED_BYTES):
                 whole.update(chunk)
                 self._checksums.append(zlib.crc32(chunk))
             self.size_bytes = file.tell()
@@ -51,12 +51,14 @@ class CheckedFile:
 
     def read(self, begin: int, end: int) -> memoryview:
         """A range of its bytes."""
-        chunks = range(begin // CHUNK_BYTES, -(-end // CHUNK_BYTES))
-        start = chunks.start * CHUNK_BYTES
+        chunks = range(begin // CHECKED_BYTES, -(-end // CHECKED_BYTES))
+        start = chunks.start * CHECKED_BYTES
         with self._opened() as file:
             file.seek(start)
-            data = memoryview(file.read(len(chunks) * CHUNK_BYTES))
-        found = [zlib.crc32(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES)]
+            data = memoryview(file.read(len(chunks) * CHECKED_BYTES))
+        found = [
+            zlib.crc32(data[at : at + CHECKED_BYTES]) for at in range(0, len(data), CHECKED_BYTES)
+        ]
         if found != self._checksums[chunks.start : chunks.stop]:
             raise DamagedStateError(self._digest)
         return data[begin - start : end - start]
@@ -92,7 +94,7 @@ class DiskTensor:
         if len(rows) and not 0 <= rows.min() <= rows.max() < self.shape[0]:
             raise IndexError("the tensor has no such row")
         found = np.empty((len(rows), *self.shape[1:]), self.dtype)
-        chunks = (self.offset + rows * row_bytes) // CHUNK_BYTES
+        chunks = (self.offset + rows * row_bytes) // CHECKED_BYTES
         for chunk in np.unique(chunks):  # one read for the rows that begin in it
             near = rows[chunks == chunk]
             found[chunks == chunk] = self[near.min() : near.max() + 1][near - near.min()]

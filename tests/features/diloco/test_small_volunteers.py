@@ -43,7 +43,7 @@ async def community(
     async with FedSwarm(path, names) as swarm:
         swarm.found("a")
         base = await Owner(swarm).import_model(model, name="tiny", weights="int8")
-        adapter = await base.adapter(2, **settings)
+        adapter = await base.adapter(2, **{"rounds": 1, **settings})
         if "s" in names:
             limit_bytes = streaming_bytes(await adapter.graph(), 0) + KERNEL_BYTES
             swarm["s"].host._memory.limit_bytes = limit_bytes
