@@ -84,6 +84,10 @@ DEFAULTS: dict[str, dict[str, Any]] = {
         "block_auto_adjust_ff_dim": True, "block_ffn_dim_multiplier": 1.0, "block_multiple_of": 256,
     },
     "qwen2": {**_sizes(151_936, 4096, 22_016, 32, 32, 32_768), **_QWEN},
+    "qwen2_5_vl_text": {
+        **_sizes(152_064, 8192, 29_568, 80, 64, 32_768), "num_key_value_heads": 8,
+        "sliding_window": 4096, "max_window_layers": 80, "rms_norm_eps": 1e-5, "rope_theta": 1e6,
+    },
     "qwen3": {**_sizes(151_936, 4096, 22_016, 32, 32, 32_768), **_QWEN, "head_dim": 128},
     "qwen3_moe": {
         **_sizes(151_936, 2048, 6144, 24, 32, 32_768), "num_key_value_heads": 4,

@@ -38,12 +38,14 @@ FAMILIES: dict[str, Callable[[Config, int], Design]] = {
     **dict.fromkeys(ENCODERS, bert),
 }
 # For text alone, the three axes of multimodal RoPE coincide.
-_SAME_AS = {"qwen3_vl_text": "qwen3", "qwen3_vl_moe_text": "qwen3_moe"}
+_SAME_AS = {"qwen2_5_vl_text": "qwen2", "qwen3_vl_text": "qwen3", "qwen3_vl_moe_text": "qwen3_moe"}
 
 
 def text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
     """The config of the text model, also if it is nested in a multimodal model's."""
     part, outer = config.get("text_config"), str(config.get("model_type"))
+    if part is None and f"{outer}_text" in _SAME_AS:  # Qwen2.5-VL is published without nesting
+        part = {key: config[key] for key in config if key not in ("model_type", "vision_config")}
     if not isinstance(part, dict):
         return config
     usual = "mistral" if outer == "mistral3" else f"{outer}_text"
@@ -58,15 +60,19 @@ def text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
     dequantization.check_quantization(found)
     found |= {key: config[key] for key in shared if config.get(key) is not None}
     found.pop("architectures", None)
-    return _as_qwen3(Config(found, family)) if family in _SAME_AS else found
+    return _as_causal_lm(Config(found, family)) if family in _SAME_AS else found
 
 
-def _as_qwen3(config: Config) -> dict[str, Any]:
-    """Presents Qwen3-VL's text model as Qwen3, since transformers has no causal-LM class for it."""
+def _as_causal_lm(config: Config) -> dict[str, Any]:
+    """Presents a Qwen-VL's text model as Qwen, since transformers has no causal-LM class for it."""
     found = {**config.given, **{key: config.get(key) for key in DEFAULTS[config.family]}}
     for name in ("rope_scaling", "rope_parameters"):
         if given := config.mapping(name):
-            found[name] = {key: given[key] for key in given if not key.startswith("mrope")}
+            found[name] = {
+                key: "default" if value == "mrope" else value
+                for key, value in given.items()
+                if not key.startswith("mrope")
+            }
     return found | {"model_type": _SAME_AS[config.family]}
 
 

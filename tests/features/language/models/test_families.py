@@ -258,6 +258,29 @@ def test_the_text_part_of_further_multimodal_models(kind: str, tmp_path: Path) -
     np.testing.assert_allclose(outputs(runner(tmp_path), TOKENS), wanted, atol=1e-4)
 
 
+@pytest.mark.medium
+def test_the_text_part_of_qwen2_5_vl(tmp_path: Path) -> None:
+    from transformers import CONFIG_MAPPING, AutoModelForImageTextToText
+
+    vision = {"depth": 1, "hidden_size": 8, "num_heads": 2, "intermediate_size": 8}
+    published = LLAMA | {
+        "architectures": ["Qwen2_5_VLForConditionalGeneration"],
+        "rope_scaling": {"type": "mrope", "mrope_section": [2, 1, 1]},
+        "vision_config": {**vision, "patch_size": 2, "out_hidden_size": 32},
+    }
+    torch.manual_seed(3)
+    config = CONFIG_MAPPING["qwen2_5_vl"](**copy.deepcopy(published))
+    model = AutoModelForImageTextToText.from_config(config).eval()
+    with torch.no_grad():
+        for param in model.parameters():
+            param.add_(0.2 * torch.randn(param.shape))
+        wanted = model(TOKENS).logits.numpy()
+    model.save_pretrained(tmp_path)
+    np.testing.assert_allclose(outputs(runner(tmp_path), TOKENS), wanted, atol=1e-4)
+    (tmp_path / "config.json").write_text(json.dumps(published | {"model_type": "qwen2_5_vl"}))
+    np.testing.assert_allclose(outputs(runner(tmp_path), TOKENS), wanted, atol=1e-4)
+
+
 @pytest.mark.parametrize(("context", "tokens"), [(0, 16), (64, 17), (64, 52)])
 def test_longrope_within_and_past_the_original_context(
     context: int, tokens: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
