@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Iterator
-from contextlib import ExitStack
-from typing import Any
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,6 +15,9 @@ from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled, date_text
+
+if TYPE_CHECKING:
+    from p2pnet.api.blocking import Client
 
 _DAY = "%Y-%m-%d"
 
@@ -179,7 +182,7 @@ def _sample_lines(found: dict[str, Any]) -> Iterator[str]:
 
 @data.command()
 @click.argument("model")
-@click.argument("ref")
+@click.argument("ref", nargs=-1)
 @click.option(
     "--samples", type=Integer(0), show_default="3", metavar="N",
     help="Show the first N samples.",
@@ -198,15 +201,21 @@ def _sample_lines(found: dict[str, Any]) -> Iterator[str]:
     "that are only preference pairs, and otherwise next-token prediction.",
 )  # fmt: skip
 @click.option("--reward", multiple=True, help="Show prompts, and how this reward parses answers.")
+@click.option(
+    "--replaced", is_flag=True,
+    help="Instead of samples, list the replies that newer ones replace in a job on all REFs. "
+    "Without a REF: on the community's training mix.",
+)  # fmt: skip
 @client_options
 def preview(
     model: str,
-    ref: str,
+    ref: tuple[str, ...],
     samples: int | None,
     lines: tuple[int, ...],
     max_length: int | None,
     objective: str | None,
     reward: tuple[str, ...],
+    replaced: bool,
     common: CommonOptions,
 ) -> None:
     """Show what a language model reads of the data REF, and which tokens it learns.
@@ -223,36 +232,36 @@ def preview(
     unused_keys: the keys of records that are not read
     shown: [{"file", "line", "tokens", "mask", "segments": [{"trained", "text"}]}];
         with --reward also "answer", and "parsed": what each term compares replies with
+    JSON with --replaced: [{"question", "old", "new"}]
+    old, new: {"dataset", "file", "line", "date_ms", "reply"}
     """
     import asyncio
 
-    from p2pnet.client.training.language_data import DATA_PREVIEW, is_checkpoint
-    from p2pnet.data import hub
-    from p2pnet.data.corpora import is_text
-    from p2pnet.data.datasets import is_local
-    from p2pnet.data.references import rows_of, share_of
-    from p2pnet.errors import UsageError
+    from p2pnet.client.training.language_data import DATA_PREVIEW
 
+    if replaced:
+        if lines or samples is not None or objective or reward:
+            raise click.UsageError(
+                "--replaced shows no samples: leave out --samples, --line, --objective and --reward"
+            )
+        rows = _replaced_replies(common, model, ref, max_length)
+        common.print(rows, _replaced_lines(rows), "No reply is replaced by a newer one.")
+        return
+    if len(ref) != 1:
+        raise click.UsageError("give one REF, or add --replaced")
     if lines and samples is not None:
         raise click.UsageError("--line and --samples both choose what is shown: give one of them")
     count = 3 if samples is None else samples
-    whole, client = share_of(ref)[0], None
-    with ExitStack() as stack:
-        if not (is_checkpoint(model) and (is_text(ref) or is_local(whole))):
-            try:
-                client = stack.enter_context(common.connect())
-            except UsageError:  # without a node, owner/name can only be the hub's
-                if not (is_checkpoint(model) and hub.is_name(rows_of(whole)[0])):
-                    raise
+    with _client_if_needed(common, model, ref) as client:
         if client is None:
             work = DATA_PREVIEW.load()(
-                None, model, ref, max_length, count, lines, reward, objective
+                None, model, ref[0], max_length, count, lines, reward, objective
             )
             found = asyncio.run(work)
         else:
             found = client.preview_data(
                 model,
-                ref,
+                ref[0],
                 max_length=max_length,
                 samples=count,
                 lines=lines,
@@ -260,6 +269,58 @@ def preview(
                 objective=objective,
             )
     common.print(found, _preview_lines(found, has_reward=bool(reward)))
+
+
+@contextmanager
+def _client_if_needed(
+    common: CommonOptions, model: str, refs: Sequence[str]
+) -> Iterator[Client | None]:
+    """A checkpoint and data that peers do not store need no node."""
+    from p2pnet.client.training.language_data import is_checkpoint
+    from p2pnet.data import hub
+    from p2pnet.data.corpora import is_text
+    from p2pnet.data.datasets import is_local
+    from p2pnet.data.mixtures import split_weight
+    from p2pnet.data.references import rows_of, share_of
+    from p2pnet.errors import UsageError
+
+    places = [share_of(split_weight(ref)[0])[0] for ref in refs]
+    names = [rows_of(place)[0] for place in places if not (is_text(place) or is_local(place))]
+    needs_node, client = not (refs and is_checkpoint(model)), None
+    with ExitStack() as stack:
+        if needs_node or names:
+            try:
+                client = stack.enter_context(common.connect())
+            except UsageError:  # without a node, owner/name can only be the hub's
+                if needs_node or not all(map(hub.is_name, names)):
+                    raise
+        yield client
+
+
+def _replaced_replies(
+    common: CommonOptions, model: str, refs: Sequence[str], max_length: int | None
+) -> list[dict[str, Any]]:
+    import asyncio
+
+    from p2pnet.client.training.community_data import mix_references
+    from p2pnet.client.training.language_data import LANGUAGE_DATA, is_checkpoint
+
+    find = LANGUAGE_DATA.load().replaced_replies
+    with _client_if_needed(common, model, refs) as client:
+        if client is None:
+            return asyncio.run(find(None, model, refs, max_length))
+        opened = model if is_checkpoint(model) else client.network(model).graph
+        refs = refs or client.run(mix_references(client.session, "reading"))
+        return client.wait(find(client.session, opened, refs, max_length))
+
+
+def _replaced_lines(rows: list[dict[str, Any]]) -> Iterator[str]:
+    for row in rows:
+        yield Styled(_escaped(row["question"]), bold=True)
+        for side, color in (("old", "red"), ("new", "green")):
+            reply = row[side]
+            origin = f"{reply['dataset']}:{reply['line']}, {date_text(reply['date_ms'], _DAY)}"
+            yield Styled(_escaped(f"  {side} | {reply['reply']}  ({origin})"), fg=color)
 
 
 def _preview_lines(found: dict[str, Any], *, has_reward: bool) -> Iterator[str]:

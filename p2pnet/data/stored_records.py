@@ -4,7 +4,8 @@ Earlier releases refuse a description with new fields, and would not store its s
 describes rows of bytes, and the format and the number of records precede the origin in `source`.
 
 The rows of `x`, joined, are JSON lines, padded with newlines: `{"file", "unit"}` names an origin,
-and `[LINE, RECORD]` is a record from it.
+and `[LINE, RECORD]` is a record from it. An origin's optional `date_ms` says when its records were
+first registered; earlier releases ignore it.
 """
 
 from __future__ import annotations

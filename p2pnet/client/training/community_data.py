@@ -27,7 +27,7 @@ from p2pnet.records.datasets import OpenDataset
 logger = logging.getLogger(__name__)
 
 
-async def mix_references(session: Session) -> list[str]:
+async def mix_references(session: Session, action: str = "training on") -> list[str]:
     """Returns the community's training mix as references for `--data`, and logs what it has.
 
     Raises:
@@ -52,7 +52,7 @@ async def mix_references(session: Session) -> list[str]:
         for name, weight in mix.items()
     }
     shown = [f"{held[name][0].about.name or name}{weights[name]} ({name[:8]})" for name in mix]
-    logger.warning("training on the mix of %s: %s", community.name, ", ".join(shown))
+    logger.warning("%s the mix of %s: %s", action, community.name, ", ".join(shown))
     return [f"{MEM_SCHEME}{name}{weights[name]}" for name in mix]
 
 

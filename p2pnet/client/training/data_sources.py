@@ -16,8 +16,13 @@ from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.client.training.batches import as_array, table_of
-from p2pnet.client.training.language_data import LANGUAGE_DATA, MixedPart, Records, records_in
-from p2pnet.client.training.small_jobs import can_rehearse, is_small
+from p2pnet.client.training.language_data import (
+    LANGUAGE_DATA,
+    MixedPart,
+    Records,
+    records_in,
+    takes_newest_replies,
+)
 from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
@@ -235,11 +240,19 @@ class TrainingData:
             UsageError: they do not fit the network.
             NotFoundError: no peer stores a dataset of that name.
         """
+        return await self._samples(session, graph, takes_newest=not self._held_out)
+
+    async def _samples(
+        self, session: Session, graph: CompiledGraph | None, *, takes_newest: bool
+    ) -> tuple[Array, Array]:
         await self.locate(session)
         if graph is not None and (length := sample_limit(graph, self.max_length)):
-            takes_newest = bool(self._parts) and can_rehearse(graph)  # `_with_newest_replies`
+            takes_newest = takes_newest and takes_newest_replies(graph)
             if (key := (graph.tokenizer, length, takes_newest)) not in self._whole:
-                self._whole = {key: await self._whole_samples(session, graph, length)}
+                pair = await self._whole_samples(session, graph, length)
+                if takes_newest:
+                    pair = (await _with_newest_replies(session, graph, {self: pair}, length))[self]
+                self._whole = {key: pair}
             return await asyncio.to_thread(fit, graph, *self._whole[key])
         x, y = await self._rows_for(session, graph)
         return (x, y) if graph is None else fit(graph, x, y)
@@ -467,7 +480,8 @@ class TrainingData:
             if isinstance(self._raw, Corpus):
                 (x, y, _), source = await cancellable(stored_corpus, self._raw, self.ref)
             else:
-                (x, y, _), source = await asyncio.to_thread(self._raw.stored)
+                records = await self._raw.with_earlier_dates(session, owner)
+                (x, y, _), source = await asyncio.to_thread(records.stored)
             return await store(x, y, source)
         if self.arrays is not None or self._raw is not None or self.unread is not None:
             await self._convert_raw(session, None)
@@ -525,44 +539,54 @@ class _Mixture:
             for ref, w in parts
         ]
 
-    async def samples(self, session: Session, graph: CompiledGraph, *rules: object) -> Samples:
-        """Like `Records.samples`, but the parts know their own length and objective."""
+    async def samples(
+        self, session: Session, graph: CompiledGraph, max_length: int, objective: log_pb2.Objective
+    ) -> Samples:
+        """Like `Records.samples`, but the parts know their own objective."""
         if not reads_tokens(graph):
             raise UsageError(
                 f"only a language model's data can be mixed or weighted, and {graph.name} is "
                 "none: give one dataset, or name several files by one pattern, 'part-*.csv'"
             )
-        loaded, unfit = [], []
-        for part, weight in self.parts:
+        loaded, unfit = {}, []
+        for part, _ in self.parts:
             try:
-                loaded.append((part, weight, await part.samples(session, graph)))
+                loaded[part] = await part._samples(session, graph, takes_newest=False)
             except NoSamplesError as error:
                 unfit.append(error)
         if not loaded:
             raise unfit[0]
         for why in unfit:
             log.warning("left out of the mixture: %s", why)
-        newest = await _with_newest_replies(session, graph, {part: xy for part, _, xy in loaded})
-        pair, shares = mix([(part._title, weight, newest[part]) for part, weight, _ in loaded])
+        if takes_newest_replies(graph):
+            loaded = await _with_newest_replies(session, graph, loaded, max_length)
+        weights = dict(self.parts)
+        pair, shares = mix(
+            [(part._title, weights[part], xy) for part, xy in loaded.items() if len(xy[1])]
+        )
         for share in shares:
             log.warning("%s", share)
         return Samples(*pair)
 
 
 async def _with_newest_replies(
-    session: Session, graph: CompiledGraph, loaded: dict[TrainingData, tuple[Array, Array]]
+    session: Session,
+    graph: CompiledGraph,
+    loaded: dict[TrainingData, tuple[Array, Array]],
+    max_length: int,
 ) -> dict[TrainingData, tuple[Array, Array]]:
-    """Where a mixture's small datasets answer the same question, all get the newest reply."""
-    small = {}
-    for part, pair in loaded.items():
-        if part._held_out or part.objective.kind or not isinstance(part._raw, Records):
+    """Where the records of a job's datasets answer the same question, the newest reply wins."""
+    parts = {}
+    for data, pair in loaded.items():
+        if data._held_out or data.objective.kind or not isinstance(data._raw, Records):
             continue
-        if (samples := samples_of(*pair)) and is_small(len(samples), samples.totals.tokens):
-            small[part] = MixedPart(part._title, part._raw, samples)
-    if len(small) < 2 or not can_rehearse(graph):
+        if samples := samples_of(*pair):
+            parts[data] = MixedPart(data._title, data._raw, samples)
+    if not parts:
         return loaded
-    newest = await LANGUAGE_DATA.load().with_newest_replies(session, graph, list(small.values()))
-    return loaded | {part: (each.x, each.y) for part, each in zip(small, newest, strict=True)}
+    language = LANGUAGE_DATA.load()
+    newest = await language.with_newest_replies(session, graph, list(parts.values()), max_length)
+    return loaded | {data: (each.x, each.y) for data, each in zip(parts, newest, strict=True)}
 
 
 Data = str | TrainingData | tuple[Any, Any] | list[Any]

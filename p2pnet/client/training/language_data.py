@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from p2pnet import wiring
+from p2pnet.base.keys import KeyPair
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.data.corpus_files import Corpus
@@ -41,6 +42,10 @@ class Records(ABC):
     @abstractmethod
     def stored(self) -> tuple[Samples, str]:
         """Validates all records. Returns them as peers store them, and the dataset's `source`."""
+
+    @abstractmethod
+    async def with_earlier_dates(self, session: Session, owner: KeyPair) -> Records:
+        """The same records, of which those that were registered before keep their dates."""
 
     @abstractmethod
     def read(self, rows: slice) -> tuple[int, list[Fields]]:
@@ -77,8 +82,16 @@ class LanguageData(Protocol):
     ) -> bool: ...
 
     async def with_newest_replies(
-        self, session: Session, graph: CompiledGraph, parts: Sequence[MixedPart]
+        self, session: Session, graph: CompiledGraph, parts: Sequence[MixedPart], max_length: int
     ) -> list[TokenSamples]: ...
+
+    async def replaced_replies(
+        self,
+        session: Session | None,
+        model: CompiledGraph | str,
+        refs: Sequence[str],
+        max_length: int | None,
+    ) -> list[dict[str, Any]]: ...
 
     async def vocabulary_id(self, session: Session, graph: CompiledGraph) -> str: ...
 
@@ -128,6 +141,11 @@ def is_hugging_face(data: object) -> bool:
     if isinstance(data, Mapping):
         raise UsageError(f"this is a {kind.__name__}: choose one of {', '.join(map(str, data))}")
     return True
+
+
+def takes_newest_replies(graph: CompiledGraph) -> bool:
+    """Whether newer replies replace older ones. In rounds, the training version decides."""
+    return bool(graph.tokenizer) and (graph.rules.has_rehearsal or not graph.rounds)
 
 
 async def records_in(data: Any) -> Records | None:

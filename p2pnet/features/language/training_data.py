@@ -10,7 +10,10 @@ from typing import Any, cast
 
 import numpy as np
 
+from p2pnet.base.keys import KeyPair
+from p2pnet.base.tasks import cancellable
 from p2pnet.base.text import counted
+from p2pnet.base.waits import waiting
 from p2pnet.client.session import Session
 from p2pnet.client.training.language_data import Fields, MixedPart, Records
 from p2pnet.data.arrays import Samples
@@ -21,7 +24,7 @@ from p2pnet.data.references import Reference
 from p2pnet.data.token_samples import TokenSamples
 from p2pnet.data.token_shards import TokenInfo
 from p2pnet.errors import UsageError
-from p2pnet.features.language.data import samples, sources
+from p2pnet.features.language.data import preview, row_dates, samples, sources
 from p2pnet.features.language.data.records import fields_of
 from p2pnet.features.language.data.samples import Rules, check_not_empty, window_arrays
 from p2pnet.features.language.import_export import tokenizer_of
@@ -61,6 +64,9 @@ class _Records(Records):
 
     def stored(self) -> tuple[Samples, str]:
         return self.source.stored()
+
+    async def with_earlier_dates(self, session: Session, owner: KeyPair) -> Records:
+        return _Records(await row_dates.with_earlier_dates(session, owner, self.source))
 
     def read(self, rows: slice) -> tuple[int, list[Fields]]:
         wanted, total, shown = range(sys.maxsize)[rows], 0, []
@@ -111,19 +117,44 @@ async def tokenize_corpus(
 
 async def are_conversations(session: Session, graph: CompiledGraph, samples: TokenSamples) -> bool:
     """Whether most of a few samples are in the model's chat template."""
-    chat = ChatFormat.of(await tokenizer_of(session, graph))
-    examples = await asyncio.to_thread(chat.examples, samples) if chat else ()
-    return 2 * len(examples) > len(samples)
+    if (chat := ChatFormat.of(await tokenizer_of(session, graph))) is None:
+        return False
+    count = await asyncio.to_thread(sum, (chat.example_in(each) is not None for each in samples))
+    return 2 * count > len(samples)
 
 
 async def with_newest_replies(
-    session: Session, graph: CompiledGraph, parts: Sequence[MixedPart]
+    session: Session, graph: CompiledGraph, parts: Sequence[MixedPart], max_length: int
 ) -> list[TokenSamples]:
-    """Replaces the samples of each part whose question another part has answered since."""
-    if (chat := ChatFormat.of(await tokenizer_of(session, graph))) is None:
+    """Returns each part's samples with only the newest replies, and logs what is replaced."""
+    if not (tokenizer := await tokenizer_of(session, graph)).converses:
         return [part.samples for part in parts]
-    origins = [cast("_Records", part.records).source for part in parts]
-    return await asyncio.to_thread(newest_replies.replace_older, chat, parts, origins)
+    opened = [
+        newest_replies.Part(part.name, cast("_Records", part.records).source, part.samples)
+        for part in parts
+    ]
+    with waiting("the search for corrected replies"):
+        rules = Rules(tokenizer, max_length)
+        newest, replaced = await cancellable(newest_replies.replace_older, opened, rules)
+    for line in newest_replies.summary_lines(replaced):
+        log.warning("%s", line)
+    return newest
+
+
+async def replaced_replies(
+    session: Session | None, model: CompiledGraph | str, refs: Sequence[str], max_length: int | None
+) -> list[dict[str, Any]]:
+    """What `with_newest_replies` replaces in a new adapter's job on this data."""
+    _, rules = await preview.model_rules(session, model, max_length)
+    if not rules.tokenizer.converses:
+        raise UsageError("the model has no chat template, so all replies are trained on")
+    rules, parts = rules._replace(windows=False), []
+    for ref in refs:
+        if selected := await preview.selected_records(session, ref, rules):
+            source, tokens = selected
+            parts.append(newest_replies.Part(source.name, source, tokens))
+    _, replaced = await cancellable(newest_replies.replace_older, parts, rules)
+    return replaced
 
 
 async def vocabulary_id(session: Session, graph: CompiledGraph) -> str:

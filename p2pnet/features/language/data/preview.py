@@ -71,17 +71,10 @@ async def preview(
     objective = _objective_of(objective, reward)
     if split_weight(ref)[1] is not None:
         raise UsageError(f"{ref}: a weight only repeats samples: leave it out to see them")
-    if isinstance(model, str):
-        graph, tokenizer = await cancellable(_open_model, model)
-    else:
-        assert session is not None
-        graph, tokenizer = model, await tokenizer_of(session, model)
-    length = sample_limit(graph, max_length)
-    rules = Rules(tokenizer, length or sequence_length(graph), windows=not length)
+    graph, rules = await model_rules(session, model, max_length)
     if reward:
         rules = rules._replace(windows=False, objective=GRPO, reward=reward_text(reward))
-    whole, share = share_of(ref)
-    named, opened = parse_reference(whole), await _open(session, whole)
+    opened = await _open(session, share_of(ref)[0])
     source = opened if isinstance(opened, RecordSource) else None
     if source is not None:
         if not objective and await asyncio.to_thread(has_preferences, source.rows()):
@@ -96,9 +89,9 @@ async def preview(
         raise UsageError(f"{ref} has no records: dpo needs rows of prompt, chosen and rejected")
     elif lines:
         raise UsageError(f"{ref} has no records: choose samples by [START:STOP] after its name")
-    elif isinstance(opened, Corpus) and (length or isinstance(model, str)):
+    elif isinstance(opened, Corpus) and (not rules.windows or isinstance(model, str)):
         cache = await cache_for(session, opened)
-        found = _plain(await tokenize_corpus(opened, tokenizer, rules.length, cache))
+        found = _plain(await tokenize_corpus(opened, rules.tokenizer, rules.length, cache))
     elif not isinstance(model, str):
         assert session is not None
         x, y = await TrainingData(ref, max_length=max_length).samples(session, graph)
@@ -110,11 +103,42 @@ async def preview(
             f"with {NEEDED_KEYS}; or text:FILE; or name a column of texts by #columns=NAME. "
             "Other data needs a network as MODEL"
         )
-    total = len(found.samples)
-    chosen = slice(*(int(end * total) for end in share)) if share else named.rows or slice(None)
+    return await _describe(found, rules, source, _selected(ref, len(found.samples)), count, lines)
+
+
+async def model_rules(
+    session: Session | None, model: CompiledGraph | str, max_length: int | None
+) -> tuple[CompiledGraph, Rules]:
+    """Opens a network or a checkpoint, and says how it takes samples."""
+    if isinstance(model, str):
+        graph, tokenizer = await cancellable(_open_model, model)
+    else:
+        assert session is not None
+        graph, tokenizer = model, await tokenizer_of(session, model)
+    length = sample_limit(graph, max_length)
+    return graph, Rules(tokenizer, length or sequence_length(graph), windows=not length)
+
+
+async def selected_records(
+    session: Session | None, ref: str, rules: Rules
+) -> tuple[RecordSource, TokenSamples] | None:
+    """A reference's records, and the samples that it selects; None for other data."""
+    ref, _ = split_weight(ref)
+    if not isinstance(source := await _open(session, share_of(ref)[0]), RecordSource):
+        return None
+    found = await tokenize(source, rules, await cache_for(session, source))
+    rows = _selected(ref, len(found.samples))
+    return source, found.samples[rows.start : rows.stop]
+
+
+def _selected(ref: str, total: int) -> range:
+    whole, share = share_of(ref)
+    chosen = parse_reference(whole).rows or slice(None)
+    if share:
+        chosen = slice(*(int(end * total) for end in share))
     if total and not range(total)[chosen]:
         raise UsageError(f"{ref} selects no samples of {total}: choose another [START:STOP]")
-    return await _describe(found, rules, source, range(total)[chosen], count, lines)
+    return range(total)[chosen]
 
 
 def _objective_of(given: str | None, reward: str | Sequence[str] | None) -> str:

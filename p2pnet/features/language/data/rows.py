@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from datetime import datetime
 from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -36,10 +37,11 @@ _AMBIGUOUS = re.compile(r"\D*[1-9]\d{0,2}[.,]\d{3}\D*")
 
 
 class Row(NamedTuple):
-    """A record's JSON text, and where it is."""
+    """A record's JSON text, and where it is. It has a `date` if it is older than its dataset."""
 
     place: Place
     text: str
+    date: datetime | None = None
 
 
 def read_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Row]:

@@ -2,7 +2,7 @@
 
 A stored dataset holds JSON lines, padded to samples of `SAMPLE_BYTES`, so that any peer can hold
 it. The line `[NUMBER, RECORD]` is a record with its original line, and `{"file", "unit"}` says
-where the following ones came from.
+where the following ones came from. It also has `date_ms` if they are older than the dataset.
 """
 
 from __future__ import annotations
@@ -87,22 +87,35 @@ class RecordSource(ABC):
             raise UsageError(f"{self.name} is empty: it needs lines with {NEEDED_KEYS}")
 
     def stored(self) -> tuple[Samples, str]:
-        origin, count = ("", ""), 0
+        origin, count = None, 0
         with (
             file_errors(f"there is no space for {self.name}"),
             tempfile.TemporaryFile(prefix="p2pnet-data-") as file,
         ):
             for row in self.rows():
                 _check(row)
-                if row.place[:2] != origin:
-                    origin = row.place[:2]
-                    _write(file, {"file": public_name(origin[0]), "unit": origin[1]})
+                if (row.place[:2], row.date) != origin:
+                    origin = row.place[:2], row.date
+                    _write(file, _origin_json(row))
                 _write(file, [row.place.number, json.loads(row.text)])
                 count += 1
             file.write(b"\n" * (-file.tell() % SAMPLE_BYTES))
             file.flush()
             x = np.memmap(file, np.uint8, "r").reshape(-1, SAMPLE_BYTES)
         return Samples(x, np.zeros(len(x), np.uint8)), records_source(count, self.name)
+
+
+def _origin_json(row: Row) -> dict[str, Any]:
+    date = {"date_ms": round(1000 * row.date.timestamp())} if row.date else {}
+    return {"file": public_name(row.place.file), "unit": row.place.unit, **date}
+
+
+def _date_of(milliseconds: Any) -> datetime | None:
+    """None for a missing or invalid time, which a dataset's owner may have chosen."""
+    try:
+        return datetime.fromtimestamp(milliseconds / 1000, UTC)
+    except (OverflowError, OSError, TypeError, ValueError):
+        return None
 
 
 def _check(row: Row, *, for_windows: bool = False) -> None:
@@ -126,17 +139,20 @@ class RecordFiles(RecordSource):
     """The records of local files, by their names in messages.
 
     Raises UsageError if one of the first is invalid.
+
+    Attributes:
+        changed: when each file was last changed, by its name.
     """
 
     def __init__(self, name: str, files: Mapping[str, Path], *, is_download: bool = False) -> None:
         self.name, self._names, self._paths = name, list(files), list(files.values())
-        self._sizes, changed = [], 0.0
-        for path in self._paths:
+        self._sizes, self.changed = [], dict[str, datetime]()
+        for file, path in files.items():
             with read_errors(path):
                 status = path.stat()
             self._sizes.append(status.st_size)
-            changed = max(changed, status.st_mtime)
-        self.date = _NO_DATE if is_download else datetime.fromtimestamp(changed, UTC)
+            self.changed[file] = datetime.fromtimestamp(max(0.0, status.st_mtime), UTC)
+        self.date = _NO_DATE if is_download else max(self.changed.values())
         for row in islice(self.rows(), _ROWS_CHECKED):
             _check(row, for_windows=True)  # the model may not read the other keys
 
@@ -270,24 +286,23 @@ class StoredRecords(RecordSource):
     def __init__(self, dataset: OpenDataset, x: Array) -> None:
         self._id, self._bytes = dataset.dataset_id, x.reshape(-1)
         self.name = dataset.about.name or self._id
-        self.date = _NO_DATE
-        with suppress(OverflowError, OSError, ValueError):  # its owner chose the time
-            self.date = datetime.fromtimestamp(dataset.about.created_at_ms / 1000, UTC)
+        self.date = _date_of(dataset.about.created_at_ms) or _NO_DATE
 
     def identity(self) -> Any:
         return self._id
 
     def _all_rows(self) -> Iterator[Row]:
-        file, unit = self.name, LINE
+        file, unit, date = self.name, LINE, None
         try:
             for line in filter(None, self._lines()):
                 if line.startswith(b"{"):
                     origin = json.loads(line)
                     file = printable(str(origin["file"])[:255])
                     unit = ROW if origin["unit"] == ROW else LINE
+                    date = _date_of(origin.get("date_ms"))
                 else:
                     number, _, text = line[1:-1].partition(b",")
-                    yield Row(Place(file, unit, int(number)), text.decode())
+                    yield Row(Place(file, unit, int(number)), text.decode(), date)
         except (ValueError, KeyError, RecursionError):
             raise ForgedError(f"the dataset {self.name} is damaged") from None
 

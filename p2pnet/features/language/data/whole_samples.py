@@ -86,6 +86,13 @@ class RecordEncoder:
             self.report.add(remark, row.place)
         return found
 
+    def samples_of(self, conversation: Conversation) -> list[Sample]:
+        """Like `encode` for a parsed record, but adds nothing to the report."""
+        try:
+            return self._conversation(conversation)
+        except (SkippedError, TooLongError):
+            return []
+
     def _row(self, text: str) -> list[Sample] | list[str]:
         record, unused = parse_record(text, for_windows=self._makes_windows)
         self.report.add_unused(unused)

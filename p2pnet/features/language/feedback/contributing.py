@@ -12,6 +12,7 @@ import logging
 import secrets
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -25,8 +26,13 @@ from p2pnet.data.stored_records import CHAT_EXAMPLES_ORIGIN, holds_chat_examples
 from p2pnet.errors import P2PNetError
 from p2pnet.features.language.data.report import Place
 from p2pnet.features.language.data.rows import Row
-from p2pnet.features.language.data.sources import ProgramRecords, fetch_records
-from p2pnet.features.language.feedback.saved_examples import Example, example_id
+from p2pnet.features.language.data.sources import (
+    ProgramRecords,
+    RecordFiles,
+    RecordSource,
+    fetch_records,
+)
+from p2pnet.features.language.feedback.saved_examples import Example, example_id, is_example_file
 from p2pnet.records.datasets import OpenDataset
 
 logger = logging.getLogger(__name__)
@@ -44,12 +50,14 @@ class _ChatRecords(ProgramRecords):
         self._dates = [dates.get(name) for name in examples]
 
     def _all_rows(self) -> Iterator[Row]:
-        for (place, text), date in zip(super()._all_rows(), self._dates, strict=True):
+        for (place, text, _), date in zip(super()._all_rows(), self._dates, strict=True):
             yield Row(place._replace(file=date.strftime(_SAVED_FORMAT)) if date else place, text)
 
 
-def saved_at(place: Place) -> datetime | None:
-    """When a contributed example was saved; None for any other record."""
+def saved_at(source: RecordSource, place: Place) -> datetime | None:
+    """When an example was saved, be it contributed or in its folder; None for any other record."""
+    if isinstance(source, RecordFiles):
+        return source.changed[place.file] if is_example_file(Path(place.file)) else None
     try:
         return datetime.strptime(place.file, _SAVED_FORMAT)
     except ValueError:

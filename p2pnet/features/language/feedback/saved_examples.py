@@ -56,6 +56,11 @@ def example_id(example: Example) -> str:
     return _id_prefix(example, example["prompt"]) + _half_id(example)
 
 
+def is_example_file(path: Path) -> bool:
+    """Whether a file is named like a saved example."""
+    return path.suffix == ".jsonl" and _ID.fullmatch(path.stem) is not None
+
+
 def _id_prefix(keys: Iterable[str], prompt: object) -> str:
     return _half_id([sorted(keys), prompt])
 
@@ -143,7 +148,7 @@ class SavedExamples:
         found = []
         with file_errors(f"{self.folder} cannot be read"):
             for path in self.folder.glob("*.jsonl"):
-                if _ID.fullmatch(path.stem):
+                if is_example_file(path):
                     with suppress(FileNotFoundError):  # another process has just deleted it
                         status = path.stat()
                         found.append((status.st_mtime_ns, path, status.st_size))
