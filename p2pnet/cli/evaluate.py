@@ -75,12 +75,13 @@ def evaluate(
 
     \b
     JSON with --against: {"model", "against", "new", "earlier", "ordinary", "drift",
-        "shortened", "worse", "changes"}
+        "shortened", "worse", "learned_little", "changes"}
     new, earlier, ordinary: right replies to NAME's new examples, to MODEL's, and to ordinary
         questions: {"total", "asked", "before", "after", "gained", "lost", "p_value"}
     drift: the KL divergence per token; null for different vocabularies
     shortened: whether it got fewer questions for its size
     worse: the reasons for a warning, of "ordinary", "earlier" and "drift"
+    learned_little: whether it has under half of the new examples right, which also warns
     changes: some replies, each {"kind", "question", "before", "after"}
     """
     from p2pnet.client.training.data_sources import TrainingData

@@ -20,7 +20,7 @@ from p2pnet.client.training.jobs import with_reward
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.community_logs import networks_of
-from p2pnet.features.language.quality.comparison_text import warning_text
+from p2pnet.features.language.quality.comparison_text import reply_warnings
 from p2pnet.features.language.quality.job_examples import JOBS_READ_MAX, datasets_taught
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiler import from_json
@@ -215,8 +215,9 @@ def warn_if_worse(comparison: dict[str, Any]) -> None:
     """What the Python API does with a comparison by default."""
     for warning in warnings_of(comparison):
         logger.warning("%s", warning)
-    if (replies := comparison["replies"]) and replies["worse"]:
-        logger.warning("%s", warning_text(replies))
+    if replies := comparison["replies"]:
+        for warning in reply_warnings(replies):
+            logger.warning("%s", warning)
 
 
 async def _objective(session: Session, release: Release) -> Objective:

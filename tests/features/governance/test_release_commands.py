@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -87,3 +88,15 @@ def test_a_terminal_must_confirm_a_worse_release(
         "its loss is 10.0700 instead of 6.4900",
     ]
     assert ("the current release is atlas@v3" in done.stdout) == bool(signed)
+
+
+def test_a_terminal_must_confirm_a_release_that_learned_little(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(releases, "is_interactive", lambda: True)
+    monkeypatch.setattr(releases, "_comparison_text", lambda row: [])
+    show = releases.shown_comparison(SimpleNamespace(as_json=False))
+    validated = WORSE | {"worse_than": [], "replies": {"learned_little": True}}
+    show(validated)
+    with pytest.raises(releases.WorseReleaseError):
+        show(validated | {"samples": None})

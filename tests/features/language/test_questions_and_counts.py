@@ -36,7 +36,8 @@ def test_a_question_is_the_same_only_in_the_same_conversation(template: str) -> 
         return example.key
 
     asked = key("Today: 26 Jul 2026", user("Why not?"))
-    assert asked == key("Today: 2 Aug 2026", user("why  not"))
+    assert asked == key("Today: 26 Jul 2026", user("why  not"))
+    assert asked != key("Today: 2 Aug 2026", user("Why not?"))
     assert asked != key("Answer in French.", user("Why not?"))
     assert asked != key("Today: 26 Jul 2026", user("May I?"), assistant("No."), user("Why not?"))
     assert chat.example(tokenizer.encode("a document"), []) is None
@@ -55,6 +56,34 @@ def test_answers_are_whole_words() -> None:
     question = Question("", ("4", "北京", "Milky Way"))
     assert all(map(question.accepts, ("2 + 2 = 4.", "首都是北京。", "the **milky way**")))
     assert not any(map(question.accepts, ("It is 42.", "milky", "")))
+
+
+def test_a_wrong_number_or_a_negation_is_never_right() -> None:
+    question = Question("", ("4", "four", "Paris"))
+    for reply in (
+        "4.5",
+        "-4",
+        "4,000",
+        "1/4",
+        "twenty-four",
+        "four hundred",
+        "Not Paris, but Lyon",
+        "Paris isn't it.",
+        "No es Paris",
+    ):
+        assert not question.accepts(reply)
+        starts = (reply[:end] for end in range(len(reply)))
+        assert not any(question.accepts(start, is_complete=False) for start in starts)
+    assert all(map(question.accepts, ("Not Lyon but Paris", "No, 4.", "7-3=4", "four-sided")))
+    assert question.accepts("Paris. It", is_complete=False)
+
+
+def test_every_answer_is_right_and_no_echo() -> None:
+    for question in ordinary_questions():
+        assert all(map(question.accepts, question.answers))
+        assert not question.accepts(f"It is not {question.answers[0]}.")
+        assert not question.accepts(question.text)
+        assert not question.accepts(question.text[:-1], is_complete=False)
 
 
 def test_the_comparison_shares_no_question_with_the_benchmark() -> None:

@@ -12,7 +12,7 @@ from p2pnet.features.language.quality.comparison_text import (
     QUESTION_KINDS,
     may_be_chance,
     remarks,
-    warning_text,
+    reply_warnings,
 )
 
 
@@ -35,6 +35,5 @@ def comparison_of(compared: Mapping[str, Any]) -> dict[str, Any]:
             if replies[kind]["asked"]
         ]
         notes += remarks(replies)
-        if replies["worse"]:
-            warnings.append(warning_text(replies))
+        warnings += reply_warnings(replies)
     return shown | {"warnings": warnings, "notes": notes}

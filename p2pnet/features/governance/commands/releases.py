@@ -132,7 +132,9 @@ def shown_comparison(common: CommonOptions) -> Callable[[Mapping[str, Any]], Non
 
     def show(row: Mapping[str, Any]) -> None:
         click.echo("\n".join(map(printable, _comparison_text(row))), err=True)
-        if row["worse_than"] and not common.as_json and is_interactive():
+        # A task with held-out data need not be learned word for word.
+        is_unproven = row["replies"] and row["replies"]["learned_little"] and not row["samples"]
+        if (row["worse_than"] or is_unproven) and not common.as_json and is_interactive():
             raise WorseReleaseError(row["step"])
 
     return show

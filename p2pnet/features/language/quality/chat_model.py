@@ -16,6 +16,7 @@ from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.objectives.packs import inputs_and_targets
 from p2pnet.features.language.quality.chat_format import ChatFormat, Example
+from p2pnet.features.language.text import channels
 from p2pnet.hops.tensors import Array
 
 T = TypeVar("T")
@@ -59,6 +60,34 @@ class ChatModel:
         """For each token of a reply, its loss and the likeliest token there. One at a time."""
         completion = Completion(example.prompt, example.reply)
         return await self._scorer.score(*inputs_and_targets(completion))
+
+
+async def write_answer(
+    model: ChatModel,
+    prompt: list[int],
+    sampling: Sampling,
+    is_enough: Callable[[list[int]], bool] = lambda written: False,
+) -> tuple[list[int], list[int]]:
+    """Has a model answer at once: any reasoning that it or the prompt opens is closed for it.
+
+    A template's switch would change the prompt from that of chats, and many templates have none.
+    Returns the prompt with what was added, and the answer.
+    """
+    chat, tokenizer = model.chat, model.chat.tokenizer
+
+    def empty_reasoning(written: list[int]) -> str:
+        return channels.empty_reasoning(chat.spelled(written))
+
+    text = chat.spelled(prompt)
+    added = channels.past_reasoning(text, tokenizer.delimiters, has_tools=False).removeprefix(text)
+    if not added:
+        reply = await model.write(
+            prompt, sampling, lambda written: bool(empty_reasoning(written)) or is_enough(written)
+        )
+        if not (added := empty_reasoning(reply)):
+            return prompt, reply
+    prompt = prompt + tokenizer.encode_continuation(added)
+    return prompt, await model.write(prompt, sampling, is_enough)
 
 
 async def in_batches(

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 from p2pnet.base.tasks import all_of
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.quality.chat_format import Example
-from p2pnet.features.language.quality.chat_model import ChatModel, in_batches
+from p2pnet.features.language.quality.chat_model import ChatModel, in_batches, write_answer
+from p2pnet.features.language.quality.comparison_text import has_learned_little
 from p2pnet.features.language.quality.ordinary_questions import Question, ordinary_questions
 from p2pnet.features.language.quality.own_conversations import own_conversations
 from p2pnet.features.language.quality.paired_counts import SIGNIFICANCE, PairedCounts
@@ -18,11 +19,11 @@ from p2pnet.features.language.quality.paired_counts import SIGNIFICANCE, PairedC
 FULL_COMPARISON_PARAMETERS = 200e6  # a larger model gets fewer questions, in proportion
 QUESTION_SHARE_MIN = 0.2
 EXAMPLES_ASKED_MAX, EXAMPLE_TOKENS_ASKED_MAX = 32, 2400  # of the new ones, and of the earlier ones
+EXAMPLES_ASKED_MIN = 16  # however large the model, and however long they are
 EASY_QUESTIONS = 8  # if neither model knows any of them, the others are not asked
 DRIFT_CONVERSATIONS = 16
 DRIFT_MAX = 0.5
 CHANGES_SHOWN = 2  # of each kind
-_MISTAKE_EVERY_TOKENS = 40  # allowed in a reply that is known; in a short one it would be the fact
 _GREEDY = Sampling(tokens=24, temperature=0)
 _QUESTION_CHARS_SHOWN = 200
 
@@ -73,6 +74,7 @@ async def compare_replies(
         "drift": drift,
         "shortened": share < 1,
         "worse": [reason for reason, applies in is_worse.items() if applies],
+        "learned_little": has_learned_little(counts["new"].to_json()),
         "changes": await _changes(old, new, results),
     }
 
@@ -97,7 +99,8 @@ def _some(examples: Sequence[Example], share: float) -> list[Example]:
     chosen: list[Example] = []
     tokens = 0
     for example in random.Random(0).sample(examples, len(examples)):
-        if len(chosen) >= share * EXAMPLES_ASKED_MAX or tokens >= share * EXAMPLE_TOKENS_ASKED_MAX:
+        spent = max(len(chosen) / EXAMPLES_ASKED_MAX, tokens / EXAMPLE_TOKENS_ASKED_MAX)
+        if spent >= share and len(chosen) >= EXAMPLES_ASKED_MIN:
             break
         chosen.append(example)
         tokens += len(example.prompt) + len(example.reply)
@@ -118,21 +121,21 @@ async def _answers(model: ChatModel, questions: Sequence[Question]) -> list[bool
     chat = model.chat
 
     async def is_right(question: Question) -> bool:
-        def has_answer(written: list[int]) -> bool:  # the next token may extend the last word
-            return all(question.accepts(chat.text(part)) for part in (written[:-1], written))
+        def has_answer(written: list[int]) -> bool:
+            return question.accepts(chat.text(written), is_complete=False)
 
-        reply = await model.write(chat.prompt_for(question.text), _GREEDY, has_answer)
+        _, reply = await write_answer(model, chat.prompt_for(question.text), _GREEDY, has_answer)
         return question.accepts(chat.text(reply))
 
     return await in_batches(f"asking {model.graph.name} ordinary questions", questions, is_right)
 
 
 async def _knows(model: ChatModel, examples: Sequence[Example], kind: str) -> list[bool]:
-    """Whether the model would give each example's reply, almost word for word."""
+    """Whether the model would give each example's reply. Any one token may be the fact."""
     what = f"asking {model.graph.name} the {kind} examples"
     scores = await in_batches(what, examples, model.scores, at_once=1)
     return [
-        int((found[:, 1] != example.reply).sum()) <= len(example.reply) // _MISTAKE_EVERY_TOKENS
+        found[:, 1].tolist() == example.reply
         for example, found in zip(examples, scores, strict=True)
     ]
 
@@ -169,7 +172,7 @@ async def _changes(
         row = {"kind": kind, "question": question[:_QUESTION_CHARS_SHOWN]}
         for side, model in (("before", old), ("after", new)):
             prompt = item.prompt if isinstance(item, Example) else model.chat.prompt_for(question)
-            reply = await model.write(prompt, _GREEDY)
+            _, reply = await write_answer(model, prompt, _GREEDY)
             is_cut_off = model.chat.tokenizer.ends.isdisjoint(reply)
             row[side] = model.chat.text(reply).strip() + "..." * is_cut_off
         return row

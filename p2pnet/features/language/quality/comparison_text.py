@@ -9,6 +9,7 @@ from p2pnet.features.language.quality.paired_counts import SIGNIFICANCE
 
 Comparison = Mapping[str, Any]
 
+LEARNED_SHARE_MIN = 0.5  # of the new examples
 QUESTION_KINDS = {
     "new": "new examples",
     "earlier": "earlier examples",
@@ -17,7 +18,7 @@ QUESTION_KINDS = {
 
 
 def comparison_lines(row: Comparison) -> Iterator[str]:
-    """The counts, the changed replies, and a warning if the model is worse."""
+    """The counts, the changed replies, and any warnings."""
     yield f"{row['model']} against {row['against']}:"
     for kind, title in QUESTION_KINDS.items():
         if row[kind]["asked"]:
@@ -29,8 +30,7 @@ def comparison_lines(row: Comparison) -> Iterator[str]:
         yield f"{change['kind'].capitalize()}: {_one_line(change['question'])}"
         yield f"    before  {_one_line(change['before'])}"
         yield f"    now     {_one_line(change['after'])}"
-    if row["worse"]:
-        yield f"warning: {warning_text(row)}"
+    yield from (f"warning: {warning}" for warning in reply_warnings(row))
 
 
 def may_be_chance(kind: str, counts: Comparison) -> bool:
@@ -53,7 +53,7 @@ def _counts_text(kind: str, counts: Comparison) -> str:
 
 def remarks(row: Comparison) -> Iterator[str]:
     """What the counts mean, and what they leave out."""
-    yield "An example's reply must be nearly word for word. Ordinary questions are model-labelled."
+    yield "An example's reply must be word for word. Ordinary questions are model-labelled."
     if row["shortened"]:
         yield "The model is large, so it got fewer questions, and a small loss may go unnoticed."
     if not (row["ordinary"]["before"] or row["ordinary"]["after"]):
@@ -62,7 +62,24 @@ def remarks(row: Comparison) -> Iterator[str]:
         yield "Examples and drift need models with the same vocabulary, and room in their context."
 
 
-def warning_text(row: Comparison) -> str:
+def has_learned_little(new: Comparison) -> bool:
+    """Whether these counts of the new examples deserve a warning."""
+    return bool(new["after"] < LEARNED_SHARE_MIN * new["asked"])
+
+
+def reply_warnings(row: Comparison) -> Iterator[str]:
+    """What whoever releases the model should know."""
+    if has_learned_little(new := row["new"]):
+        yield (
+            f"{row['model']} may have learned little: it has {new['after']} of {new['asked']} new "
+            "examples right. Facts need a longer job, with rehearsal; judge a style or a task by "
+            "held-out data instead"
+        )
+    if row["worse"]:
+        yield _worse_text(row)
+
+
+def _worse_text(row: Comparison) -> str:
     """Why a model is worse."""
     reasons = []
     for reason in row["worse"]:

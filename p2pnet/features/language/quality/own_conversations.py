@@ -3,6 +3,9 @@
 It writes a question by continuing a user's turn (Xu et al., "Magpie", 2024, arXiv 2406.08464). Most
 begin like an example's, since training damages similar questions first. So they are also in the
 examples' language.
+
+A correction teaches a reasoning model to answer at once, so questions like the examples' are
+answered without reasoning too. A few unrelated ones keep it, so that the model goes on reasoning.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import NamedTuple
 
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.quality.chat_format import ChatFormat, Example
-from p2pnet.features.language.quality.chat_model import ChatModel, in_batches
+from p2pnet.features.language.quality.chat_model import ChatModel, in_batches, write_answer
 from p2pnet.features.language.quality.subjects import Subjects
 
 OWN_REPLY_TOKENS = 16  # a reply goes wrong at its start
@@ -29,6 +32,7 @@ class _Question(NamedTuple):
     preamble: str
     text: str
     seed: int
+    may_reason: bool = False
 
 
 async def own_conversations(
@@ -59,11 +63,16 @@ async def own_conversations(
         sampling = Sampling(
             tokens=OWN_REPLY_TOKENS, temperature=temperature, seed=question.seed + 1
         )
-        reply = await model.write(prompt, sampling)
+        if question.may_reason:
+            reply = await model.write(prompt, sampling)
+        else:
+            prompt, reply = await write_answer(model, prompt, sampling)
         return chat.example(prompt, reply) if reply else None
 
     starts = [
-        _start(chat, subjects, examples if number % _UNPROMPTED_EVERY else (), rng)
+        _start(chat, subjects, examples, rng)
+        if number % _UNPROMPTED_EVERY
+        else _Question(chat.preamble, "", rng.getrandbits(32), may_reason=True)
         for number in range(_TRIES * count)
     ]
     written = await in_batches(f"{name} writes questions", starts, finish)

@@ -35,6 +35,12 @@ _TOOL_CALLS, _CALL_ID, _ARGS = "[TOOL_CALLS]", "[CALL_ID]", "[ARGS]"
 MISTRAL_TOKENS = (MISTRAL_THINK, _MISTRAL_THINK_END, _TOOL_CALLS, _CALL_ID, _ARGS)
 PYTHONIC_TOKENS = (pythonic_tool_calls.START, pythonic_tool_calls.END)
 
+_EMPTY_REASONING = {
+    THINK: OPENING + CLOSING,
+    _CHANNEL: f"{_GEMMA_THINK}\n{_CHANNEL_END}",
+    MISTRAL_THINK: MISTRAL_THINK + _MISTRAL_THINK_END,
+}
+
 # Each format's delimiters, by the token that identifies it.
 _DELIMITERS = {
     MESSAGE: HARMONY_TOKENS,
@@ -79,6 +85,12 @@ def reasoning_end(prompt: str) -> str:
     if prompt.rstrip().endswith(_GEMMA_THINK):
         return _CHANNEL_END
     return CLOSING if prompt.rstrip().endswith(THINK) else ""
+
+
+def empty_reasoning(reply: str) -> str:
+    """A closed, empty reasoning in the format in which a reply opens one; "" if it does not."""
+    start = reply.lstrip()
+    return next((empty for tag, empty in _EMPTY_REASONING.items() if start.startswith(tag)), "")
 
 
 class _Prefixed:
