@@ -20,6 +20,7 @@ from versions import (
     RELEASES,
     SLOW_S,
     VERSION_0_2,
+    VERSION_0_5,
     WITH_COMMUNITIES,
     WITH_LANGUAGE_MODELS,
     WORKING_TREE,
@@ -190,7 +191,7 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
         assert not ann.ask("quarantine", "list", name), "no honest node is penalized"
 
 
-@pytest.mark.parametrize("release", WITH_COMMUNITIES)
+@pytest.mark.parametrize("release", WITH_COMMUNITIES[: WITH_COMMUNITIES.index(VERSION_0_5)])
 def test_outdated_volunteer_is_told_to_update_and_still_uses_releases(
     release: str, swarm: Swarm
 ) -> None:

@@ -18,9 +18,9 @@ from swarm import COMMAND, LOOPBACK, Node, Result, Swarm, preloaded_fork_server,
 
 ROOT = Path(__file__).parents[3]
 VERSION_0_2, VERSION_0_3 = "3b91e207", "eac9ea45"  # both report 0.2.0
-VERSION_0_4 = "df5ffb4c"
+VERSION_0_4, VERSION_0_5 = "df5ffb4c", "19eab5f0"
 #: The commits that were released, oldest first; the first three as 0.1.0. Append each new release.
-RELEASES = ("f45e14a", "2bd5272", "f3f23dc", VERSION_0_2, VERSION_0_3, VERSION_0_4)
+RELEASES = ("f45e14a", "2bd5272", "f3f23dc", VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5)
 WITH_LANGUAGE_MODELS, WITH_COMMUNITIES = RELEASES[2:], RELEASES[3:]
 WORKING_TREE = "working tree"
 SLOW_S = 600.0  # only reached if something hangs
