@@ -26,6 +26,7 @@ from p2pnet.base.redaction import redacted
 from p2pnet.errors import (
     RefusedError,
     ResourceError,
+    UnreachableError,
 )
 from p2pnet.net.allowlist import Admits, Refuses, admit_all
 from p2pnet.net.identity import ServerCertificate
@@ -230,12 +231,17 @@ class _Dispatcher(grpc.GenericRpcHandler):
         async def answer_one(request: bytes, context: Context) -> bytes | None:
             counter.message_received(request)
             send = partial(write, context)
-            reply = await self._answer(method, who, _single(request), send, context)
+            with _cancelled_if_caller_gone():
+                reply = await self._answer(method, who, _single(request), send, context)
             if reply is not None:
                 counter.message_sent(reply)
             return reply
 
         async def answer_stream(requests: RawRequests, context: Context) -> None:
+            with _cancelled_if_caller_gone():
+                await accept_and_answer(requests, context)
+
+        async def accept_and_answer(requests: RawRequests, context: Context) -> None:
             accepted = ((OPEN_METADATA, "1"), *self._stamp())
             if method.is_limited or (local := self._connect(offer)) is None:
                 await context.send_initial_metadata(accepted)
@@ -279,7 +285,10 @@ class _Dispatcher(grpc.GenericRpcHandler):
 
         async def write(reply: bytes) -> None:
             self._check_admitted(who)
-            await send(reply)
+            try:
+                await send(reply)
+            except (grpc.aio.InternalError, OSError):  # the latter from the local transport
+                raise UnreachableError("the caller has gone") from None
 
         left_s = context.time_remaining()
         timeout_s = method.timeout_s if left_s is None else min(left_s, method.timeout_s)
@@ -350,11 +359,25 @@ def _session_service(sessions: SessionTable) -> dict[str, Method]:
     return {"Challenge": method_for(challenge), "Open": method_for(open_session)}
 
 
+@contextmanager
+def _cancelled_if_caller_gone() -> Iterator[None]:
+    """Ends a call quietly if its metadata or status cannot be sent any more.
+
+    gRPC cancels the handler of a call that was cancelled or has expired. A busy node may send
+    before it learns of that, which raises ExecuteBatchError, a private kind of InternalError.
+    """
+    try:
+        yield
+    except grpc.aio.InternalError:
+        raise asyncio.CancelledError from None
+
+
 async def _refuse_unauthenticated(requests: RawRequests, context: Context) -> None:
-    await context.abort(
-        grpc.StatusCode.UNAUTHENTICATED,
-        "no session: authenticate with Session.Challenge and Session.Open first",
-    )
+    with _cancelled_if_caller_gone():
+        await context.abort(
+            grpc.StatusCode.UNAUTHENTICATED,
+            "no session: authenticate with Session.Challenge and Session.Open first",
+        )
 
 
 async def _single(request: bytes) -> AsyncIterator[bytes]:
