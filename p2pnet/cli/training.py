@@ -305,7 +305,7 @@ def train(
             done = {
                 "event": "done",
                 "steps": network.status().committed_step,
-                "model_digest": _digest_of(network),
+                "model_digest": _digest_of(client, network),
             }
             release = how_to_release(client, network)
     lines = [f"Recovered from: {reason}" for reason in network.recoveries]
@@ -393,13 +393,14 @@ def _import_base(client: Client, path: Path, quiet: bool) -> Network:
     return network
 
 
-def _digest_of(network: Network) -> str | None:
+def _digest_of(client: Client, network: Network) -> str | None:
     """Returns the `model_digest`, or None if the owner does not let this user read the weights."""
+    from p2pnet.client.training.commits import logged_digest
     from p2pnet.errors import RefusedError
     from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS
 
     try:
-        return network.digest()
+        return client.wait(logged_digest(client.session, network.info)) or network.digest()
     except RefusedError as error:
         if error.code != REFUSAL_CODE_NO_ACCESS:
             raise

@@ -8,18 +8,20 @@ import logging
 import mmap
 import tempfile
 from collections.abc import Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 from p2pnet.base.units import format_size
 from p2pnet.client.inspection.explain import history_of, states_after
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.errors import ForgedError, RefusedError
+from p2pnet.errors import ForgedError, NotFoundError, RefusedError, ResourceError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.frozen import Pin, States, frozen_states, pin_of, with_frozen
 from p2pnet.records.manifest import open_manifest
+from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.transfers import LARGE_BYTES
+from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.vnode.stored_weights import hash_states, in_order_of_names
 
 logger = logging.getLogger(__name__)
@@ -50,8 +52,13 @@ async def committed(
     return 0, {vnode: ref for vnode, ref in states.items() if vnode in with_weights}
 
 
-async def digest_of(session: Session, network: NetworkInfo, states: States) -> str:
+async def digest_of(
+    session: Session, network: NetworkInfo, states: States, store: BlobStore | None = None
+) -> str:
     """Computes the `model_digest` of states. Large ones pass through temporary files.
+
+    Args:
+        store: if this runs in a node, its own states, which need no download.
 
     Raises:
         UnreachableError: no peer has one of the states.
@@ -62,7 +69,9 @@ async def digest_of(session: Session, network: NetworkInfo, states: States) -> s
         with ExitStack() as stack:
             found: dict[str, bytes | mmap.mmap] = {}
             for vnode in vnodes:
-                if states[vnode].size_bytes <= LARGE_BYTES:
+                if store and (own := await asyncio.to_thread(_read_own, store, states[vnode])):
+                    found[vnode] = own
+                elif states[vnode].size_bytes <= LARGE_BYTES:
                     found[vnode] = await session.fetch(states[vnode], network.state_url)
                 else:
                     file = stack.enter_context(tempfile.TemporaryFile(prefix="p2pnet-state-"))
@@ -71,6 +80,15 @@ async def digest_of(session: Session, network: NetworkInfo, states: States) -> s
             steps |= await asyncio.to_thread(hash_states, digest, found)
     check_one_step(steps)
     return digest.hexdigest()
+
+
+def _read_own(store: BlobStore, ref: BlobRef) -> bytes | mmap.mmap | None:
+    """Reads or maps a verified state; None if it is missing, damaged or unreadable."""
+    with suppress(NotFoundError, ResourceError, OSError), store.open(ref.digest.hex()) as file:
+        if ref.size_bytes <= LARGE_BYTES:
+            return file.read()
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    return None
 
 
 def check_one_step(steps: Iterable[int]) -> None:

@@ -22,7 +22,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.governed import governed
 from p2pnet.log.history import History
-from p2pnet.log.jobs import NO_TERMS, TrainingTerms, sign_job
+from p2pnet.log.jobs import DONE, NO_TERMS, TrainingTerms, begun, sign_job
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import open_state, store_exists
 from p2pnet.v1 import log_pb2
@@ -111,6 +111,23 @@ async def _terms_then(session: Session, network: NetworkInfo, step: int) -> Trai
         elif each.entry.HasField("commit") and each.entry.commit.step == step:
             then = terms
     return then
+
+
+async def logged_digest(session: Session, network: NetworkInfo) -> str:
+    """The model digest that a job which has just ended logged for the last commit; else "".
+
+    Computing it again would download and dequantize the whole model, also for a small adapter.
+
+    Raises:
+        RefusedError: this user may not read the weights (code NO_ACCESS).
+    """
+    status = await session.status(network)
+    job = status.job
+    # Without rounds, a run that is not in the log may have reached the same step after a revert.
+    if job.end.state != DONE or not from_json(status.graph).rounds:
+        return ""
+    terms, commit = begun(job.begin), await session.commit(network)
+    return job.end.model_digest if commit.step == terms.after_step + terms.steps else ""
 
 
 async def lost_states(session: Session, states: States, state_url: str) -> list[str]:

@@ -46,6 +46,7 @@ from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.hops.refusals import Meaning, clip, meaning
 from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob, sign_end
 from p2pnet.records.manifest import open_manifest
+from p2pnet.storage.blob_store import BlobStore
 from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
@@ -63,10 +64,13 @@ class Feeding:
     Args:
         connect: creates a session that authenticates as the node, the networks' orchestrator.
         key: the node's key.
+        store: the node's states.
     """
 
-    def __init__(self, connect: Callable[[], Session], key: KeyPair) -> None:
-        self._connect, self._key = connect, key
+    def __init__(
+        self, connect: Callable[[], Session], key: KeyPair, store: BlobStore | None = None
+    ) -> None:
+        self._connect, self._key, self._store = connect, key, store
         self._running: dict[bytes, asyncio.Task[None]] = {}  # by the job's statement
         self._tasks = TaskSet("feeding jobs")
 
@@ -82,7 +86,7 @@ class Feeding:
     async def _feed_one(self, opened: OpenJob) -> None:
         session = self._connect()
         try:
-            await feed_job(session, self._key, opened)
+            await feed_job(session, self._key, opened, self._store)
         finally:
             await session.close()
 
@@ -98,14 +102,16 @@ class _NodeClient:
         return self.key
 
 
-async def feed_job(session: Session, key: KeyPair, opened: OpenJob) -> None:
+async def feed_job(
+    session: Session, key: KeyPair, opened: OpenJob, store: BlobStore | None
+) -> None:
     """Feeds one job until it is done or has failed permanently, and logs its end."""
     url = open_manifest(opened.manifest).state_url
     record = opened.network_id, opened.name, key.peer_id, opened.vnodes, opened.epoch, url
     info = NetworkInfo(*record, manifest=opened.manifest)
     network = NetworkHandle(_NodeClient(session, key), info)
     backoff = Backoff(JOB_RETRY_S, JOB_RETRY_MAX_S)
-    feeder = _JobFeeder(network, opened)
+    feeder = _JobFeeder(network, opened, store)
     crashes, crashed_at = 0, -1
     while True:
         try:
@@ -147,8 +153,9 @@ def _failed(reason: str) -> log_pb2.JobEnd:
 class _JobFeeder:
     """Trains and validates a job, in as many attempts as that takes."""
 
-    def __init__(self, network: NetworkHandle, opened: OpenJob) -> None:
+    def __init__(self, network: NetworkHandle, opened: OpenJob, store: BlobStore | None) -> None:
         self._network, self._opened, self._terms = network, opened, opened.job.begin
+        self._store = store
         self.progress = RunProgress(self._terms)
         self._reason = ""
         self._slowdown = 1
@@ -182,7 +189,7 @@ class _JobFeeder:
             if not progress.steps_to_go:
                 break
         states = (await driver.commit()).states
-        digest = await digest_of(network.session, network.info, states)
+        digest = await digest_of(network.session, network.info, states, self._store)
         if progress.done == terms.steps:
             return log_pb2.JobEnd(state=DONE, model_digest=digest)
         return log_pb2.JobEnd(state=STOPPED, detail=progress.stop_reason, model_digest=digest)

@@ -10,6 +10,7 @@ from p2pnet.net.bridge import AsyncioThread
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles
 from p2pnet.orchestrator.role import OrchestratorRole
+from p2pnet.storage.role import StorageRole
 
 if TYPE_CHECKING:
     from p2pnet.client.training.job_feeder import Feeding
@@ -32,7 +33,8 @@ class JobFeederRole(Role):
 
         if self._feeding is None:
             socket, key = self._node.socket, self._node.keypair
-            self._feeding = Feeding(lambda: Session(socket, [key]), key)
+            store = self._roles.find(StorageRole).store
+            self._feeding = Feeding(lambda: Session(socket, [key]), key, store)
             self._thread.start()
             self._node.cleanup.callback(self._thread.stop)
         self._thread.submit(self._feeding.feed_only, jobs)
