@@ -74,7 +74,7 @@ class _Writer:
 
     def _put(self, item: tuple[TextIO, str] | None) -> None:
         self._queue.put(item)
-        # Not earlier, because `join` sets its priority and its heap before it has threads.
+        # Not earlier, because `join` sets up its heap before it has threads.
         if not self._has_started:
             self._has_started = True
             self._thread.start()

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from p2pnet.base.core import Tick
 from p2pnet.base.units import Hours
 
-# Shares of all CPUs that other programs use. VNodes run at the lowest priority and barely slow them
+# Shares of all CPUs that other programs use. VNodes run at a low priority and barely slow them
 # down, so the node pauses only after a sustained load, and waits even longer before it resumes
 # (hysteresis).
 BUSY_SHARE, BUSY_S = 0.75, 15.0
@@ -186,8 +186,7 @@ class Contribution:
         if not self._dedicated:
             self._update_busy(machine, now)
             own = {ON_BATTERY: machine.on_battery, METERED: machine.metered, OTHER_WORK: self._busy}
-            # If no other host could take over, continuing at the lowest priority does less harm
-            # than stalling a network.
+            # If no other host could take over, continuing does less harm than stalling a network.
             reasons += [
                 why
                 for why, holds in own.items()

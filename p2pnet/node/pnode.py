@@ -64,7 +64,7 @@ ADDRS_EVERY = 3  # rounds of maintenance, since listing the interfaces takes a m
 GOODBYE_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 5.0
 SHUTDOWN_GRACE_S = 0.5
-NODE_START_S = 120.0  # for each step; at low priority, a busy machine leaves a node little time
+NODE_START_S = 120.0  # for each step; a busy machine leaves a node little time
 
 
 async def run_node(config: NodeConfig, listener: NodeListener, stop: trio.Event) -> None:

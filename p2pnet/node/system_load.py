@@ -1,4 +1,4 @@
-"""Monitors CPU and GPU load, battery and metered connections; lowers this process's priority."""
+"""Monitors CPU and GPU load, battery and metered connections."""
 
 from __future__ import annotations
 
@@ -19,24 +19,11 @@ from p2pnet.platforms.gpu_counters import GpuCounters
 from p2pnet.platforms.power import MeteredCheck, is_on_battery
 from p2pnet.platforms.processes import output_of
 
-NICENESS_MAX = 19  # the lowest priority
-# For all threads except compute workers. Not the lowest, because peers declare a node failed if
-# it does not answer for seconds.
-NICENESS = 10
 GPU_LOAD_TIMEOUT_S = 3.0
 
 
-def lower_priority() -> None:
-    """Gives this process a low CPU priority and the lowest I/O priority.
-
-    Call it before starting any thread, because on Linux each thread has its own priority.
-    """
-    system.lower_cpu_priority(NICENESS)
-    system.lower_io_priority()
-
-
 class MachineMonitor:
-    """Samples the machine's state. Low-priority programs, such as this one, do not count as load.
+    """Samples the machine's state. This process and low-priority programs do not count as load.
 
     Args:
         members: returns the members that could take over this node's work.

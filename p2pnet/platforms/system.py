@@ -1,4 +1,4 @@
-"""The system's name, kernel files, CPUs, heap and priorities. What it lacks is empty or a no-op.
+"""The system's name, kernel files, CPUs and heap. What it lacks is empty or a no-op.
 
 Tests simulate macOS by patching `IS_LINUX`.
 """
@@ -9,7 +9,6 @@ import ctypes
 import mmap
 import os
 import sys
-import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -38,9 +37,13 @@ def usable_cpus() -> int:
 
 
 def other_programs_cpu_s(cpu_times: Any) -> float:
-    """The user CPU seconds of other programs, from psutil's times, without low-priority ones."""
-    # Other systems count those as `user`, so at least subtract this process.
-    return float(cpu_times.user - (0.0 if IS_LINUX else os.times().user))
+    """The user CPU seconds of other programs, from psutil's times, without low-priority ones.
+
+    It jumps once when this process's priority changes.
+    """
+    # Only Linux counts those apart from `user`. Otherwise, at least subtract this process.
+    is_counted_apart = IS_LINUX and psutil.Process().nice() > 0
+    return float(cpu_times.user - (0.0 if is_counted_apart else os.times().user))
 
 
 def trim_heap() -> None:
@@ -71,15 +74,6 @@ def _call_glibc(name: str, *arguments: int) -> None:
             getattr(ctypes.CDLL(None), name)(*arguments)
 
 
-def lower_cpu_priority(niceness: int) -> None:
-    """Lowers this process's CPU priority; on Windows to "below normal", unless it is lower."""
-    with suppress(OSError, psutil.Error):
-        if sys.platform != "win32":
-            os.nice(niceness)
-        elif psutil.Process().nice() != psutil.IDLE_PRIORITY_CLASS:
-            psutil.Process().nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
-
-
 def disable_power_throttling() -> None:
     """Keeps Windows from confining this process to efficiency cores while it is in the background.
 
@@ -93,27 +87,6 @@ def disable_power_throttling() -> None:
             ctypes.windll.kernel32.SetProcessInformation(
                 this_process, _PROCESS_POWER_THROTTLING, state, ctypes.sizeof(state)
             )
-
-
-def lower_io_priority() -> None:
-    """Gives this process the lowest I/O priority, where psutil can."""
-    with suppress(OSError, psutil.Error):
-        if sys.platform == "win32":
-            psutil.Process().ionice(psutil.IOPRIO_VERYLOW)
-        elif sys.platform == "linux" and IS_LINUX:
-            psutil.Process().ionice(psutil.IOPRIO_CLASS_IDLE)
-
-
-def lower_thread_priority(niceness: int) -> None:
-    """Lowers this thread's CPU priority below that of its process, except on macOS."""
-    if sys.platform == "win32":
-        import win32api
-        import win32process
-
-        lowest = win32process.THREAD_PRIORITY_LOWEST
-        win32process.SetThreadPriority(win32api.GetCurrentThread(), lowest)
-    elif IS_LINUX:
-        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), niceness)
 
 
 def release_pages(mapped: mmap.mmap) -> None:

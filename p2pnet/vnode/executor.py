@@ -30,7 +30,7 @@ from p2pnet.base import clock
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.units import CPU, GPU_ENVIRONMENT
 from p2pnet.errors import CancelledByUs, ResourceError
-from p2pnet.platforms.system import lower_thread_priority, set_malloc
+from p2pnet.platforms.system import set_malloc
 from p2pnet.vnode.parallel import BORROW, JOIN
 from p2pnet.vnode.preemption import ANTICIPATION_S, IS_URGENT, PAUSE, PreemptionBudget
 from p2pnet.vnode.shared_weights import SharedWeights
@@ -77,7 +77,7 @@ class ComputePool:
             it becomes the CPU.
         cpus: how many CPUs it may use on average. If this is less than `threads`, the thread
             pauses after each function to stay within that share.
-        niceness: of the workers, on Linux; 19 gives every other program precedence.
+        before_computing: called in the worker before each function, once torch is imported.
         now, used: the node's clock, and the calling thread's CPU time, in seconds.
 
     Attributes:
@@ -107,7 +107,7 @@ class ComputePool:
         *,
         device: str = CPU,
         cpus: float | None = None,
-        niceness: int = 0,
+        before_computing: Callable[[], None] = lambda: None,
         now: Callable[[], float] = clock.now,
         used: Callable[[], float] = time.thread_time,
     ) -> None:
@@ -120,7 +120,7 @@ class ComputePool:
         self.shared_weights = SharedWeights()
         self.busy_s = 0.0
         self.steps = self.batches = 0
-        self._niceness = niceness
+        self._before_computing = before_computing
         self._stretch = max(1.0, threads / (threads if cpus is None else cpus))
         self._now = now
         self._used = used
@@ -397,6 +397,7 @@ class ComputePool:
         began, used_s, urgent_s = self._now(), 0.0, self._urgent_s
         try:
             self._set_up()
+            self._before_computing()
             began, before_s = self._count_busy(1), self._used()
             try:
                 result = job.call()
@@ -449,9 +450,6 @@ class ComputePool:
             from p2pnet.vnode.layers.devices import select
 
             select(self.device)
-        # Only after the import, which would otherwise take minutes on a busy machine.
-        if self._niceness:
-            lower_thread_priority(self._niceness)
         self._ready.add(threading.get_ident())
         logger.debug(
             "torch %s computes on %s with %d threads", torch.__version__, self.device, self.threads

@@ -19,7 +19,7 @@ from p2pnet.net import interfaces
 from p2pnet.net.nat import pcp
 from p2pnet.node import hardware, system_load
 from p2pnet.node.cgroups import Limits, own_limits
-from p2pnet.platforms import system
+from p2pnet.platforms import priorities, system
 
 
 class MacTimes(NamedTuple):
@@ -48,8 +48,8 @@ def test_linux_only_sources_are_not_read_elsewhere() -> None:
     assert hardware.find_devices(timeout_s=0.1)[0] == "cpu"
     assert interfaces.wildcard_addrs()
     interfaces.machine_ips()
-    system.lower_io_priority()
-    system.lower_thread_priority(19)
+    assert priorities.apply(priorities.current())
+    assert not priorities.lowered(priorities.current()).io
     assert system_load.MachineMonitor(list)().metered is False
 
 

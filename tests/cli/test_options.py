@@ -119,7 +119,6 @@ def test_empty_paths_are_refused() -> None:
     assert "is a variable unset?" in refusal("export", "digits", "--output=")
 
 
-# Without --dedicated, `join` would lower the priority of this process and all its later tests.
 @pytest.mark.parametrize("words", ["service show", "join --dedicated --service", "train x --data"])
 def test_overlong_file_names_are_usage_errors(words: str, tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, [*words.split(), "a" * 5000, f"--data-dir={tmp_path}"])

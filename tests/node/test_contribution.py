@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from functools import partial
 from pathlib import Path
@@ -35,7 +34,7 @@ from p2pnet.node.contribution import (
     Resume,
     ResumeRequested,
 )
-from p2pnet.node.system_load import NICENESS, NICENESS_MAX, MachineMonitor, substitutes
+from p2pnet.node.system_load import MachineMonitor, substitutes
 
 NOON = 12 * 60
 
@@ -317,32 +316,6 @@ def test_only_trusted_nodes_can_replace_a_trusted_node() -> None:
     assert would_pause([me, other])
     assert would_pause([other]), "a volunteer is not needed"
     assert would_pause([])
-
-
-_PRIORITIES = """
-import asyncio, os, threading, psutil, torch
-from p2pnet.node.system_load import NICENESS_MAX, lower_priority
-from p2pnet.vnode.executor import ComputePool
-
-def own() -> int:
-    return os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
-
-lower_priority()
-compute = ComputePool(niceness=NICENESS_MAX)
-print(own(), asyncio.run(compute.run(own)), int(psutil.Process().ionice().ioclass))
-compute.close()
-"""
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="only there threads have priorities")
-@pytest.mark.more
-def test_the_node_runs_at_low_priority() -> None:
-    command = [sys.executable, "-c", _PRIORITIES]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
-    process, compute, disk = map(int, done.stdout.split())
-    assert process == min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
-    assert compute == NICENESS_MAX
-    assert disk == psutil.IOPRIO_CLASS_IDLE
 
 
 def test_broken_node_pauses_until_its_owner_resumes_it() -> None:

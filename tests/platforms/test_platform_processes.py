@@ -28,10 +28,11 @@ from p2pnet.platforms.processes import OWN_GROUP, on_signal, result_of
 WINDOWS = sys.platform == "win32"
 CHILD = """
 import sys, psutil, trio
-from p2pnet.platforms import processes, system, terminal
+from p2pnet.platforms import priorities, processes, system, terminal
 terminal.prepare_streams()
 processes.stop_signals()
-system.lower_cpu_priority(10), system.lower_io_priority(), system.lower_thread_priority(19)
+assert priorities.apply(priorities.current())
+assert priorities.apply(priorities.lowered(priorities.current()))
 system.trim_heap()
 print(int(psutil.Process().nice()), sys.stdin.readline(), end="")
 trio.run(processes.wait_for_end_of_input)

@@ -191,8 +191,8 @@ _SECTIONS = {
 )  # fmt: skip
 @option(
     "--dedicated", is_flag=True, envvar="P2PNET_DEDICATED", show_envvar=True, advanced=True,
-    help="For a machine that nobody works on: run at normal priority, and also host on battery, "
-    "on a metered connection and while other programs are busy.",
+    help="For a machine that nobody works on: run at normal priority, as a trusted node does, "
+    "and also host on battery, on a metered connection and while other programs are busy.",
 )  # fmt: skip
 @option(
     "--allow-sleep", is_flag=True, envvar="P2PNET_ALLOW_SLEEP", show_envvar=True, advanced=True,
@@ -360,10 +360,6 @@ def join(
 
         leave_former_swarm(config)
     output = JoinOutput(config, flags, as_json, log_event)
-    if not config.dedicated:
-        from p2pnet.node.system_load import lower_priority
-
-        lower_priority()
     try:
         trio.run(_run, config, output, as_json, until_eof)
     except BaseExceptionGroup as group:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -14,8 +14,9 @@ from p2pnet.hops.peers import Peers
 from p2pnet.log.role import LogRole
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
+from p2pnet.node.frozen_heap import freeze_heap
+from p2pnet.node.priority import NodePriority
 from p2pnet.node.roles import ROLES, LocalHost, LocalOrchestrator, Role, Roles
-from p2pnet.node.system_load import NICENESS_MAX
 from p2pnet.platforms.system import usable_cpus
 from p2pnet.storage.role import StorageRole
 from p2pnet.v1.control_pb2 import BreakReply, BreakRequest, FiguresReply
@@ -24,6 +25,7 @@ from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.draining import Draining
 from p2pnet.vnode.hosting.extensions import Gateways
 from p2pnet.vnode.hosting.host_shell import Host
+from p2pnet.vnode.hosting.reservations import Use
 
 BREAK_TIMEOUT_S, MEASURE_TIMEOUT_S = 600.0, 60.0
 
@@ -40,11 +42,19 @@ class HostRole(Host, Role, LocalHost):
         faults = Breakpoints(False, node.events.emit)
         if config.faults or config.false_updates:
             faults = FAULT_INJECTOR.load()(node.events.emit, config.false_updates or "")
-        niceness = 0 if config.dedicated else NICENESS_MAX
         cpus = min(node.record.capabilities.cpus or math.inf, max(usable_cpus(), config.threads))
+        self._priority = NodePriority(
+            lambda: node.keypair.peer_id in node.policy().trusted, is_dedicated=config.dedicated
+        )
+        compute = ComputePool(
+            config.threads,
+            device=node.device.name,
+            cpus=cpus,
+            before_computing=self._priority.before_computing,
+        )
         super().__init__(
             roles.find(Peers),
-            ComputePool(config.threads, device=node.device.name, cpus=cpus, niceness=niceness),
+            compute,
             roles.find(StorageRole).blobs,
             faults,
             memory_bytes=node.record.capabilities.memory_bytes,
@@ -61,6 +71,19 @@ class HostRole(Host, Role, LocalHost):
         self._node = node
         if node.device.name != CPU:
             self.use_gpu(node.device, with_cpu=config.device == AUTO_DEVICE)
+
+    def start(self) -> None:
+        def networks() -> set[Hashable]:
+            loaded = [*(hosted.net for hosted in self._hosted.present()), *self._serving.present()]
+            return {*((net.network_id, net.term) for net in loaded), *self.round_activities()}
+
+        def is_idle() -> bool:
+            return self._memory.used_bytes == self._memory.size_bytes(Use.KERNELS)
+
+        super().start()
+        if not self._node.config.dedicated:
+            self._tasks.spawn(self._priority.keep_reviewing(lambda: self.compute.paused))
+            self._tasks.spawn(freeze_heap(self._priority.is_lowered, networks, is_idle))
 
     def _gpu_dropped(self) -> None:
         async def announce() -> None:

@@ -22,7 +22,6 @@ from p2pnet.cli import cli
 from p2pnet.cli.node import saved_flags
 from p2pnet.cli.node.join_output import JoinOutput
 from p2pnet.errors import P2PNetError
-from p2pnet.node import system_load
 from p2pnet.node.node_config import NodeConfig, NodeInfo
 from p2pnet.platforms import system
 
@@ -73,7 +72,6 @@ def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
     monkeypatch.setattr(join_module, "_run", run)
     # These would change the process that runs the tests.
     monkeypatch.setattr(join_module, "begin_log", lambda *_: None)
-    monkeypatch.setattr(system_load, "lower_priority", lambda: None)
     monkeypatch.setattr(system, "share_heap", lambda: None)
 
     def join(*flags: str) -> tuple[NodeConfig, str]:

@@ -1,10 +1,8 @@
 """Launches never wait for a helper to start, and use fewer threads while the CPUs are busy."""
 
-import os
 import threading
 from collections import Counter
 from collections.abc import Callable
-from contextlib import closing
 from queue import SimpleQueue
 
 import numpy as np
@@ -15,8 +13,6 @@ from p2pnet.features.language.kernels.codegen import I64, Code, compiled
 from p2pnet.features.language.kernels.launch import Plan
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.features.language.kernels.threads import ThreadGovernor, on_cores, share
-from p2pnet.platforms.system import IS_LINUX
-from p2pnet.vnode.executor import ComputePool
 
 LAUNCH_S = 0.005
 
@@ -94,22 +90,3 @@ def test_a_thread_goes_on_after_sleeping() -> None:
 def test_a_call_of_a_missing_function_does_not_compile() -> None:
     with pytest.raises(OSError, match="calls no_such_function"):
         compiled(lambda code: code.call("no_such_function", None))
-
-
-@pytest.mark.runs_on("asyncio")
-@pytest.mark.skipif(not IS_LINUX, reason="only Linux has a niceness per thread")
-async def test_helpers_have_the_niceness_of_the_compute_worker(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(threads, "_calls", SimpleQueue())  # or they would serve later tests
-    monkeypatch.setattr(threads, "_helpers", [])
-    monkeypatch.setattr(threads, "_governor", ThreadGovernor())
-
-    def launch() -> None:
-        with on_cores(3):
-            share(lambda size: lambda: None)
-
-    with closing(ComputePool(niceness=19)) as compute:
-        await compute.run(launch)
-    ids = [helper.native_id or 0 for helper in threads._helpers]
-    assert [os.getpriority(os.PRIO_PROCESS, one) for one in ids] == [19, 19]
