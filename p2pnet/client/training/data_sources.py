@@ -21,8 +21,8 @@ from p2pnet.client.training.language_data import (
     MixedPart,
     Records,
     records_in,
-    takes_newest_replies,
 )
+from p2pnet.client.training.small_jobs import can_rehearse
 from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
@@ -247,7 +247,7 @@ class TrainingData:
     ) -> tuple[Array, Array]:
         await self.locate(session)
         if graph is not None and (length := sample_limit(graph, self.max_length)):
-            takes_newest = takes_newest and takes_newest_replies(graph)
+            takes_newest = takes_newest and can_rehearse(graph)
             if (key := (graph.tokenizer, length, takes_newest)) not in self._whole:
                 pair = await self._whole_samples(session, graph, length)
                 if takes_newest:
@@ -558,7 +558,7 @@ class _Mixture:
             raise unfit[0]
         for why in unfit:
             log.warning("left out of the mixture: %s", why)
-        if takes_newest_replies(graph):
+        if can_rehearse(graph):  # other networks keep the samples that their audits expect
             loaded = await _with_newest_replies(session, graph, loaded, max_length)
         weights = dict(self.parts)
         pair, shares = mix(

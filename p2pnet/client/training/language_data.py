@@ -143,11 +143,6 @@ def is_hugging_face(data: object) -> bool:
     return True
 
 
-def takes_newest_replies(graph: CompiledGraph) -> bool:
-    """Whether newer replies replace older ones. In rounds, the training version decides."""
-    return bool(graph.tokenizer) and (graph.rules.has_rehearsal or not graph.rounds)
-
-
 async def records_in(data: Any) -> Records | None:
     """Opens the conversations or texts in a list or Hugging Face dataset; None for other data."""
     if not LANGUAGE_DATA.is_installed or not (is_records(data) or is_hugging_face(data)):

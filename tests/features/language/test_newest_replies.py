@@ -132,12 +132,9 @@ def test_preview_lists_what_is_replaced(tmp_path: Path, monkeypatch: pytest.Monk
 
 @pytest.mark.runs_on("virtual asyncio")
 @pytest.mark.more
-@pytest.mark.parametrize("rounds", ["auto", None])
-async def test_only_the_changed_rows_of_a_registered_file_are_newer(
-    tmp_path: Path, rounds: str | None
-) -> None:
+async def test_only_the_changed_rows_of_a_registered_file_are_newer(tmp_path: Path) -> None:
     async with imported(tmp_path) as (swarm, base):
-        adapter, owner = await base.adapter(2, rounds=rounds), Owner(swarm)
+        adapter, owner = await base.adapter(2, rounds="auto"), Owner(swarm)
 
         async def register(name: str, file: str, day: str, others: int) -> None:
             await asyncio.sleep(1)  # in virtual time
