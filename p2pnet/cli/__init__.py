@@ -16,7 +16,6 @@ from functools import partial
 import click
 
 from p2pnet import __version__
-from p2pnet.base.memory_advice import FitsWithError
 from p2pnet.cli.log import TextLines, dated, plain, print_error
 from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
 from p2pnet.cli.output_queue import queued_output
@@ -134,6 +133,8 @@ def main() -> None:
 
 
 def _message(error: Exception) -> str:
+    from p2pnet.base.memory_advice import FitsWithError  # an idle node does not load it
+
     if isinstance(error, FitsWithError):
         return error.beginning_with(command_line("p2pnet", *error.corrected(sys.argv[1:])))
     if isinstance(error, P2PNetError):

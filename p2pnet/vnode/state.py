@@ -47,7 +47,7 @@ BUFFER = "buffer."
 OPTIMIZER = "opt."
 
 _DIMENSIONS_MAX = 64
-HEADER_BYTES_MAX = 1 << 20
+STATE_HEADER_BYTES_MAX = 1 << 20
 _STEP_MAX = 2**63 - 1
 _DTYPES = {
     "F64": "<f8", "F32": "<f4", "F16": "<f2", "I64": "<i8", "I32": "<i4", "I8": "i1", "U16": "<u2",
@@ -248,7 +248,7 @@ def _contiguous(array: Array) -> Array:
 def _header_of(data: bytes | mmap) -> tuple[dict[str, Any], int]:
     """Reads the list of tensors, and the step, which `safetensors.numpy.load` does not return."""
     length = int.from_bytes(data[:8], "little")
-    if len(data) < 8 or length > min(len(data) - 8, HEADER_BYTES_MAX):
+    if len(data) < 8 or length > min(len(data) - 8, STATE_HEADER_BYTES_MAX):
         raise MalformedError("a state is not valid safetensors: its header is too long")
     with suppress(ValueError, KeyError, TypeError, AttributeError, RecursionError):
         header: Any = json.loads(data[8 : 8 + length])

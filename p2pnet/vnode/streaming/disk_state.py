@@ -21,7 +21,7 @@ import numpy as np
 
 from p2pnet.errors import LocalError, NotFoundError, ResourceError
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.state import HEADER_BYTES_MAX, layout_of
+from p2pnet.vnode.state import STATE_HEADER_BYTES_MAX, layout_of
 from p2pnet.vnode.streaming.layer_window import LayerWindow
 
 CHECKED_BYTES = 128 << 10  # of a chunk
@@ -115,6 +115,6 @@ class DiskState:
 
     def __init__(self, file: CheckedFile, window: LayerWindow, layer: int | None) -> None:
         self.window, self.layer = window, layer
-        header = bytes(file.read(0, min(file.size_bytes, 8 + HEADER_BYTES_MAX)))
+        header = bytes(file.read(0, min(file.size_bytes, 8 + STATE_HEADER_BYTES_MAX)))
         places, self.step = layout_of(header, file.size_bytes)
         self.tensors = {name: DiskTensor(file, *place) for name, place in places.items()}
