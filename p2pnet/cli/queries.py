@@ -162,7 +162,7 @@ def status(name: str | None, common: CommonOptions) -> None:
         loading, downloading, waiting, paused or routing
     share: {"share", "samples", "updates", "replays"} of this machine, in all networks
     cost: {"network", "download_bytes", "round_bytes", "disk_bytes", "memory_bytes",
-        "least_memory_bytes"}; the last is for a machine that keeps the weights on its disk
+        "least_memory_bytes"}; the last is for short samples, with the weights on the disk
     release: {"number", "name", "step"}; it and the three before it may be null
     text: the sentences that are printed, by topic
 

@@ -15,7 +15,7 @@ from p2pnet.errors import MalformedError, SpecError
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import PLANNED
-from p2pnet.graph.round_needs import volunteer_needs
+from p2pnet.graph.round_needs import least_memory_bytes, volunteer_needs
 from p2pnet.log.community_credits import by_peer, credits_in, current_logs, summed
 from p2pnet.log.history import History
 from p2pnet.records.policy import Policy
@@ -135,9 +135,12 @@ def cost_of(log: History) -> pb.TrainingCost:
 def _cost_of(graph_json: bytes) -> pb.TrainingCost:
     graph = from_json(graph_json)
     cost = pb.TrainingCost(name=graph.name, **asdict(volunteer_needs(graph)))
+    # Only a member that reads the job's data knows how long its packs are.
+    cost.least_memory_bytes = least_memory_bytes(graph, 0, aggregates=False)
     if not graph.trainable:  # a job would train an adapter, which needs only these weights
         cost.download_bytes = cost.disk_bytes = sum(node.state_bytes for node in graph.nodes)
         with suppress(SpecError):  # it can have none
-            usual = volunteer_needs(with_adapters(graph, Adaptation(rounds=PLANNED)))
-            cost.least_memory_bytes = min(cost.memory_bytes, usual.least_memory_bytes)
+            adapter = with_adapters(graph, Adaptation(rounds=PLANNED))
+            least_bytes = least_memory_bytes(adapter, 0, aggregates=False)
+            cost.least_memory_bytes = min(cost.memory_bytes, least_bytes)
     return cost

@@ -300,11 +300,9 @@ def _cost_text(cost: Row, offer: Capabilities | None) -> str:
         text += f"; this machine offers {format_size(offer.memory_bytes)}, so "
         least_bytes = _least_memory(cost)
         if offer.memory_bytes >= least_bytes:
-            text += "it reads the weights from its disk, layer by layer"
-        elif least_bytes < cost["memory_bytes"]:
-            text += f"raise --memory to {format_size(least_bytes)}, to train from its disk"
+            text += "it may read the weights from its disk, and lack the memory for long samples"
         else:
-            text += "raise --memory"
+            text += f"raise --memory to at least {format_size(least_bytes)}"
     return text
 
 

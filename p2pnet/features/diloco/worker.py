@@ -163,7 +163,7 @@ class DilocoWorker(RoundWorker):
 
     def _add(self, network_id: str, request: pnode_pb2.RoundRequest) -> _Lease:
         trusted = trusted_nodes(open_manifest(request.manifest))
-        if len(self._networks) >= TRAINED_MAX and not self._end_idlest():
+        if len(self._networks) >= TRAINED_MAX and not self._end_idlest(network_id):
             why = f"this peer trains {TRAINED_MAX} networks in rounds already"
             raise RefusedError(why, code=NO_MEMORY)
         spare = SpareMemory(self._memory, self._compute.workers)  # released once idle
@@ -176,6 +176,7 @@ class DilocoWorker(RoundWorker):
             InnerLoop(self._compute, self._faults.make_runner, spare),
             self._admit,
             partial(self._end, network_id),
+            partial(self._end_idlest, network_id),
             trusted,
         )
         worker_class = CommunityWorker if trusted else OpenSwarmWorker
@@ -202,9 +203,12 @@ class DilocoWorker(RoundWorker):
             self._end(network_id)
         return min((entry.until for entry in self._networks.values()), default=math.inf)
 
-    def _end_idlest(self) -> bool:
-        """Evicts the network that has been idle longest. Returns False if none is idle."""
-        network_id = min(self._networks, key=lambda name: self._networks[name].until)
+    def _end_idlest(self, wanted: str) -> bool:
+        """Evicts the other network that has been idle longest. Returns False if none is idle."""
+        others = [name for name in self._networks if name != wanted]
+        if not others:
+            return False
+        network_id = min(others, key=lambda name: self._networks[name].until)
         is_idle = self._networks[network_id].until - POLL_LEASE_S + EVICTABLE_S <= loop_time()
         if is_idle:
             self._end(network_id)

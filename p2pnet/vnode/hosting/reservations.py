@@ -75,6 +75,7 @@ class Reservations:
         self.pinned_bytes = 0
         self._table: dict[_Key, _Reservation] = {}  # oldest first
         self._devices: dict[_Key, str] = {}  # of the reservations that have been placed
+        self._protected: set[_Key] = set()  # see `protect_rounds`
         self.device_limits: Mapping[str, int] = {}
         self.on_freed: Callable[[str], None] = lambda device: None
 
@@ -167,9 +168,17 @@ class Reservations:
             room_bytes = min(room_bytes, self.limit_on(device) - others)
         return max(0, room_bytes)
 
+    def protect_rounds(self, name: Hashable) -> None:
+        """Keeps a hosted network's inner loop from being evicted, until either is released."""
+        if {(Use.HOSTED, name), (Use.ROUNDS, name)} <= self._table.keys():
+            self._protected.add((Use.ROUNDS, name))
+            self._count_pinned()
+
     def release(self, use: Use, name: Hashable = "") -> None:
         """Removes a reservation, if there is one."""
         self._table.pop((use, name), None)
+        if use in (Use.HOSTED, Use.ROUNDS):
+            self._protected.discard((Use.ROUNDS, name))
         self._unplace((use, name))
         self._count_pinned()
 
@@ -215,7 +224,10 @@ class Reservations:
         evicted.evict()
 
     def _is_evictable_by(self, key: _Key, to: Use) -> bool:
-        return key[0] > to and self._table[key].evict is not None
+        return key[0] > to and not self._is_pinned(key)
+
+    def _is_pinned(self, key: _Key) -> bool:
+        return self._table[key].evict is None or key in self._protected
 
     def _staying(self, use: Use, name: Hashable) -> list[_Key]:
         """The other reservations that one of this use cannot evict."""
@@ -226,7 +238,7 @@ class Reservations:
         return _total({key: self._table[key] for key in keys})
 
     def _count_pinned(self) -> None:
-        self.pinned_bytes = self._total(k for k, v in self._table.items() if v.evict is None)
+        self.pinned_bytes = self._total(filter(self._is_pinned, self._table))
 
 
 def _gives_way(key: _Key, to: Use) -> bool:

@@ -135,7 +135,7 @@ async def test_plan_reads_only_a_config_and_says_what_would_fit(tmp_path: Path) 
         session, name = MemorySession(swarm), str(tmp_path)
         found = await plan_adapter(session, name, Adaptation(), weights="bfloat16")
         assert "importing it in bfloat16 and training it needs" in found["error"]
-        assert found["memory_missing_bytes"] >> 20 == 838
+        assert round(found["memory_missing_bytes"] / 2**20) == 838
         assert [each["weights"] for each in found["alternatives"]] == ["int8", "int4"]
         for each in found["alternatives"]:
             how = Adaptation(max_length=each["max_length"])

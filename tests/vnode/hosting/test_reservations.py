@@ -117,3 +117,14 @@ def test_sharing_and_lending_never_exceed_the_limit_whoever_leaves_first() -> No
             evict = None if use is Use.HOSTED else lambda: None
             memory.reserve(use, name, own + sum(sizes.values()), evict, weights)
         memory.check()
+
+
+def test_an_inner_loop_is_protected_only_while_its_network_is_hosted() -> None:
+    memory, evicted = Reservations(100), []
+    memory.reserve(Use.HOSTED, "adapter", 30)
+    memory.reserve(Use.ROUNDS, "adapter", 80, lambda: evicted.append("adapter"))
+    memory.protect_rounds("adapter")
+    assert not memory.reserve(Use.HOSTED, "release", 50)
+    memory.release(Use.HOSTED, "adapter")
+    assert memory.reserve(Use.HOSTED, "release", 50)
+    assert evicted == ["adapter"]

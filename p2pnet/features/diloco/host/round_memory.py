@@ -28,12 +28,16 @@ def reserve_inner_loop(
     job: JobBegin,
     tokens: int,
     evict: Callable[[], None],
+    make_room: Callable[[], bool],
     *,
     aggregates: bool,
 ) -> bool:
     """Reserves for packs of this length; returns whether the frozen weights must be streamed.
 
     Streaming costs less time than doing without the compiled kernels.
+
+    Args:
+        evict, make_room: see `RoundTrainer`.
 
     Raises:
         RefusedError: neither way fits (code NO_MEMORY). An earlier reservation stays.
@@ -53,13 +57,15 @@ def reserve_inner_loop(
         return memory.room_bytes(Use.ROUNDS, network_id, option.weights) - option.size_bytes
 
     kernel_bytes = KERNEL_BYTES - memory.size_bytes(Use.KERNELS) if uses_kernels(graph) else 0
-    # The job of a hosted network is never ended for another network's memory.
-    is_pinned = graph.is_packed and memory.size_bytes(Use.HOSTED, network_id) > 0
+    while left_by(options[0]) < kernel_bytes:
+        if not make_room():
+            break
     for spare_bytes in (kernel_bytes, 0):
         for option in options:
             if left_by(option) >= spare_bytes:
-                end = None if is_pinned else evict
-                memory.reserve(Use.ROUNDS, network_id, option.size_bytes, end, option.weights)
+                memory.reserve(Use.ROUNDS, network_id, option.size_bytes, evict, option.weights)
+                if graph.is_packed:  # whose hosted VNodes reserve less than its job needs
+                    memory.protect_rounds(network_id)
                 return option.streams
     nearest = max(options, key=left_by)
     raise RefusedError(

@@ -71,6 +71,7 @@ class RoundTrainer:
     Args:
         admit: validates the network of a log.
         evict: ends this host's part, because other work needs its memory.
+        make_room: ends its part in another network, whose job seems over; False if there is none.
         trusted: the trusted nodes of a community's network; otherwise empty.
 
     Attributes:
@@ -87,11 +88,13 @@ class RoundTrainer:
         inner_loop: InnerLoop,
         admit: Callable[[History], Offer],
         evict: Callable[[], None],
+        make_room: Callable[[], bool],
         trusted: tuple[str, ...],
     ) -> None:
         self.log, self.trusted, self.caller = log, trusted, ""
         self._swarm, self._blobs, self._compute, self._memory = swarm, blobs, compute, memory
-        self._inner_loop, self._admit, self._evict = inner_loop, admit, evict
+        self._inner_loop, self._admit = inner_loop, admit
+        self._evict, self._make_room = evict, make_room
         self._data = WorkerData(swarm, blobs, trusted)
         self._objective: tuple[bytes, Objective] | None = None  # with its job's statement
         self._reserved: _Reserved | None = None
@@ -162,6 +165,7 @@ class RoundTrainer:
             wanted.job,
             wanted.tokens,
             self._evict,
+            self._make_room,
             aggregates=aggregates,
         )
         await self._compute.warm()
