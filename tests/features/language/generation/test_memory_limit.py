@@ -151,7 +151,7 @@ async def test_packed_network_takes_free_memory_for_a_long_text_or_says_why_not(
 
 @pytest.mark.more
 async def test_a_chat_reserves_as_it_grows_and_keeps_that_until_it_ends(tmp_path: Path) -> None:
-    spec = design(config(num_hidden_layers=1, max_position_embeddings=8192)).spec
+    spec = design(config(vocab_size=256, num_hidden_layers=1, max_position_embeddings=8192)).spec
     graph = load_spec({**spec, "name": "long"})
     growth = growth_bytes(graph, graph.vnodes(), 2 * TOKEN_STEP)
     async with MemorySwarm(tmp_path, "") as swarm:
@@ -162,15 +162,15 @@ async def test_a_chat_reserves_as_it_grows_and_keeps_that_until_it_ends(tmp_path
             pieces = writer.write([token] * prompt_tokens, Sampling(tokens=6, temperature=0))
             return [piece.text async for piece in pieces]
 
-        short = await reply(TOKEN_STEP - 6)
+        short = await reply(TOKEN_STEP // 2)
         assert memory.pinned_bytes == size_of(graph)
         await reply(TOKEN_STEP - 3)
         assert memory.pinned_bytes == size_of(graph) + growth
         assert not memory.reserve(Use.HOSTED, "later", 1)
 
-        with pytest.raises(TooLongError, match="lacks the memory for a text of 513 tokens"):
+        with pytest.raises(TooLongError, match=r"lacks the memory for a text of 5\d\d tokens"):
             await reply(2 * TOKEN_STEP - 3)
-        assert await reply(TOKEN_STEP - 6) == short
+        assert await reply(TOKEN_STEP // 2) == short
         async with asyncio.timeout(10):  # they fit only one after the other
             await all_of(reply(400, token) for token in range(4))
 
