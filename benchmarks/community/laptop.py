@@ -130,7 +130,8 @@ def _community(processes: Processes, directory: Path, **memory: str) -> list[Mac
     def join(name: str, *link: str) -> Machine:
         return Machine(processes, None, None, directory / name, *link, memory=memory[name])
 
-    return found_community(join, len(memory), is_invited=len(memory) > 1)
+    # A lone volunteer whose every update is replayed would not help, and so stay idle.
+    return found_community(join, len(memory), is_registered=len(memory) > 1)
 
 
 def _peer(processes: Processes, module: str, path: Path) -> Process:

@@ -36,7 +36,7 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     "community-lab": ("A lab's adapter in the simulator", simulated.measure_lab),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),
     "community-needs": ("What a trusted node and a volunteer need", needs.measure),
-    "laptop": ("SmolLM2-1.7B on a founder's laptop", laptop.measure_founder),
+    "laptop-founder": ("SmolLM2-1.7B on a founder's laptop", laptop.measure_founder),
     "laptop-chat": ("A chat with SmolLM2-1.7B", laptop.measure_chat),
     "laptop-volunteer": ("A small volunteer trains SmolLM2-1.7B", laptop.measure_volunteer),
     "streaming-memory": ("The memory of streamed steps", laptop.measure_steps),
