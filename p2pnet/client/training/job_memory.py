@@ -6,11 +6,9 @@ from p2pnet.base.keys import short
 from p2pnet.base.memory_advice import join_advice
 from p2pnet.base.tasks import call_each
 from p2pnet.base.units import format_size
-from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.client.trusted_needs import ROOM_TIMEOUT_S
 from p2pnet.client.unloading import unload_idle
-from p2pnet.data.job_packs import job_pack_tokens, longest_in, trained_datasets
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import headroom_bytes, host_bytes, sharing_key
@@ -23,23 +21,20 @@ from p2pnet.v1.pnode_pb2 import DescribeRequest
 ASKED_MAX = 16  # of an open swarm's hosts, the largest first
 
 
-async def job_memory_bytes(
-    session: Session, graph: CompiledGraph, job: JobBegin, *, aggregates: bool
-) -> int:
+def job_memory_bytes(graph: CompiledGraph, job: JobBegin, tokens: int, *, aggregates: bool) -> int:
     """The least `--memory` of a machine that trains a job; see `least_memory_bytes`."""
-    tokens = await _pack_tokens(session, graph, job)
     if job.objective.kind == GRPO:
         return host_bytes(graph, tokens=tokens)
     return least_memory_bytes(graph, tokens, aggregates=aggregates)
 
 
 async def check_job_fits(
-    session: Session, status: StatusReply, graph: CompiledGraph, job: JobBegin
+    session: Session, status: StatusReply, graph: CompiledGraph, job: JobBegin, tokens: int
 ) -> None:
     """Raises UsageError unless a trusted node, or any host of an open swarm, has room for a job.
 
     One that is offline or does not answer is assumed to have it, and so is any for a queued job,
-    since the earlier one will free its memory.
+    since the earlier one will free its memory. `tokens` is the length of its longest pack.
     """
     if not (graph.is_packed and graph.rounds) or job.HasField("after"):
         return
@@ -49,8 +44,7 @@ async def check_job_fits(
     peers = [peer for peer in (await session.policy()).trusted or largest if limits.get(peer) != 0]
     if not peers or any(peer not in limits for peer in peers):
         return
-    tokens = await _pack_tokens(session, graph, job)
-    least_bytes = await job_memory_bytes(session, graph, job, aggregates=True)
+    least_bytes = job_memory_bytes(graph, job, tokens, aggregates=True)
     weights = {
         key: graph.weight_bytes(vnode)
         for vnode, ref in status.states.items()
@@ -78,10 +72,3 @@ async def check_job_fits(
             f"tokens at once, for which {format_size(missing_bytes)} are missing. A smaller "
             "--max-length or --batch-size needs less."
         )
-
-
-async def _pack_tokens(session: Session, graph: CompiledGraph, job: JobBegin) -> int:
-    if not graph.is_packed:
-        return 0
-    found = [await datasets.existing(session, each) for each in trained_datasets(job)]
-    return job_pack_tokens(graph, job, longest_in(dataset.about for dataset, _ in found))

@@ -33,6 +33,7 @@ from p2pnet.client.training_version import check_reward_version, warn_of_outdate
 from p2pnet.client.trusted_needs import check_trusted_can_train, why_disk_is_short
 from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import steps_of
+from p2pnet.data.job_packs import job_pack_tokens, longest_in, trained_datasets
 from p2pnet.data.stored_records import holds_records
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageError, reraised
 from p2pnet.graph.adapters import adapters_of
@@ -59,6 +60,7 @@ from p2pnet.log.jobs import (
 )
 from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_progress import steps_computed
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -249,9 +251,22 @@ async def begin(
     if terms.validation:
         terms.validate_every = terms.validate_every or in_epoch
         terms.keep_best = True
-    await check_job_fits(session, status, graph, terms)
+    found: dict[str, OpenDataset] = {}  # each lookup delays the job
+
+    async def look_up(dataset_id: str) -> OpenDataset:
+        if dataset_id not in found:
+            found[dataset_id], _ = await datasets.existing(session, dataset_id)
+        return found[dataset_id]
+
+    async def pack_tokens() -> int:
+        if not (graph.is_packed and graph.rounds):
+            return 0
+        trained = [(await look_up(each)).about for each in trained_datasets(terms)]
+        return job_pack_tokens(graph, terms, longest_in(trained))
+
+    await check_job_fits(session, status, graph, terms, await pack_tokens())
     if access.in_community and graph.rounds:
-        await _check_community(session, status, graph, terms)
+        await _check_community(session, status, graph, terms, await pack_tokens())
     await check_reward_version(session, terms, status.orchestrator)
     if terms.done and needs_reference(terms) and terms.after_step not in status.job.kept:
         raise UsageError(
@@ -263,12 +278,12 @@ async def begin(
         await OBJECTIVE_REFERENCE.load()(session, network, status, terms)
     if terms.HasField("rehearsal"):
         terms.rehearsal.dataset = await REHEARSAL_DATA.load()(session, network, key, terms)
-        await check_job_fits(session, status, graph, terms)  # its samples may be longer
+        await check_job_fits(session, status, graph, terms, await pack_tokens())  # maybe longer now
     if access.in_community:
         used = dict.fromkeys(datasets_of(terms))
-        unlisted = [await datasets.existing(session, n) for n in used if n not in access.datasets]
+        unlisted = [await look_up(n) for n in used if n not in access.datasets]
         del terms.descriptors[:]
-        terms.descriptors.extend(dataset.signed for dataset, _ in unlisted)
+        terms.descriptors.extend(dataset.signed for dataset in unlisted)
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
     await warn_of_outdated_trainers(session, graph)
     warn_of_long_warmup(terms)
@@ -282,9 +297,10 @@ async def _check_community(
     status: orchestrator_pb2.StatusReply,
     graph: CompiledGraph,
     terms: log_pb2.JobBegin,
+    tokens: int,
 ) -> None:
     """Raises UsageError if a job cannot fit on the trusted nodes, and says who is left out."""
-    memory_bytes = await job_memory_bytes(session, graph, terms, aggregates=True)
+    memory_bytes = job_memory_bytes(graph, terms, tokens, aggregates=True)
     await check_trusted_can_train(session, graph.name, memory_bytes)
     # About half of the machines train, while the others verify.
     trainers = len(await session.hosting_member_records()) // 2 + 1
@@ -294,7 +310,7 @@ async def _check_community(
     stored = vnode_pb2.RoomRequest(network_id=status.network_id, digests=digests)
     if why := await why_disk_is_short(session, graph, stored, trainers, kept):
         raise UsageError(why)
-    memory_bytes = await job_memory_bytes(session, graph, terms, aggregates=False)
+    memory_bytes = job_memory_bytes(graph, terms, tokens, aggregates=False)
     for warning in (await participation(session, memory_bytes))["warnings"]:
         logger.warning("%s", warning)
 

@@ -64,8 +64,6 @@ def reserve_inner_loop(
         for option in options:
             if left_by(option) >= spare_bytes:
                 memory.reserve(Use.ROUNDS, network_id, option.size_bytes, evict, option.weights)
-                if graph.is_packed:  # whose hosted VNodes reserve less than its job needs
-                    memory.protect_rounds(network_id)
                 return option.streams
     nearest = max(options, key=left_by)
     raise RefusedError(

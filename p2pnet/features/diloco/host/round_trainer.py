@@ -142,12 +142,12 @@ class RoundTrainer:
         job = log_pb2.JobBegin() if history.job is None else history.job.begin
         net.check_dataset(job)
         if self._reserved is None or job != self._reserved.job:
-            longest = 0
-            if net.graph.is_packed:  # without disturbing the data of an inner loop in progress
-                longest = await WorkerData(self._swarm, self._blobs, self.trusted).longest(job)
+            longest = await self._data.longest(job) if net.graph.is_packed else 0
             tokens = job_pack_tokens(net.graph, job, longest)
             async with self._lock:
                 await self._reserve(net, _Reserved(offer, job, longest, tokens))
+        if net.graph.is_packed:  # its hosted VNodes reserve less, and anew in each term
+            self._memory.protect_rounds(net.network_id)
         await self._data.prepare(net.graph, job)
         await self._load_frozen(net, commit.states)
         objective = await self._objective_of(net, history.job)

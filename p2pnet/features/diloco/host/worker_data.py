@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 
 from p2pnet.data.arrays import Samples
-from p2pnet.data.job_packs import longest_in, trained_datasets
+from p2pnet.data.job_packs import longest_in
 from p2pnet.data.packing import sample_lengths
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UnreachableError
@@ -70,7 +70,10 @@ class WorkerData:
 
     async def longest(self, job: log_pb2.JobBegin) -> int:
         """The tokens of the longest sample that a packed network trains on. Raises P2PNetError."""
-        found = [await self._open(each) for each in trained_datasets(job)]
+        found = [await self._open(job.dataset)]
+        if job.rehearsal.dataset:  # an instance keeps only one dataset open
+            other = WorkerData(self._swarm, self._blobs, self._trusted)
+            found.append(await other._open(job.rehearsal.dataset))
         return longest_in(each.about for each in found)
 
     async def whole(self, dataset_id: str, bytes_max: int) -> Samples:
