@@ -37,7 +37,8 @@ START_S = 60.0  # deadlines that are only reached if something hangs, even under
 STOP_S = 30.0
 CLI_S = 90.0
 _POLL_S = 0.05
-_WORK_COUNT = re.compile(r": \d+ of \d+$", re.MULTILINE)  # as `WorkCount` reports it
+# What `WorkCount` and `train` print as they advance.
+_WORK_COUNT = re.compile(r": \d+ of \d+$|^epoch \d+|^validation after step \d+", re.MULTILINE)
 
 Figure = Callable[[str], None]  # the `figure` fixture, which reports a measurement
 
@@ -138,11 +139,11 @@ def run(
     timeout_s: float = CLI_S,
     server: ForkServer | None = None,
 ) -> Result:
-    """Runs a command to its end."""
+    """Runs a command to its end. A forked one times out only for lack of progress."""
     if server is not None:
         with tempfile.TemporaryFile() as stderr:
             forked = server.start(command, env, stderr.fileno())
-            out = forked.communicate(timeout_s)
+            out = forked.communicate(timeout_s, lambda: _work_counts(stderr.fileno()))
             stderr.seek(0)
             return Result(forked.wait(), out.decode(), stderr.read().decode())
     done = subprocess.run(
@@ -150,6 +151,12 @@ def run(
         timeout=timeout_s, check=False,
     )  # fmt: skip
     return Result(done.returncode, done.stdout, done.stderr)
+
+
+def _work_counts(descriptor: int) -> list[str]:
+    """Leaves the file's position alone, which the running command shares."""
+    text = os.pread(descriptor, os.fstat(descriptor).st_size, 0).decode(errors="replace")
+    return _WORK_COUNT.findall(text)
 
 
 class Process:

@@ -58,9 +58,9 @@ class Reader:
             (self.folder / file[0]).write_text(done.out)
         return done
 
-    def type(self, command: Command, *more: str) -> Result | None:
+    def type(self, command: Command) -> Result | None:
         """Runs a command, or returns None if it must be skipped."""
-        words = tuple(self.names.get(word, word) for word in (*command.words, *more))
+        words = tuple(self.names.get(word, word) for word in command.words)
         match words:
             case ("p2pnet", name, *rest) if name not in LONG_RUNNING:
                 return self.p2pnet(name, *rest, at=int(words[:3] in ON_SECOND_NODE))
@@ -70,13 +70,10 @@ class Reader:
                 return self.python(f"runpy.run_path({str(ROOT / script)!r}, run_name='__main__')")
         return None
 
-    def read(
-        self, page: str, added: dict[str, tuple[str, ...]] | None = None
-    ) -> Iterator[tuple[Command, Result]]:
-        """Runs all commands of a page. One that has a key of `added` gets those words too."""
+    def read(self, page: str) -> Iterator[tuple[Command, Result]]:
+        """Runs all commands of a page."""
         for command in commands(DOCS / page):
-            more = [word for key in command.words for word in (added or {}).get(key, ())]
-            if done := self.type(command, *more):
+            if done := self.type(command):
                 yield command, done
 
 
@@ -223,8 +220,7 @@ def validation_losses(done: list[tuple[Command, Result]]) -> list[float]:
 @pytest.mark.usefixtures("language_page")
 def test_the_fine_tuning_guide(reader: Reader) -> None:
     reader.names |= {"layers.29": "layers.2", "1024": str(CONTEXT)}
-    # The default epochs take over a CPU minute. The tutorial's test has them.
-    done = list(reader.read("fine_tuning.md", {"--validate": ("--epochs", "4")}))
+    done = list(reader.read("fine_tuning.md"))
     assert len(done) == 11
     first, *_, last = validation_losses(done)
     assert last < first

@@ -27,7 +27,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -63,18 +63,23 @@ class Forked:
             os.close(self._reports)
         return self.returncode
 
-    def communicate(self, timeout: float) -> bytes:
+    def communicate(self, timeout: float, progress: Callable[[], object] = lambda: None) -> bytes:
         """Closes its stdin, and returns its stdout once it has ended.
 
-        On a timeout, kills it and raises subprocess.TimeoutExpired.
+        Kills it and raises subprocess.TimeoutExpired if `progress` stays the same for `timeout`.
         """
         self.stdin.close()
-        deadline, data = time.monotonic() + timeout, b""
+        deadline, data, seen = time.monotonic() + timeout, b"", progress()
         with self.stdout:
-            while select.select([self.stdout], [], [], max(0.0, deadline - time.monotonic()))[0]:
-                if not (more := os.read(self.stdout.fileno(), 1 << 16)):
+            while True:
+                if select.select([self.stdout], [], [], max(0.0, deadline - time.monotonic()))[0]:
+                    if not (more := os.read(self.stdout.fileno(), 1 << 16)):
+                        break
+                    data += more
+                elif (now := progress()) != seen:
+                    deadline, seen = time.monotonic() + timeout, now
+                else:
                     break
-                data += more
         try:
             self.wait(max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
