@@ -30,6 +30,11 @@ _GREETING = Remark(CHANGED, "a reply before the first question is not trained on
 AS_TEXT = Remark(
     CHANGED, "the model has no chat template, so question and answer are plain paragraphs"
 )
+_UNTEMPLATED = Remark(
+    CHANGED,
+    "prompt and completion are trained without the chat template, so chats may not change: to "
+    "teach replies, name them question and answer",
+)
 _SETTING_UNUSED = Remark(
     CHANGED, "the chat template does not use some of chat_template_kwargs, or documents"
 )
@@ -103,7 +108,12 @@ class RecordEncoder:
             )
         if isinstance(record, str):
             return self._text(record)
-        return self._pair(record) if isinstance(record, Pair) else self._conversation(record)
+        if not isinstance(record, Pair):
+            return self._conversation(record)
+        is_plain = record.prompt.strip() and not self.tokenizer.has_special_tokens(record.prompt)
+        if is_plain and self.tokenizer.converses:
+            self._remarks[_UNTEMPLATED] = None
+        return self._pair(record)
 
     def _text(self, text: str) -> list[str]:
         if not text:

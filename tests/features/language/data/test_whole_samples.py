@@ -280,3 +280,12 @@ def test_a_conversation_with_an_empty_question_is_skipped(question: Any) -> None
 def test_an_empty_prompt_is_reported() -> None:
     _, (remark,) = learned(CHATML, {"prompt": "", "completion": "A"})
     assert remark == "in 1 record (line 1): an answer is trained after an empty question"
+
+
+def test_a_prompt_without_a_chat_models_template_is_reported() -> None:
+    chat, plain = chat_models.tokenizer_with(CHATML), {"prompt": "When?", "completion": "Now"}
+    (sample,), (remark,) = encoded(chat, plain)
+    assert marked(chat, sample).startswith("When?«Now")
+    assert "without the chat template" in remark
+    assert not encoded(chat, plain | {"prompt": "<|im_start|>user\nWhen?"})[1]
+    assert not encoded(ByteTokenizer(), plain)[1]
