@@ -23,6 +23,7 @@ from p2pnet.client.from_torch.torch_settings import described_loss, described_op
 from p2pnet.client.inspection.dataset_contents import list_rows, read_samples, row_of
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.local_node import control_socket
+from p2pnet.client.networks import NetworkRef, network_name
 from p2pnet.client.session import Session
 from p2pnet.client.training import jobs as training_jobs
 from p2pnet.client.training.community_data import mix_references
@@ -299,7 +300,7 @@ class AsyncClient(Governance, ModelImporter):
         return network
 
     async def register_data(
-        self, name: str, data: Data, model: str = "", *, license: str = ""
+        self, name: str, data: Data, model: NetworkRef = "", *, license: str = ""
     ) -> dict[str, Any]:
         """Stores a dataset on peers under a name. Returns it as `p2pnet data show --json` does.
 
@@ -321,7 +322,7 @@ class AsyncClient(Governance, ModelImporter):
 
     async def preview_data(
         self,
-        model: str,
+        model: NetworkRef,
         ref: str,
         *,
         max_length: int | None = None,
@@ -340,6 +341,7 @@ class AsyncClient(Governance, ModelImporter):
             reward: as for `train`: show prompts, and the answers as this reward parses them.
             objective: as for `train`; by default `dpo` for rows that are only preference pairs.
         """
+        model = network_name(model)
         found = model if is_checkpoint(model) else await (await self.network(model)).graph()
         preview = DATA_PREVIEW.load()
         return await preview(
@@ -382,12 +384,14 @@ class AsyncClient(Governance, ModelImporter):
         """Lists each network's latest training job, as `p2pnet jobs --json` prints them."""
         return await with_timeout(training_jobs.all_jobs(self.session), LIST_NETWORKS_S)
 
-    async def network(self, name: str) -> AsyncNetwork:
+    async def network(self, name: NetworkRef) -> AsyncNetwork:
         """Finds a network by name, by id, or by the id of the charter that released it.
 
         Raises:
             NotFoundError: there is no such network.
         """
+        if not isinstance(name, str):
+            return AsyncNetwork(self, name.info)
         return AsyncNetwork(self, await with_timeout(self.session.find(name)))
 
     def owner(self) -> KeyPair:

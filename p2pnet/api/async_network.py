@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Self
 
 from p2pnet import wiring
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.inference.network_inference import NetworkInference
 from p2pnet.client.session import Session
+from p2pnet.client.training.community_data import mix_references
+from p2pnet.client.training.data_sources import Data, opened
+from p2pnet.client.training.epochs import from_hugging_face, is_data
+from p2pnet.client.training.fine_tuning import USUAL_ADAPTER, BaseModel, FineTuning, resolve
 from p2pnet.client.training.trainer import NetworkTrainer
 from p2pnet.client.weights import FILE_SUFFIXES, GGUF, Exported, NetworkWeights
 from p2pnet.errors import UsageError
@@ -26,6 +31,10 @@ else:
 
 __all__ = ["AsyncNetwork", "HostStanding", "LanguageModel"]
 
+# The options of `train` and of `begin_job` that are no part of a job's terms.
+_ATTACHED_OPTIONS = "on_step", "on_epoch", "on_notice", "callbacks", "log", "progress", "resume"
+_DETACHED_OPTIONS = ("after",)
+
 RELEASE_SIGNER: wiring.Hook[Callable[[Session, str, Path], Awaitable[Callable[[Path], Path]]]] = (
     wiring.Hook("release signer")
 )
@@ -33,6 +42,82 @@ RELEASE_SIGNER: wiring.Hook[Callable[[Session, str, Path], Awaitable[Callable[[P
 
 class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference, NetworkWeights):
     """A network in the swarm. Get one from `AsyncClient.submit` or `AsyncClient.network`."""
+
+    async def fine_tune(
+        self,
+        /,
+        data: Data | Path | None = None,
+        *,
+        name: str = "",
+        adapter: str | None = None,
+        max_length: int | None = None,
+        detach: bool = False,
+        **options: Any,
+    ) -> Self:
+        """Trains with the defaults of `p2pnet train`, and returns the trained network.
+
+        An imported model gets a LoRA adapter, whose settings suit the data. Conversations are
+        repeated until they are learned, with rehearsal so that the model keeps what it knew. The
+        same call resumes an interrupted run, or else continues to train that adapter.
+
+        Args:
+            data: one or several references as for `--data`, a list of records, or a Hugging Face
+                dataset. In a community, the default is its training mix.
+            name: the adapter's; by default this network's name plus `-adapter`.
+            adapter: as for `--adapter`, such as "r=16,lr=0.0005"; "" trains this network itself.
+                The default is "r=8", unless this network is trainable and no `name` is given.
+            max_length: the most tokens in a sample.
+            detach: return once the job has begun. It continues without this program; see `job`.
+            options: those of `train`, or with `detach` those of `begin_job`. `epochs` and
+                `rehearsal` are "auto" by default.
+
+        Raises:
+            SpecError, UsageError: the settings or the data are invalid, or the swarm is too small.
+            RemoteError: the job has failed.
+        """
+        tuned, data, options = await self._prepare_fine_tuning(
+            data, name=name, adapter=adapter, max_length=max_length, detach=detach, **options
+        )
+        await (tuned.begin_job if detach else tuned.train)(data, **options)
+        return tuned
+
+    async def _prepare_fine_tuning(
+        self,
+        data: Data | Path | None,
+        *,
+        name: str = "",
+        adapter: str | None = None,
+        max_length: int | None = None,
+        detach: bool = False,
+        **options: Any,
+    ) -> tuple[Self, Data, dict[str, Any]]:
+        """Returns the network to train, and the arguments of its `train` or `begin_job`."""
+        session = self._network.session
+        how = {} if detach else {"resume": True}
+        for key in _DETACHED_OPTIONS if detach else _ATTACHED_OPTIONS:
+            if key in options:
+                how[key] = options.pop(key)
+        if is_data(validation := options.get("validation", options.pop("validate", None))):
+            validation = await opened(validation, held_out=True, max_length=max_length)
+        if adapter is None:
+            adapter = "" if (await self.graph()).trainable and not name else USUAL_ADAPTER
+        options["validation"] = validation
+        request = FineTuning.parse(adapter, name, max_length, **options)
+        if isinstance(data, Path):
+            data = str(data)
+        elif data is None:
+            data = await with_timeout(mix_references(session))
+        if not is_data(data := await from_hugging_face(self._data, data)):
+            raise UsageError(
+                "fine_tune needs a file's name, a list of records or a Hugging Face dataset: for "
+                "batches, use `train`"
+            )
+        tuned, source = self, await opened(data, max_length=max_length)
+        if request.adaptation is not None:
+            model = await with_timeout(BaseModel.of(session, self.info))
+            settings = await resolve(session, model, request, source)
+            tuned = await LanguageModel.adapter(self, **asdict(settings))
+        return tuned, source, request.options_for(await tuned.graph()) | how
 
     async def export(
         self,

@@ -45,6 +45,7 @@ from p2pnet.api.async_network import AsyncNetwork, HostStanding, LanguageModel
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.callbacks import Callback, FunctionCallback
 from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
+from p2pnet.client.networks import NetworkRef
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import EpochBatches, epochs_of, is_data
@@ -308,7 +309,7 @@ class Client:
         importing = ModelImporter.import_model(self._twin, path, name=name, **options)
         return Network(self, self.wait(importing))
 
-    def network(self, name: str) -> Network:
+    def network(self, name: NetworkRef) -> Network:
         """Finds a network by name or id; see `AsyncClient.network`."""
         return Network(self, self.wait(self._twin.network(name)))
 
@@ -392,6 +393,15 @@ class Network:
         finally:  # after Ctrl-C, the portal no longer forwards calls
             for callback in callbacks:
                 callback.on_end()
+
+    @signature_of(AsyncNetwork.fine_tune)
+    def fine_tune(self, data: Any = None, *, detach: bool = False, **options: Any) -> Network:
+        """Trains with the defaults of `p2pnet train`; see `AsyncNetwork.fine_tune`."""
+        preparing = self._twin._prepare_fine_tuning(data, detach=detach, **options)
+        twin, data, options = self._wait(preparing)
+        tuned = Network(self._client, twin)
+        (tuned.begin_job if detach else tuned.train)(data, **options)
+        return tuned
 
     def _local_batches(
         self,

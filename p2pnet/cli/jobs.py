@@ -98,7 +98,7 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
         network = client.network(name)
         with Progress(not common.as_json, "training", stays=True) as progress:
             handle = NetworkHandle(client, network.info)
-            dataset = (network.job() or {}).get("dataset", "")
+            dataset = last["dataset"] if (last := network.job()) else ""
             tokens = client.wait(tokens_per_sample(client.session, dataset))
             callbacks = [progress, *logs]
             client.wait(follow(handle, callbacks, progress.notice, sample_tokens=tokens))

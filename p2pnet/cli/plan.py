@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +37,14 @@ _HELPS_MIN = 0.9  # a speed-up below this is more than the estimate's error
     help="Show a dataset's holders, and how long an epoch takes in rounds or with --adapter.",
 )  # fmt: skip
 @click.option(
+    "--epochs", type=Integer(1), show_default="as for train",
+    help="With --adapter and --data: the number of passes over the data.",
+)  # fmt: skip
+@click.option(
+    "--rehearsal", type=Integer(0), metavar="N", show_default="as for train",
+    help="With --adapter and --data: how many of the model's own conversations a step rehearses.",
+)  # fmt: skip
+@click.option(
     "--max-length", type=Integer(1), metavar="TOKENS",
     help="The most tokens in a language model's training sample.",
 )  # fmt: skip
@@ -55,6 +62,8 @@ def plan(
     adapter: str,
     batch_size: int | None,
     datasets: tuple[str, ...],
+    epochs: int | None,
+    rehearsal: int | None,
     max_length: int | None,
     weights: str | None,
     context: int | None,
@@ -108,24 +117,34 @@ def plan(
         for the longest samples
     imported: with --adapter: false if the plan includes importing the model
     epoch: with --adapter and --data: {"samples", "tokens", "trained_tokens", "longest", "seconds"}
-    small_job: for a few conversations, the defaults of `train`: {"epochs", "rehearsal", "seconds"}
+    job: with those too, what `train` would do: {"steps", "epochs", "samples", "batch_size",
+        "rehearsal", "seconds"}; samples: of an epoch, in which conversations may be repeated
+    small_job: if it rehearses: {"epochs", "rehearsal", "seconds"}; epochs: mean passes, rounded
 
     If the swarm is too small, the exit code is 1, and the JSON is {"name", "error",
     "memory_missing_bytes", "peers_missing", "peer_bytes", "rejected", ...}: it would take
     `peers_missing` more peers with `peer_bytes` free each. With --adapter, "alternatives" lists
     settings that would fit: {"weights", "context", "max_length"}; "settings" has those planned.
     """
+    if (epochs or rehearsal is not None) and not (adapter and datasets):
+        raise UsageError("--epochs and --rehearsal describe a job: add --adapter r=8 and --data")
     if adapter:
         from p2pnet.client.inspection.adapter_plan import plan_adapter
         from p2pnet.client.training.data_sources import TrainingData
-        from p2pnet.graph.adapters import parse_adaptation
+        from p2pnet.client.training.fine_tuning import FineTuning
 
-        adaptation = replace(parse_adaptation(adapter), max_length=max_length)
+        request = FineTuning.parse(
+            adapter,
+            max_length=max_length,
+            epochs=epochs,
+            batch_size=batch_size,
+            rehearsal=rehearsal,
+        )
         data = TrainingData(datasets, max_length=max_length) if datasets else None
         with common.connect() as client:
             found = client.run(plan_adapter(
-                client.session, spec.as_posix(), adaptation, data=data,
-                batch_size=batch_size or 0, weights=weights or "", context=context or 0,
+                client.session, spec.as_posix(), request, data=data,
+                weights=weights or "", context=context or 0,
             ))  # fmt: skip
         common.print(found, () if "error" in found else list(_adapter_text(found)))
         if "error" in found:
@@ -176,6 +195,7 @@ def _check_disk(found: dict[str, Any]) -> None:
 
 def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
     from p2pnet.base.units import format_duration
+    from p2pnet.client.training.expected_time import recipe_text
 
     yield f"{found['name']} fits{'' if found['imported'] else ', once the model is imported'}."
     yield from _training_text(found) if "training" in found else _text(found)
@@ -186,12 +206,8 @@ def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
             f"An epoch of {counted(epoch['samples'], 'sample')} ({epoch['tokens']:,} tokens) takes "
             f"about {format_duration(epoch['seconds'])}."
         )
-    if job := found.get("small_job"):
-        yield (
-            f"So few conversations get {counted(job['epochs'], 'epoch')}, and each step rehearses "
-            f"{job['rehearsal']} of the model's own: about {format_duration(job['seconds'])} in "
-            "all, once it has written those."
-        )
+    if job := found.get("job"):
+        yield f"{recipe_text(found['name'], job)}."
 
 
 def _training_text(found: dict[str, Any]) -> Iterator[str]:

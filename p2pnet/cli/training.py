@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, replace
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 import click
 from click.core import ParameterSource
@@ -38,11 +36,7 @@ from p2pnet.platforms.paths import has_separator
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client, Network
     from p2pnet.client.training.jobs import TrainingOptions
-    from p2pnet.graph.adapters import Adaptation
 
-logger = logging.getLogger(__name__)
-
-ESTIMATE_S_MIN = 60.0  # a shorter job is mostly loading, which the estimate leaves out
 _BASE_NAME_CHARS_MAX = 56  # leaves room for "-adapter"
 _DATA_HELP = (
     "The training data: a file (.jsonl, .json, .parquet, .csv, .npz, .safetensors), its URL, or a "
@@ -71,12 +65,12 @@ def training_options(
         ),
         click.option(
             "--batch-size", type=Integer(1, 1024), default=None,
-            show_default="32, or as many as the network takes; for grpo 4",
+            show_default="32, or as many as the network takes; 8 for a language model, 4 for grpo",
             help="Samples per step. A last batch with fewer than `micro_batches` is dropped.",
         ),
         click.option(
             "--epochs", type=Integer(1), default=1,
-            show_default="1; for an adapter's small job on conversations, enough to learn them",
+            show_default="1; for an adapter's conversations, enough to learn them",
             help="The number of passes over the data.",
         ),
         click.option(
@@ -118,7 +112,7 @@ _SECTIONS = {
 )  # fmt: skip
 @click.option(
     "--rehearsal", type=Integer(0), metavar="N",
-    show_default="4 or half a batch, for an adapter's small job on conversations; otherwise 0",
+    show_default="for an adapter's conversations 4 or half a batch, and less for large data",
     help="How many of the model's own conversations each step rehearses, so that it keeps what it "
     "knew. Give 0 to change its style or language.",
 )  # fmt: skip
@@ -201,7 +195,7 @@ def train(
     name: str,
     refs: tuple[str, ...],
     max_length: int | None,
-    epochs: int | Literal["auto"],
+    epochs: int,
     adapter: str,
     adapter_name: str,
     detach: bool,
@@ -231,20 +225,16 @@ def train(
         the weights; with --adapter also "network", the adapter's name
     {"network", "steps"}: all that --detach prints, with "seconds_left" if it has an estimate
     """
-    from p2pnet.client.inspection.adapter_plan import for_small_job
     from p2pnet.client.training.data_sources import TrainingData
-    from p2pnet.client.training.jobs import terms_of
-    from p2pnet.client.training.small_jobs import AUTOMATIC
-    from p2pnet.graph.adapters import parse_adaptation
-    from p2pnet.graph.draft import PLANNED
+    from p2pnet.client.training.fine_tuning import FineTuning
 
-    if click.get_current_context().get_parameter_source("epochs") is ParameterSource.DEFAULT:
-        epochs = AUTOMATIC
-    if options.get("rehearsal") is None:
-        options["rehearsal"] = AUTOMATIC
     if validation_refs:
         options["validation"] = TrainingData(validation_refs, max_length=max_length, held_out=True)
-    terms_of(epochs=epochs, lr=lr, **options)  # reports invalid ones before connecting
+    request: dict[str, Any] = {"adapter": adapter, "name": adapter_name, "max_length": max_length}
+    request |= {"lr": lr, **options}
+    if click.get_current_context().get_parameter_source("epochs") is not ParameterSource.DEFAULT:
+        request["epochs"] = epochs
+    FineTuning.parse(**request)  # reports invalid options before connecting
     if after and not detach:
         raise UsageError("--after queues a job that runs without this command: add --detach")
     if detach and log:
@@ -252,55 +242,30 @@ def train(
             f"--log writes on this machine, which --detach does not need: `p2pnet attach {name} "
             f"--log {log}` follows the job"
         )
-    adaptation = parse_adaptation(adapter) if adapter else None
-    if adapter_name:
-        if adaptation is None:
-            raise UsageError("--name is the name of a new adapter: add --adapter r=8")
-        if adaptation.name not in ("", adapter_name):
-            raise UsageError("--name and --adapter give different names: leave out one")
-        adaptation = replace(adaptation, name=adapter_name)
-    if adaptation is not None and max_length:
-        adaptation = replace(adaptation, max_length=max_length)
     data = TrainingData(refs, max_length=max_length) if refs else None
     with common.connect() as client:
         try:
             data = data or TrainingData(client.training_mix(), max_length=max_length)
         except UsageError as error:
             raise click.UsageError(f"Missing option '--data': {error}") from None
-        if adaptation is not None and has_separator(name):
+        if adapter and has_separator(name):
             network = _import_base(client, Path(name), common.as_json)
         else:
             network = client.network(name)
-        if adaptation is not None:
-            has_own_loss = options.get("objective") or options["rehearsal"] not in (0, AUTOMATIC)
-            needs_rounds = has_own_loss and adaptation.rounds is None
-            if needs_rounds and not client.run(client.session.policy()).community_id:
-                adaptation = replace(adaptation, rounds=PLANNED)  # which a community presets
-            if options.get("objective") == "dpo" and adaptation.max_length is None:
-                sources = refs or client.training_mix()
-                adaptation = _with_room_for_pairs(client, network, adaptation, sources)
-            if not has_own_loss and AUTOMATIC in (epochs, options["rehearsal"]):
-                adaptation = client.wait(  # it may tokenize the data, which can take hours
-                    for_small_job(client.session, network.info, adaptation, data)
-                )
-            network = network.adapter(**asdict(adaptation))
-            name = network.name
         if detach:
-            steps = network.begin_job(data, after=after, epochs=epochs, lr=lr, **options)
-            is_queued = after and "after" in (network.job() or {})
-            _print_detached(client, network, steps, common, after if is_queued else "")
+            network = network.fine_tune(data, detach=True, after=after, **request)
+            _print_detached(client, network, common, after)
             return
         with Progress(not common.as_json, "training", stays=True) as progress:
-            network.train(
+            network = network.fine_tune(
                 data,
-                epochs=epochs,
-                lr=lr,
                 on_notice=progress.notice,
                 callbacks=[progress],
                 log=log,
                 resume=not again,
-                **options,
+                **request,
             )
+        name = network.name
         with still_working.doing(lambda: "reading the result"):
             done = {
                 "event": "done",
@@ -311,11 +276,11 @@ def train(
     lines = [f"Recovered from: {reason}" for reason in network.recoveries]
     digest = done["model_digest"]
     lines += [f"Done after step {done['steps']}." + (f" Model digest {digest}." if digest else "")]
-    if adaptation is not None:
+    if adapter:
         done["network"] = name
     if release:
         lines += [f"{name} is trained. {release}"]
-    elif adaptation is not None:
+    elif adapter:
         lines += [
             f"{name} is trained. `p2pnet merge {name} --name NEW` runs it at full speed. `p2pnet "
             f"export {name} --output FILE.gguf` is for llama.cpp, `--output DIRECTORY` for peft, "
@@ -329,58 +294,33 @@ def how_to_release(client: Client, network: Network) -> str:
     policy = client.run(client.session.policy())
     if not policy.community_id:
         return ""
-    job = network.job() or {}
-    which = "best" if job.get("best") and job["best"]["step"] in job["kept"] else "latest"
+    job = network.job()
+    which = "best" if job and job["best"] and job["best"]["step"] in job["kept"] else "latest"
     return (
         f"Members get it once it is released: a governor's `p2pnet propose --release {which} --of "
         f"{network.name}` first compares it with the current model."
     )
 
 
-def _print_detached(
-    client: Client, network: Network, steps: int, common: CommonOptions, after: str = ""
-) -> None:
-    from p2pnet.client.training.expected_time import expected_s
+def _print_detached(client: Client, network: Network, common: CommonOptions, after: str) -> None:
+    from p2pnet.client.training.expected_time import ESTIMATE_S_MIN, expected_s
 
-    session, name = client.session, network.name
+    session, name, job = client.session, network.name, network.job()
+    assert job is not None
     policy, me = client.run(session.policy()), client.run(session.info()).peer_id
     needs = ", and no longer needs this machine."
     if me in policy.trusted:
         needs = ". Keep this node running: training needs a majority of the trusted nodes."
-    row, takes = {"network": name, "steps": steps}, ""
+    row: dict[str, Any] = {"network": name, "steps": job["steps"]}
+    takes = ""
     if (seconds := client.wait(expected_s(session, network.info)) or 0) >= ESTIMATE_S_MIN:
         row["seconds_left"], takes = seconds, f" That takes about {format_duration(seconds)}."
-    when = f" once the job of {after} has ended" if after else ""
+    when = f" once the job of {after} has ended" if "after" in job else ""
     text = (
-        f"The swarm trains {name} for {steps} steps{when}{needs}{takes} "
+        f"The swarm trains {name} for {job['steps']} steps{when}{needs}{takes} "
         f"`p2pnet attach {name}` shows the progress, `p2pnet stop {name}` ends it."
     )
     common.print(row, text)
-
-
-def _with_room_for_pairs(
-    client: Client, base: Network, adaptation: Adaptation, refs: Sequence[str]
-) -> Adaptation:
-    """Raises a new adapter's `max_length` if preference pairs need it, since it costs memory."""
-    from p2pnet.data.mixtures import split_weight
-    from p2pnet.graph.adapters import adapter_name
-    from p2pnet.graph.packable import usual_max_length
-
-    graph = base.graph
-    if graph.is_packed or client.run(client.session.look_up(adapter_name(graph, adaptation))):
-        return adaptation
-    for ref, _ in map(split_weight, refs):
-        try:
-            found = client.preview_data(base.info.network_id, ref, samples=0, objective="dpo")
-        except UsageError:  # it is tokenized already, or training will report the error
-            continue
-        if found["lengths"]["max"] > usual_max_length(graph):
-            logger.warning(
-                "both answers of a pair share one sample, so the adapter gets a --max-length of "
-                "%d: a lower one needs less memory, but skips long pairs", found["max_length"],
-            )  # fmt: skip
-            return replace(adaptation, max_length=found["max_length"])
-    return adaptation
 
 
 def _import_base(client: Client, path: Path, quiet: bool) -> Network:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.replicated_logs import ReplicatedLog
@@ -56,6 +57,22 @@ class NetworkInfo:
             raise NotFoundError(
                 f"network {self.name} has no VNode {unknown!r}: it has {', '.join(self.vnodes)}"
             )
+
+
+class HasInfo(Protocol):
+    """A `Network` or an `AsyncNetwork`."""
+
+    @property
+    def info(self) -> NetworkInfo: ...
+
+
+NetworkRef = str | HasInfo
+"""A network, or its name or id."""
+
+
+def network_name(given: NetworkRef) -> str:
+    """What `Session.find` takes for a network."""
+    return given if isinstance(given, str) else given.info.network_id
 
 
 def info_of(log: ReplicatedLog, history: History) -> NetworkInfo:

@@ -46,9 +46,14 @@ def split_weight(ref: str) -> tuple[str, float | None]:
     return before + mark * bool(more) + after, weight
 
 
+def weighted_count(samples: int, weight: float) -> int:
+    """How many samples an epoch takes from a dataset."""
+    return max(1, round(samples * weight))
+
+
 def weighted_rows(samples: int, weight: float) -> Array:
     """The rows that an epoch takes from a dataset. A fraction is a fixed random choice."""
-    repeats, rest = divmod(max(1, round(samples * weight)), samples)
+    repeats, rest = divmod(weighted_count(samples, weight), samples)
     chosen = np.sort(sample_order(samples, 0, 0)[:rest])
     return np.concatenate([np.tile(np.arange(samples), repeats), chosen])
 

@@ -23,6 +23,7 @@ from p2pnet.base.tasks import check_cancelled
 from p2pnet.data import token_samples
 from p2pnet.data.token_samples import Array, Sample, TokenSamples, Totals, record_bytes, token_dtype
 from p2pnet.errors import ForgedError, NewerError, UsageError
+from p2pnet.records.dataset_sources import split_originals
 from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX
 from p2pnet.v1 import records_pb2
 
@@ -51,12 +52,14 @@ class TokenInfo:
         tokenizer: identifies the vocabulary. `_KIND` follows if they are an objective's samples.
         top: no token is greater.
         source: where the data came from.
+        originals: see `split_originals`.
     """
 
     tokenizer: str
     totals: Totals
     top: int
     source: str
+    originals: int | None = None
 
 
 def holds_tokens(about: records_pb2.Dataset) -> bool:
@@ -69,7 +72,7 @@ def token_info(about: records_pb2.Dataset) -> TokenInfo:
     if (match := _SOURCE.fullmatch(about.source)) is None:
         raise NewerError("a dataset of tokens")
     tokens, trained, longest, top = map(int, match.groups()[1:5])
-    return TokenInfo(match[1], Totals(tokens, trained, longest), top, match[6])
+    return TokenInfo(match[1], Totals(tokens, trained, longest), top, *split_originals(match[6]))
 
 
 def too_large(what: str) -> UsageError:

@@ -102,6 +102,12 @@ def adapters_of(graph: CompiledGraph) -> dict[str, Node]:
     return {node.id: found[ref] for node in graph.nodes for ref in node.inputs[1:] if ref in found}
 
 
+def can_rehearse(graph: CompiledGraph) -> bool:
+    """Whether a network's jobs may have rehearsal."""
+    is_adapter = adapters_of(graph) and graph.tokenizer and graph.is_packed
+    return bool(is_adapter and graph.rounds and graph.rules.has_rehearsal)
+
+
 def adapter_name(base: CompiledGraph, adaptation: Adaptation) -> str:
     """The name of the LoRA network."""
     return adaptation.name or f"{base.name}-adapter"

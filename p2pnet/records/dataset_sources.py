@@ -18,6 +18,7 @@ from p2pnet.v1.records_pb2 import Dataset
 _TOKEN_COUNTS = re.compile(r"^tokens/\d+ (?:\w+=\w+ )+")
 # What surrounds a name or id in a reference: its scheme, and a weight or a range.
 _DECORATION = re.compile(r"^mem://|[#\[].*")
+_ORIGINALS = re.compile(r"originals:(\d{1,18}) \+ ")
 _LICENSE_MARK = "#license="
 _LICENSE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9.+-]{0,63}")
 
@@ -41,6 +42,17 @@ def split_license(source: str) -> tuple[str, str | None]:
     """Undoes `with_license`. An unknown licence is None."""
     rest, mark, license = source.rpartition(_LICENSE_MARK)
     return (rest, license) if mark and _LICENSE_ID.fullmatch(license) else (source, None)
+
+
+def with_originals(source: str, count: int) -> str:
+    """Notes that only the first samples are sure to be as written: later ones may be variants."""
+    return f"originals:{count} + {source}"
+
+
+def split_originals(source: str) -> tuple[str, int | None]:
+    """Undoes `with_originals`. The count is None for data without variants."""
+    match = _ORIGINALS.match(source)
+    return (source[match.end() :], int(match[1])) if match else (source, None)
 
 
 def is_source_truncated(about: Dataset) -> bool:

@@ -6,6 +6,7 @@ Skips commands that run until stopped (`p2pnet join`) or affect the whole machin
 
 from __future__ import annotations
 
+import ast
 import json
 import math
 import re
@@ -18,8 +19,9 @@ import numpy as np
 import pytest
 from manual import ROOT, Command, blocks, commands
 from scripted_model import CONTEXT, as_published, config, published
-from swarm import Result, Swarm, preloaded_fork_server, run
+from swarm import CLI_S, Result, Swarm, preloaded_fork_server, run
 
+from p2pnet.client import results
 from p2pnet.data.datasets import open_data
 
 pytestmark = pytest.mark.more
@@ -42,11 +44,11 @@ class Reader:
     folder: Path
     names: dict[str, str]  # replacements for the pages' placeholders
 
-    def python(self, code: str, *arguments: str, at: int = 0) -> Result:
+    def python(self, code: str, *arguments: str, at: int = 0, timeout_s: float = CLI_S) -> Result:
         """Runs a Python program, which must succeed."""
         env = {**self.swarm.env, "P2PNET_DATA_DIR": str(self.swarm.nodes[at].data_dir)}
         command = (sys.executable, "-c", IN_FOLDER + code, str(self.folder), *arguments)
-        done = run(command, env, server=preloaded_fork_server())
+        done = run(command, env, timeout_s, server=preloaded_fork_server())
         assert done.rc == 0, (code, arguments, done)
         return done
 
@@ -137,6 +139,27 @@ def test_the_tutorial_ends_with_a_release(tmp_path: Path) -> None:
         assert len(node.client.releases()) == 1
     before, after, _ = replies
     assert before != after
+
+
+def test_the_program_of_the_readme_makes_a_release(tmp_path: Path) -> None:
+    published(tmp_path / "published", scale=4.0, layers=1)
+    [table], [program] = blocks(DOCS / "tutorial.md", "text"), blocks(ROOT / "README.md", "python")
+    (tmp_path / "club.csv").write_text(table)
+    fewer = "from p2pnet.features.language.quality import rehearsal_data\n"
+    fewer += "rehearsal_data.OWN_CONVERSATIONS_MAX = 4\n"
+    program = fewer + program.replace("HuggingFaceTB/SmolLM2-135M-Instruct", "published")
+    with Swarm(tmp_path) as swarm:
+        node = swarm.join()
+        done = Reader(swarm, tmp_path, {}).python(program, timeout_s=6 * CLI_S)  # six commands
+        job = node.client.network("tuned").job()
+        assert len(node.client.releases()) == 1
+        assert node.client.invite().keys() == results.Community.__required_keys__
+        assert node.client.propose(verifiers=2).keys() < results.Proposal.__optional_keys__
+    assert (job["state"], job["steps"], job.pop("rehearsal")) == ("done", 60, 4)
+    assert job.keys() == results.Job.__required_keys__
+    compared = ast.literal_eval(done.out.splitlines()[0])
+    assert compared.keys() == results.Comparison.__required_keys__
+    assert compared["new"].keys() == results.Counts.__required_keys__
 
 
 def test_the_swarm_tutorial_shows_the_real_output(

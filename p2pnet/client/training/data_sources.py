@@ -7,7 +7,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
 
@@ -22,7 +22,6 @@ from p2pnet.client.training.language_data import (
     Records,
     records_in,
 )
-from p2pnet.client.training.small_jobs import can_rehearse
 from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
@@ -58,9 +57,10 @@ from p2pnet.data.split_files import with_files
 from p2pnet.data.stored_documents import StoredDocuments, documents_info, stored_corpus
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.text_bytes import corpus_bytes, text_samples
-from p2pnet.data.token_samples import samples_of
+from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens, token_info
 from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.graph.adapters import can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
@@ -69,6 +69,15 @@ from p2pnet.v1 import log_pb2
 log = logging.getLogger(__name__)
 
 MEM_SCHEME = "mem://"  # optional prefix of a stored dataset's id
+
+
+class TokenizedPart(NamedTuple):
+    """One dataset of a job, before it is mixed with the others."""
+
+    name: str
+    weight: float
+    samples: TokenSamples
+    are_corrections: bool
 
 
 class TrainingData:
@@ -183,6 +192,11 @@ class TrainingData:
         return self._parts or [(self, 1.0)]
 
     @property
+    def given_ref(self) -> str:
+        """The reference with any range."""
+        return self._given
+
+    @property
     def stored_name(self) -> str | None:
         """The name or id of its dataset on peers; None for local data or a mixture."""
         return self.ref.removeprefix(MEM_SCHEME) if self._is_stored else None
@@ -242,17 +256,34 @@ class TrainingData:
         """
         return await self._samples(session, graph, takes_newest=not self._held_out)
 
+    async def tokenized_parts(self, session: Session, graph: CompiledGraph) -> list[TokenizedPart]:
+        """The datasets that `samples` consists of; none if it has arrays. Raises like that."""
+        whole = await self.samples(session, graph)
+        loaded = self._raw.loaded if isinstance(self._raw, _Mixture) else {self: whole}
+        found = []
+        for part, weight in self.parts:
+            if part in loaded and (samples := samples_of(*loaded[part])):
+                raw = part._raw
+                are_saved = isinstance(raw, Records) and await cancellable(raw.are_corrections)
+                found.append(TokenizedPart(part._title or "the data", weight, samples, are_saved))
+        return found
+
     async def _samples(
         self, session: Session, graph: CompiledGraph | None, *, takes_newest: bool
     ) -> tuple[Array, Array]:
         await self.locate(session)
         if graph is not None and (length := sample_limit(graph, self.max_length)):
             takes_newest = takes_newest and can_rehearse(graph)
-            if (key := (graph.tokenizer, length, takes_newest)) not in self._whole:
-                pair = await self._whole_samples(session, graph, length)
-                if takes_newest:
-                    pair = (await _with_newest_replies(session, graph, {self: pair}, length))[self]
-                self._whole = {key: pair}
+            key = graph.tokenizer, length, takes_newest
+            # A mixture replaces replies as it mixes. Other data is read once, and reported once.
+            as_read = key if self._parts else (graph.tokenizer, length, False)
+            if as_read not in self._whole:
+                self._whole = {as_read: await self._whole_samples(session, graph, length)}
+            if key not in self._whole:
+                loaded = {self: self._whole[as_read]}
+                self._whole[key] = (await _with_newest_replies(session, graph, loaded, length))[
+                    self
+                ]
             return await asyncio.to_thread(fit, graph, *self._whole[key])
         x, y = await self._rows_for(session, graph)
         return (x, y) if graph is None else fit(graph, x, y)
@@ -538,6 +569,7 @@ class _Mixture:
             (TrainingData(ref, max_length=max_length, held_out=held_out), w or 1.0)
             for ref, w in parts
         ]
+        self.loaded: dict[TrainingData, tuple[Array, Array]] = {}  # what `samples` has mixed
 
     async def samples(
         self, session: Session, graph: CompiledGraph, max_length: int, objective: log_pb2.Objective
@@ -560,7 +592,7 @@ class _Mixture:
             log.warning("left out of the mixture: %s", why)
         if can_rehearse(graph):  # other networks keep the samples that their audits expect
             loaded = await _with_newest_replies(session, graph, loaded, max_length)
-        weights = dict(self.parts)
+        self.loaded, weights = loaded, dict(self.parts)
         pair, shares = mix(
             [(part._title, weights[part], xy) for part, xy in loaded.items() if len(xy[1])]
         )
@@ -598,12 +630,16 @@ def is_references(data: object) -> TypeGuard[Sequence[str]]:
     return isinstance(data, tuple | list) and {type(ref) for ref in data} == {str}
 
 
-async def opened(data: Data, *, held_out: bool = False) -> TrainingData:
+async def opened(
+    data: Data, *, held_out: bool = False, max_length: int | None = None
+) -> TrainingData:
     """Opens training data; see `TrainingData`."""
     if isinstance(data, str) or is_references(data):
-        return await cancellable(partial(TrainingData, data, held_out=held_out))
+        return await cancellable(
+            partial(TrainingData, data, held_out=held_out, max_length=max_length)
+        )
     if records := await records_in(data):
-        return TrainingData("the data", records)
+        return TrainingData("the data", records, max_length=max_length)
     if isinstance(data, tuple | list):
         if isinstance(data[0], Mapping):
             raise UsageError(

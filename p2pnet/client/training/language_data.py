@@ -40,6 +40,10 @@ class Records(ABC):
         """
 
     @abstractmethod
+    def are_corrections(self) -> bool:
+        """Whether they were saved in chats."""
+
+    @abstractmethod
     def stored(self) -> tuple[Samples, str]:
         """Validates all records. Returns them as peers store them, and the dataset's `source`."""
 
@@ -77,9 +81,13 @@ class LanguageData(Protocol):
         self, session: Session, graph: CompiledGraph, corpus: Corpus, max_length: int
     ) -> TokenSamples: ...
 
-    async def are_conversations(
+    async def distinct_replies(
         self, session: Session, graph: CompiledGraph, samples: TokenSamples
-    ) -> bool: ...
+    ) -> int: ...
+
+    async def varied_copies(
+        self, session: Session, graph: CompiledGraph, samples: TokenSamples, counts: Sequence[int]
+    ) -> TokenSamples | None: ...
 
     async def with_newest_replies(
         self, session: Session, graph: CompiledGraph, parts: Sequence[MixedPart], max_length: int

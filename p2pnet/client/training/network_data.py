@@ -77,13 +77,18 @@ class NetworkData:
         Without a `max_length`, held-out data is in windows too: earlier feeders read only those.
         """
         network, graph = self.network, await self.network.graph()
+        source = await self.for_job(data, held_out=held_out)
+        return await source.upload(network.session, network.owner(), graph, held_out=held_out)
+
+    async def for_job(self, data: Data, *, held_out: bool = False) -> TrainingData:
+        """What `upload` stores. Raises UsageError if this user may not start a job on it."""
+        network, graph = self.network, await self.network.graph()
         if isinstance(community := await network.session.policy(), Community):
             data = await self.open(data, held_out=held_out)
             await check_sources(network.session, community, network.owner(), data, graph)
             if data.parts[0][0] is not data and not reads_tokens(graph):
                 data = await mixed_tables(network.session, data.parts)
-        source = await self._aligned(data, held_out)
-        return await source.upload(network.session, network.owner(), graph, held_out=held_out)
+        return await self._aligned(data, held_out)
 
     async def open(self, data: Data, *, held_out: bool = False) -> TrainingData:
         """Opens data. Of a table with text columns, it selects the columns that the network has."""

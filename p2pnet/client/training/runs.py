@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from p2pnet.base.datadir import write_private
+from p2pnet.base.versions import VERSION
 from p2pnet.client import datasets
 from p2pnet.client.callbacks import Callback
 from p2pnet.client.inference.routing import InferenceRouter
@@ -29,6 +30,7 @@ from p2pnet.client.training.drivers import RunProgress
 from p2pnet.client.training.epochs import EpochBatches
 from p2pnet.client.training.evaluation import evaluate
 from p2pnet.client.training.loop import TrainingLoop
+from p2pnet.client.training.small_jobs import automatic_options
 from p2pnet.client.training.step_queue import StepQueue
 from p2pnet.client.training_version import lower_reward_version, named_peers
 from p2pnet.data.token_samples import samples_of
@@ -65,9 +67,10 @@ class ResumeFile:
         return saved if isinstance(saved, dict) and isinstance(saved.get("after_step"), int) else {}
 
     def write(self, digest: str, after_step: int) -> None:
-        """Replaces the record. Raises ResourceError."""
-        if self._path is not None:
-            record = json.dumps({"what": digest, "after_step": after_step})
+        """Replaces the record, unless it is of the same run. Raises ResourceError."""
+        saved = self.read()
+        if self._path and (saved.get("what"), saved.get("after_step")) != (digest, after_step):
+            record = json.dumps({"what": digest, "after_step": after_step, "version": VERSION})
             write_private(self._path, record.encode())
 
     def report_new_run(self, digest: str, step: int, notify: Callable[[str], object]) -> None:
@@ -292,6 +295,19 @@ async def with_earlier_reward(
     changed = copy(terms)
     changed.objective.reward = earlier.reward
     return changed
+
+
+async def earlier_recipe(network: NetworkHandle, options: Mapping[str, Any]) -> dict[str, int]:
+    """The values of the automatic options in an interrupted run from before 0.6.0, if any."""
+    saved, names = ResumeFile(network).read(), automatic_options(options)
+    if not (saved and names) or "version" in saved:
+        return {}
+    job = begun((await network.status()).job.begin)
+    values = {"epochs": job.epochs, "rehearsal": job.rehearsal.per_step}
+    chosen = {name: values[name] for name in names}
+    if chosen.get("epochs", 1) > 1 and options.get("validation") is not None:
+        chosen["validate_every"] = options.get("validate_every") or job.validate_every
+    return chosen
 
 
 async def is_interrupted_run(network: NetworkHandle, terms: log_pb2.JobBegin) -> bool:

@@ -1,14 +1,12 @@
-"""Gives a language model's small job enough steps and rehearsal, or warns that it is too small.
-
-A few conversations must be repeated to be learned, and that alone makes a model forget much else.
-"""
+"""Applies the `recipe` to an adapter's job on conversations, or warns that a job is too small."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 from p2pnet import wiring
 from p2pnet.base.keys import KeyPair
@@ -17,11 +15,20 @@ from p2pnet.client import datasets
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.data_sources import TokenizedPart, TrainingData
 from p2pnet.client.training.language_data import LANGUAGE_DATA
+from p2pnet.client.training.recipe import (
+    UNREPEATED_SAMPLES,
+    DatasetSize,
+    Recipe,
+    choose_recipe,
+    unshared_tokens,
+)
+from p2pnet.client.training.repeated_data import as_one_epoch
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens, token_info
 from p2pnet.errors import UsageError
-from p2pnet.graph.adapters import NARROW_LR, adapters_of
+from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.v1 import log_pb2
 
@@ -32,58 +39,69 @@ logger = logging.getLogger(__name__)
 STEPS_MIN = 30
 
 AUTOMATIC: Final = "auto"
-SMALL_JOB_SAMPLES_MAX, SMALL_JOB_TOKENS_MAX = 500, 50_000
-SMALL_JOB_STEPS_MIN = 60
-REPLY_REPETITIONS = 16  # how often a small job trains each distinct reply, at least
-REHEARSED_PER_STEP_MIN = 4
+RECIPE_OPTIONS: Final = ("epochs", "rehearsal")  # which may be `AUTOMATIC`
 _VALIDATED_EVERY_MIN = 10  # steps; an epoch may have only one
-# A rehearsed conversation takes as long as this many trained tokens, with the reference's pass.
-_REHEARSED_COST_TOKENS = 80
+_PROBED_SAMPLES = 256  # of a dataset that is too large to be repeated
 
 REHEARSAL_DATA: wiring.Hook[
     Callable[[Session, NetworkInfo, KeyPair, log_pb2.JobBegin], Awaitable[str]]
 ] = wiring.Hook("rehearsal data")
 
 
-class Recipe(NamedTuple):
-    """The defaults of a small job on conversations. `rehearsal` is conversations per step."""
-
-    epochs: int
-    rehearsal: int
-
-
-def is_small(samples: int, tokens: int) -> bool:
-    """Whether an epoch of this size is too short to teach its conversations."""
-    return samples <= SMALL_JOB_SAMPLES_MAX and tokens <= SMALL_JOB_TOKENS_MAX
-
-
 async def recipe_for(
-    session: Session, graph: CompiledGraph, samples: TokenSamples | None, batch_size: int
+    session: Session,
+    graph: CompiledGraph,
+    data: TrainingData | TokenSamples,
+    batch_size: int,
 ) -> Recipe | None:
-    """The defaults for an adapter's data; None unless it is a few conversations."""
-    if not (graph.tokenizer and samples and is_small(len(samples), samples.totals.tokens)):
+    """The defaults for an adapter's data; None if it has no conversations."""
+    if isinstance(data, TokenSamples):
+        parts = [TokenizedPart("", 1.0, data, are_corrections=False)]
+    elif (size := await _size_of_large_stored(session, graph, data)) is not None:
+        return Recipe() if size.replies else None
+    else:
+        parts = await data.tokenized_parts(session, graph)
+    sizes = [await _size_of(session, graph, part) for part in parts]
+    return choose_recipe(sizes, batch_size) if any(each.replies for each in sizes) else None
+
+
+async def _size_of(session: Session, graph: CompiledGraph, part: TokenizedPart) -> DatasetSize:
+    samples, count, tokens = part.samples, len(part.samples), 0
+    if count >= UNREPEATED_SAMPLES:
+        samples = samples[:: count // _PROBED_SAMPLES]
+    if replies := await LANGUAGE_DATA.load().distinct_replies(session, graph, samples):
+        tokens = await asyncio.to_thread(unshared_tokens, samples)
+    return DatasetSize(count, replies, tokens, part.weight, part.are_corrections)
+
+
+async def _size_of_large_stored(
+    session: Session, graph: CompiledGraph, data: TrainingData
+) -> DatasetSize | None:
+    """Avoids downloading stored tokens that will not be repeated. None for any other data."""
+    await data.locate(session)
+    if not data.stored_name or data.is_sliced:
         return None
-    if not await LANGUAGE_DATA.load().are_conversations(session, graph, samples):
+    dataset, holders = await datasets.existing(session, data.stored_name)
+    if not holds_tokens(dataset.about):
         return None
-    replies = {tuple(tokens[mask].tolist()) for tokens, mask in samples}
-    epochs = max(
-        SMALL_JOB_STEPS_MIN / math.ceil(len(samples) / batch_size),
-        REPLY_REPETITIONS * len(replies) / len(samples),
-    )
-    rehearsal = max(REHEARSED_PER_STEP_MIN, min(batch_size, len(samples)) // 2)
-    return Recipe(math.ceil(epochs), rehearsal)
+    count, totals = dataset.about.samples, token_info(dataset.about).totals
+    if totals.trained == totals.tokens:  # plain text
+        return DatasetSize(count)
+    if count < UNREPEATED_SAMPLES:
+        return None
+    x, y, _ = await datasets.download(session, dataset, holders, range(1))
+    first = cast("TokenSamples", samples_of(x, y))[:_PROBED_SAMPLES]
+    return DatasetSize(count, await LANGUAGE_DATA.load().distinct_replies(session, graph, first))
 
 
-def rehearsal_slowdown(per_step: int, batch_size: int, samples: int, tokens: int) -> float:
-    """About how many times as long an epoch of some samples and tokens takes with rehearsal."""
-    step_tokens = tokens * min(1, batch_size / samples)
-    return 1 + per_step * _REHEARSED_COST_TOKENS / step_tokens
+def automatic_options(options: Mapping[str, Any]) -> list[str]:
+    """The names of the options that are left to the recipe."""
+    return [name for name in RECIPE_OPTIONS if options.get(name) == AUTOMATIC]
 
 
-def can_rehearse(graph: CompiledGraph) -> bool:
-    """Whether a network's jobs may have rehearsal."""
-    is_adapter = adapters_of(graph) and graph.tokenizer and graph.is_packed
-    return bool(is_adapter and graph.rounds and graph.rules.has_rehearsal)
+def has_recipe(graph: CompiledGraph, terms: log_pb2.JobBegin) -> bool:
+    """Whether `AUTOMATIC` can apply to a job."""
+    return can_rehearse(graph) and not terms.HasField("objective")
 
 
 def check_rehearsal(graph: CompiledGraph, terms: log_pb2.JobBegin) -> None:
@@ -95,44 +113,50 @@ def check_rehearsal(graph: CompiledGraph, terms: log_pb2.JobBegin) -> None:
         )
 
 
-async def preset_small_job(
-    network: NetworkHandle, terms: log_pb2.JobBegin, options: Mapping[str, Any]
+def warn_of_unused_auto(
+    graph: CompiledGraph, terms: log_pb2.JobBegin, options: Mapping[str, Any]
 ) -> None:
-    """Chooses the epochs and rehearsal that `options` leave `auto`, once the data is stored."""
-    session, graph = network.session, await network.graph()
-    open_options = [name for name in Recipe._fields if options.get(name) == AUTOMATIC]
-    if not (open_options and can_rehearse(graph)) or terms.HasField("objective"):
-        return
-    dataset, holders = await datasets.existing(session, terms.dataset)
-    if not holds_tokens(dataset.about):
-        return
-    count, tokens = dataset.about.samples, token_info(dataset.about).totals.tokens
-    if not is_small(count, tokens):
-        return
-    x, y, _ = await datasets.download(session, dataset, holders)
-    if (recipe := await recipe_for(session, graph, samples_of(x, y), terms.batch_size)) is None:
-        return
-    access = access_of(await network.status(), graph)
-    if access.why_dataset_denied(graph.name, owner=network.owner().peer_id):
+    """Logs a warning if `AUTOMATIC` is given, but cannot apply."""
+    if (names := automatic_options(options)) and not has_recipe(graph, terms):
+        logger.warning(
+            '"auto" does not apply to this job of %s, so it gets the default %s: it needs an '
+            "adapter that learns conversations in rounds, which a model's `fine_tune` creates",
+            graph.name, " and ".join(names),
+        )  # fmt: skip
+
+
+async def may_add_data(network: NetworkHandle) -> bool:
+    """Whether this user may store the data that a recipe adds; logs a warning if not."""
+    access = access_of(await network.status(), await network.graph())
+    if why := access.why_dataset_denied(network.name, owner=network.owner().peer_id):
         logger.warning("this job has no rehearsal, since the charter does not let you add its data")
-        return
-    if "epochs" in open_options:
-        terms.epochs, in_epoch = recipe.epochs, math.ceil(count / terms.batch_size)
-        if any(options.get(name) is not None for name in ("validation", "validate")):
-            epochs_between = math.ceil(_VALIDATED_EVERY_MIN / in_epoch)
-            terms.validate_every = terms.validate_every or epochs_between * in_epoch
-        logger.warning(
-            "to learn %s, this job has %s (%d steps): --epochs changes that",
-            counted(count, "conversation"), counted(terms.epochs, "epoch"), terms.epochs * in_epoch,
-        )  # fmt: skip
-    if "rehearsal" in open_options:
+    return not why
+
+
+async def apply_recipe(
+    session: Session,
+    graph: CompiledGraph,
+    terms: log_pb2.JobBegin,
+    data: TrainingData,
+    options: Mapping[str, Any],
+) -> TrainingData:
+    """Sets the terms that `options` leave `AUTOMATIC`. Returns the data of the job's epoch."""
+    if (recipe := await recipe_for(session, graph, data, terms.batch_size)) is None:
+        return data
+    if options.get("rehearsal") == AUTOMATIC and recipe.rehearsal:
         terms.rehearsal.per_step = recipe.rehearsal
-        slowdown = rehearsal_slowdown(recipe.rehearsal, terms.batch_size, count, tokens)
-        logger.warning(
-            "to keep what the model knows, each step also rehearses %d of its own conversations, "
-            "and takes about %.1f times as long: to change its style or language, add "
-            "--rehearsal 0", recipe.rehearsal, slowdown,
-        )  # fmt: skip
+    if options.get("epochs") != AUTOMATIC or not recipe.weights:
+        return data
+    samples = len((await data.samples(session, graph))[1])
+    if any(options.get(name) is not None for name in ("validation", "validate")):
+        in_pass = math.ceil(samples / terms.batch_size)
+        passes_between = math.ceil(_VALIDATED_EVERY_MIN / in_pass)
+        terms.validate_every = terms.validate_every or passes_between * in_pass
+    if (repeated := await as_one_epoch(session, graph, data, recipe)) is None:
+        terms.epochs = recipe.epochs or 1
+        return data
+    terms.batch_size = min(terms.batch_size, samples)
+    return repeated
 
 
 def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bool) -> None:
@@ -144,10 +168,17 @@ def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bo
     if not (graph.is_packed and graph.rounds and terms.steps) or terms.done:
         return
     purpose, flags, steps = "to teach new facts", [], int(terms.steps)
+    size = counted(steps, "step")
     if steps < STEPS_MIN:
         purpose += " or for volunteers to take part"
+        if graph.tokenizer and not terms.HasField("rehearsal"):
+            logger.warning(
+                "this job has only %s, which may be too few %s: add data, or teach conversations "
+                "with the defaults of `train --adapter r=8` or `fine_tune`, which repeat them with "
+                "rehearsal", size, purpose,
+            )  # fmt: skip
+            return
         flags.append(f"--epochs {math.ceil(STEPS_MIN * terms.epochs / steps)}")
-    size = "1 step" if steps == 1 else f"{steps} steps"
     if adapters_of(graph) and graph.optimizer.type == "AdamW":
         lr = terms.lr if terms.HasField("lr") else cast("float", graph.optimizer.config["lr"])
         is_known = is_first or terms.HasField("lr")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from copy import copy
 from pathlib import Path
 from typing import Any, Literal, TypeVar, Unpack, cast
 
@@ -16,14 +17,16 @@ from p2pnet.client.datasets import tokens_per_sample
 from p2pnet.client.inference.routing import TransientError
 from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.client.network import NetworkBase
-from p2pnet.client.networks import access_of
+from p2pnet.client.networks import NetworkRef, access_of, network_name
 from p2pnet.client.objective_hooks import OBJECTIVE_CHECK, OBJECTIVE_PRESETS
+from p2pnet.client.results import Job
 from p2pnet.client.session import LocalNodeError
 from p2pnet.client.training import jobs
 from p2pnet.client.training.audits import Audit, AuditedRun
 from p2pnet.client.training.batches import as_array
 from p2pnet.client.training.community_data import mix_references
 from p2pnet.client.training.data_sources import Data
+from p2pnet.client.training.epoch_size import loaded_size, stored_size
 from p2pnet.client.training.epochs import (
     Batches,
     EpochBatches,
@@ -34,6 +37,7 @@ from p2pnet.client.training.epochs import (
     is_data,
     job_data,
 )
+from p2pnet.client.training.expected_time import state_recipe
 from p2pnet.client.training.followed_jobs import follow
 from p2pnet.client.training.job_queue import job_to_wait_for
 from p2pnet.client.training.jobs import JobOptions, TrainingOptions
@@ -42,11 +46,19 @@ from p2pnet.client.training.runs import (
     AttachedRun,
     ResumeFile,
     begin_or_resume_job,
+    earlier_recipe,
     how_to_resume,
     is_interrupted_run,
     with_earlier_reward,
 )
-from p2pnet.client.training.small_jobs import check_rehearsal, preset_small_job
+from p2pnet.client.training.small_jobs import (
+    apply_recipe,
+    automatic_options,
+    check_rehearsal,
+    has_recipe,
+    may_add_data,
+    warn_of_unused_auto,
+)
 from p2pnet.client.training.step_queue import QueuedBatch
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.client.training_version import check_trusted_nodes
@@ -135,12 +147,13 @@ class NetworkTrainer(NetworkBase):
         graph = await self.graph()
         jobs.check_schedule(graph, terms)
         check_rehearsal(graph, terms)
+        warn_of_unused_auto(graph, terms, {**options, "epochs": epochs})
         if batches is None:
             batches = await mix_references(self._network.session)
         needs_job = strategy_of(graph).hosts_read_data or terms.HasField("objective")
         if needs_job or access_of(await self.status(), graph).restricts_data:
             callbacks = all_callbacks(callbacks, log, progress)
-            given = cast("JobOptions", {**options, "epochs": epochs})
+            given = cast("JobOptions", {**options, "epochs": epochs, "lr": lr})
             return await self._train_by_job(batches, callbacks, terms, given, resume=resume)
         size, seed = options.get("batch_size"), options.get("seed")
         by_epoch = await epochs_of(self._data, batches, terms.epochs, size, seed)
@@ -148,6 +161,10 @@ class NetworkTrainer(NetworkBase):
             validation = await all_samples(self._data, validation)
             if by_epoch.samples is not None:
                 await self._warn_of_overlap(by_epoch.samples, validation)
+        if graph.tokenizer and by_epoch.samples is not None:
+            stated = copy(terms)  # a run's own terms identify it when it is resumed
+            stated.batch_size = size or mode_of(graph).default_batch_size
+            await state_recipe(self._network, stated, loaded_size(graph, *by_epoch.samples))
         run = AttachedRun(self._steps, terms, by_epoch, validation)
         callbacks = all_callbacks(callbacks, log, progress)
         try:
@@ -184,6 +201,7 @@ class NetworkTrainer(NetworkBase):
         else:
             samples = await self._upload(terms, data, validation, options)
             file.delete()
+        await self._state_recipe(terms)
         advice = how_to_resume(await network.graph(), terms, resume=resume)
         tokens = await tokens_per_sample(network.session, terms.dataset)
         scored = [score.step for score in (await network.status()).job.scores]
@@ -237,10 +255,15 @@ class NetworkTrainer(NetworkBase):
     async def _upload_to_resume(
         self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, options: JobOptions
     ) -> tuple[log_pb2.JobBegin, int]:
-        """Like `_upload`, but also returns the terms: a resumed run keeps its reward's version.
+        """Like `_upload`, but also returns the terms: a resumed run keeps its reward and recipe.
 
-        The version decides which rows become samples, so the data is read before it is compared.
+        Those decide which rows become samples, so the data is read before it is compared.
         """
+        if recipe := await earlier_recipe(self._network, options):
+            given = cast("JobOptions", {**options, **recipe})
+            samples = await self._upload(same := jobs.terms_of(**given), data, validation, given)
+            if await is_interrupted_run(self._network, same):
+                return same, samples
         if earlier := await with_earlier_reward(self._network, terms, options.get("reward")):
             samples = await self._upload(earlier, data, validation, options)
             if await is_interrupted_run(self._network, earlier):
@@ -266,8 +289,10 @@ class NetworkTrainer(NetworkBase):
             await check_trusted_nodes(self._network.session, graph)
         data = await self._data.open(data)
         data.read_for(terms.objective)
-        terms.dataset, samples = await self._data.upload(data)
-        await preset_small_job(self._network, terms, options)
+        network, epoch = self._network, await self._data.for_job(data)
+        if automatic_options(options) and has_recipe(graph, terms) and await may_add_data(network):
+            epoch = await apply_recipe(network.session, graph, terms, epoch, options)
+        terms.dataset, samples = await epoch.upload(network.session, network.owner(), graph)
         jobs.preset_schedule(graph, terms, samples, options)
         if validation is not None:
             validation = await self._data.open(validation, held_out=True)
@@ -280,24 +305,29 @@ class NetworkTrainer(NetworkBase):
                 await self._warn_of_overlap(await self._data.samples(data), held_out)
         return samples
 
+    async def _state_recipe(self, terms: log_pb2.JobBegin) -> None:
+        if (await self.graph()).tokenizer:
+            size = await stored_size(self._network.session, terms.dataset)
+            await state_recipe(self._network, terms, size)
+
     async def _warn_of_overlap(self, train: tuple[Any, Array], held_out: tuple[Any, Array]) -> None:
         if warning := await asyncio.to_thread(overlap_warning, train, held_out):
             logger.warning(warning)
 
     async def begin_job(
-        self, data: Data | None = None, *, after: str = "", **options: Unpack[JobOptions]
+        self, data: Data | None = None, *, after: NetworkRef = "", **options: Unpack[JobOptions]
     ) -> int:
         """Starts a detached job, which continues without this program. Returns its number of steps.
 
         Args:
             data: samples and targets, or a reference as for `p2pnet train --data`. Peers store it.
                 In a community, the default is its training mix.
-            after: another network's name. This job is queued until that one's job has ended.
+            after: another network. This job is queued until that one's job has ended.
             epochs, batch_size: by default 1 and 32, or the network's largest batch if smaller.
                 For a language model with a `max_length`, the default batch size is 8; for GRPO 4.
-                With `epochs="auto"`, an adapter's small job gets enough to learn its conversations.
+                With `epochs="auto"`, conversations are repeated as in `fine_tune`.
             rehearsal: how many of the model's own conversations each step rehearses, so that an
-                adapter keeps what it knew; by default 0. With "auto", a small job gets some.
+                adapter keeps what it knew; by default 0. With "auto", as in `fine_tune`.
             seed: for shuffling the samples; by default 0.
             schedule: the learning rate schedule: `constant`, `cosine` and `wsd`, which decay to 0,
                 or `step:EVERY:FACTOR`. The default is as for `p2pnet train`.
@@ -322,20 +352,23 @@ class NetworkTrainer(NetworkBase):
         network, terms = self._network, jobs.terms_of(**options)
         jobs.check_schedule(graph := await self.graph(), terms)
         check_rehearsal(graph, terms)
-        if after and (earlier := await with_timeout(job_to_wait_for(network, after))):
+        warn_of_unused_auto(graph, terms, options)
+        if after and (earlier := await with_timeout(job_to_wait_for(network, network_name(after)))):
             terms.after.CopyFrom(earlier)
         validation = options.get("validation", options.get("validate"))
         if data is None:
             data = await mix_references(network.session)
         samples = await self._upload(terms, data, validation, options)
+        await self._state_recipe(terms)
         begin = jobs.begin(network.session, network.info, network.owner(), terms, samples)
         steps = await with_timeout(begin, jobs.begin_timeout_s(terms))
         ResumeFile(network).delete()  # a refused job leaves the interrupted run as it was
         return steps
 
-    async def job(self) -> dict[str, Any] | None:
+    async def job(self) -> Job | None:
         """Returns the last training job as `p2pnet jobs --json` prints it, or None."""
-        return await jobs.describe_job(self._network.session, await self.status())
+        row = await jobs.describe_job(self._network.session, await self.status())
+        return cast("Job | None", row)
 
     async def stop_job(self) -> None:
         """Stops the training job. Only the user who started it and the network's owner may."""

@@ -16,7 +16,10 @@ from p2pnet.base.keys import parse_message, sha256, short
 from p2pnet.client import datasets
 from p2pnet.client.inspection.explain import entries_of
 from p2pnet.client.training.audits import Audit
+from p2pnet.client.training.epoch_size import stored_size
 from p2pnet.client.training.epochs import job_data
+from p2pnet.client.training.repeated_data import as_one_epoch
+from p2pnet.client.training.small_jobs import has_recipe, recipe_for
 from p2pnet.data.arrays import Samples
 from p2pnet.errors import ForgedError, NotFoundError
 from p2pnet.features.diloco import rounds
@@ -121,8 +124,7 @@ class RoundReplayer(Replayer):
                 self._skipped[peer] = None
                 continue
             if self._job is None or self._job.signed != job.signed:
-                self._source.read_for(job.begin.objective)
-                self._data = await self.run.data.samples(self._source)
+                self._data = await self._samples_of(job.begin)
                 self._job, self._objective = job, await self._objective_of(job)
             start = replace(start, objective=self._objective)
             assignment, progress = assignment_of(unit), Progress(steps_max=unit.steps)
@@ -192,6 +194,19 @@ class RoundReplayer(Replayer):
         data = await self.session.fetch(commit.log.journal, self.network.state_url)
         units = orchestrator_pb2.StepJournal.FromString(data).units
         return [list(signed) for _, signed in groupby(units, _stated_base)]
+
+    async def _samples_of(self, job: log_pb2.JobBegin) -> Data:
+        """The user's data, repeated within the epoch if the job's recipe has done that."""
+        session, graph, source = self.session, self.graph, self._source
+        source.read_for(job.objective)
+        x, y = await self.run.data.samples(source)
+        if job.epochs > 1 or not has_recipe(graph, job):
+            return x, y
+        if (await stored_size(session, job.dataset)).samples == len(y):
+            return x, y
+        if (recipe := await recipe_for(session, graph, source, job.batch_size)) and recipe.weights:
+            source = await as_one_epoch(session, graph, source, recipe) or source
+        return await self.run.data.samples(source)
 
     async def _data_of(self, job: log_pb2.JobBegin, peer: str, assignment: Assignment) -> Data:
         """Returns the part of the data that a peer trained on."""

@@ -12,13 +12,14 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.inference.network_inference import NetworkInference
 from p2pnet.client.network_handle import Connected
-from p2pnet.client.networks import NetworkInfo
+from p2pnet.client.networks import NetworkInfo, NetworkRef
 from p2pnet.client.release_checks import check_digest, signed_digest
+from p2pnet.client.results import Comparison
 from p2pnet.client.weights import GGUF, Exported, NetworkWeights
 from p2pnet.errors import NotFoundError, RemoteError, UsageError
 from p2pnet.graph.adapters import Adaptation, adapters_of
@@ -125,15 +126,16 @@ class LanguageModel(NetworkInference, NetworkWeights):
                 if piece.end and on_finish is not None:
                     on_finish(piece.end)
 
-    async def compare(self, against: str) -> dict[str, Any]:
+    async def compare(self, against: NetworkRef) -> Comparison:
         """Compares this model's replies with another's, as `p2pnet evaluate --against --json`.
 
         Raises:
             UsageError: one of them has no chat template.
             RemoteError: their hosts do not answer.
         """
-        other = await with_timeout(self._network.session.find(against))
-        return await self._compare(type(self)(self._client, other))
+        find = self._network.session.find
+        other = await with_timeout(find(against)) if isinstance(against, str) else against.info
+        return cast("Comparison", await self._compare(type(self)(self._client, other)))
 
     async def _compare(self, other: LanguageModel, earlier: Sequence[str] = ()) -> dict[str, Any]:
         """`earlier` has more datasets whose examples `other` was taught, the oldest first."""

@@ -18,7 +18,7 @@ from p2pnet.base.tasks import cancellable
 from p2pnet.client import submission
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import Connected
-from p2pnet.client.networks import NetworkInfo
+from p2pnet.client.networks import NetworkInfo, NetworkRef, network_name
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
@@ -43,11 +43,11 @@ class ModelImporter(Connected):
         access: Mapping[str, str | Sequence[str]] | None = None,
         progress: Callable[[int, int], object] = lambda done, total: None,
         chat_template: str = "",
-        draft_model: str = "",
-        guesser: str = "",
+        draft_model: NetworkRef = "",
+        guesser: NetworkRef = "",
         stored: Callable[[int, int], object] = lambda done, total: None,
         from_scratch: bool = False,
-        tokenizer: str | Path = "",
+        tokenizer: NetworkRef | Path = "",
         max_length: int | None = None,
         rounds: int | str | Mapping[str, Any] | None = None,
         seed: int = 0,
@@ -134,6 +134,9 @@ class ModelImporter(Connected):
         elif not train and training_version is not None:
             raise UsageError("--training-version is for training: add --train or --from-scratch")
         session, draft_model = self.session, draft_model or guesser
+        if not isinstance(draft_model, str):
+            draft_model = draft_model.info.name  # it is stored, and ids change with trusted nodes
+        tokenizer = str(tokenizer) if isinstance(tokenizer, Path) else network_name(tokenizer)
         policy = await with_timeout(session.policy())
         policy.check_submitter(self.owner().peer_id)
         policy.check_access(access or {})
@@ -145,7 +148,7 @@ class ModelImporter(Connected):
         if training_version is not None:
             settings["training_version"] = training_version
         if from_scratch:
-            checkpoint: Checkpoint = await new_model(session, Path(path), str(tokenizer), seed)
+            checkpoint: Checkpoint = await new_model(session, Path(path), tokenizer, seed)
             train, settings["seed"] = ["*"], seed
             provenance = Provenance()
         taken = await with_timeout(session.look_up(name))

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from p2pnet.base.keys import KeyPair
+from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.base.tasks import cancellable
 from p2pnet.base.text import counted
 from p2pnet.base.waits import waiting
@@ -27,8 +27,9 @@ from p2pnet.errors import UsageError
 from p2pnet.features.language.data import preview, row_dates, samples, sources
 from p2pnet.features.language.data.records import fields_of
 from p2pnet.features.language.data.samples import Rules, check_not_empty, window_arrays
+from p2pnet.features.language.feedback.contributing import are_saved
 from p2pnet.features.language.import_export import tokenizer_of
-from p2pnet.features.language.quality import newest_replies
+from p2pnet.features.language.quality import newest_replies, question_variants
 from p2pnet.features.language.quality.chat_format import ChatFormat
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -61,6 +62,9 @@ class _Records(Records):
         for line in lines:
             log.warning("%s", line)
         return Samples(x, y)
+
+    def are_corrections(self) -> bool:
+        return are_saved(self.source)
 
     def stored(self) -> tuple[Samples, str]:
         return self.source.stored()
@@ -115,12 +119,26 @@ async def tokenize_corpus(
     )
 
 
-async def are_conversations(session: Session, graph: CompiledGraph, samples: TokenSamples) -> bool:
-    """Whether most of a few samples are in the model's chat template."""
+async def distinct_replies(session: Session, graph: CompiledGraph, samples: TokenSamples) -> int:
+    """Counts the replies of those samples that are in the model's chat template."""
     if (chat := ChatFormat.of(await tokenizer_of(session, graph))) is None:
-        return False
-    count = await asyncio.to_thread(sum, (chat.example_in(each) is not None for each in samples))
-    return 2 * count > len(samples)
+        return 0
+    replies = (
+        sha256(each.tokens[each.mask].tobytes()) for each in samples if chat.example_in(each)
+    )
+    return len(await asyncio.to_thread(set, replies))
+
+
+async def varied_copies(
+    session: Session, graph: CompiledGraph, samples: TokenSamples, counts: Sequence[int]
+) -> TokenSamples | None:
+    """See `question_variants.varied_copies`."""
+    if (chat := ChatFormat.of(await tokenizer_of(session, graph))) is None:
+        return None
+    with waiting("the variants of the questions"):
+        return await cancellable(
+            question_variants.varied_copies, chat, samples, counts, graph.max_length
+        )
 
 
 async def with_newest_replies(

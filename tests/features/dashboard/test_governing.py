@@ -97,26 +97,21 @@ async def test_an_action_calls_the_client_with_its_commands_arguments(kind, valu
 
 
 @on_asyncio
-async def test_training_has_the_commands_defaults_and_can_be_stopped(monkeypatch) -> None:
+async def test_training_has_the_commands_defaults_and_can_be_stopped() -> None:
     assert {kind for kind, _ in ONE_CALL} | {"train", "stop"} == set(actions.ACTIONS)
     client, network = recording_client(), AsyncMock(spec=AsyncNetwork)
-    client.training_mix.return_value = ["d1"]
-    client.network.return_value = network.adapter.return_value = network
-    monkeypatch.setattr(actions, "for_small_job", AsyncMock(side_effect=lambda *args: args[2]))
+    client.network.return_value = network.fine_tune.return_value = network
     train = actions.Train(model="smol", name="week1")
     await train.run(client)
     assert " ".join(train.command()) == "train smol --adapter r=8 --name week1 --detach"
-    assert network.adapter.call_args.kwargs.items() >= {("rank", 8), ("name", "week1")}
-    assert network.begin_job.call_args.kwargs == {
-        "epochs": "auto",
-        "batch_size": None,
-        "rehearsal": "auto",
-    }
+    given = {key: value for key, value in network.fine_tune.call_args.kwargs.items() if value}
+    assert given == {"adapter": "r=8", "name": "week1", "detach": True}
 
     train = actions.Train(model="digits", epochs=3, batch_size=8, rehearsal=0)
     await train.run(client)
-    assert network.adapter.call_count == 1
-    assert network.begin_job.call_args.kwargs.items() <= parsed(train.command()).params.items()
+    given = dict(network.fine_tune.call_args.kwargs)
+    given["adapter_name"] = given.pop("name")
+    assert given.items() <= parsed(train.command()).params.items()
 
     await (stop := actions.Stop(model="week1")).run(client)
     client.network.assert_awaited_with(parsed(stop.command()).params["name"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +16,11 @@ from test_packed_rounds import slow_down
 from virtual_time import InlineCompute
 
 from p2pnet import AsyncNetwork
-from p2pnet.client.inspection.adapter_plan import for_small_job, plan_adapter
-from p2pnet.client.training import small_jobs
+from p2pnet.client.inspection.adapter_plan import plan_adapter
+from p2pnet.client.training import recipe
 from p2pnet.client.training.data_sources import opened
+from p2pnet.client.training.fine_tuning import FineTuning
+from p2pnet.client.training.runs import ResumeFile
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.features.language.quality import own_conversations, rehearsal_data
@@ -48,10 +51,9 @@ async def rehearsed_by(network: AsyncNetwork) -> dict[str, str]:
     return {each.question: chat.text(each.reply) for each in found}
 
 
-async def test_only_a_few_conversations_get_the_defaults(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_only_conversations_get_the_defaults(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(small_jobs, "SMALL_JOB_SAMPLES_MAX", 80)
     async with imported(tmp_path) as (swarm, base):
         slow_down(swarm["a"], 100.0)
         new = await base.adapter(2, rounds="auto")
@@ -61,11 +63,18 @@ async def test_only_a_few_conversations_get_the_defaults(
             (new, conversations(80), {}, (160, 4)),
             (new, conversations(80, "always"), {"rehearsal": 0}, (60, None)),
             (new, conversations(20), {"epochs": 2}, (6, 4)),
-            (new, conversations(81), {}, (11, None)),
+            (new, conversations(501), {}, (1008, 4)),
             (new, [{"text": "a document"}], {}, (1, None)),
             (old, conversations(4), {}, (1, None)),
         ):
+            caplog.clear()
             steps = await network.begin_job(data, **DEFAULTS | options)
+            assert (
+                f"{'with' if expected[1] else 'without'} rehearsal, in {steps:,} step"
+                in caplog.text
+            )
+            assert ". They take " in caplog.text
+            assert ('"auto" does not apply' in caplog.text) == (network is old)
             assert (steps, (await network.job()).get("rehearsal")) == expected
             await network.stop_job()
         await new.begin_job(conversations(20), epochs="auto", validation=conversations(1, "soon"))
@@ -85,14 +94,19 @@ async def test_an_open_swarm_uses_rounds_to_rehearse_or_says_why_not(
 ) -> None:
     async with imported(tmp_path) as (swarm, base):
         session, data = Owner(swarm).session, await opened(conversations(4))
-        planned = await plan_adapter(session, "tiny", Adaptation(), data=data)
+        planned = await plan_adapter(session, "tiny", FineTuning(Adaptation()), data=data)
         assert planned["small_job"].items() >= {"epochs": 60, "rehearsal": 4}.items()
-        assert (await for_small_job(session, base.info, Adaptation(), data)).rounds == "auto"
-        texts = await opened([{"text": "a document"}])
-        assert await for_small_job(session, base.info, Adaptation(), texts) == Adaptation()
+
+        async def has_rounds(name: str, records: Any) -> bool:
+            tuned = await base.fine_tune(records, name=name, detach=True, epochs=100)
+            await tuned.stop_job()
+            return bool((await tuned.graph()).rounds)
+
+        assert await has_rounds("talks", conversations(4))
+        assert not await has_rounds("texts", [{"text": "a document"}])
         assert "cannot rehearse" not in caplog.text
         swarm["a"].training_version = 3
-        assert await for_small_job(session, base.info, Adaptation(), data) == Adaptation()
+        assert not await has_rounds("outdated", conversations(4))
         assert "cannot rehearse, since some hosts run an earlier p2pnet" in caplog.text
         made = await base.adapter(rounds="auto")
         assert (await base.adapter()).info.network_id == made.info.network_id
@@ -102,10 +116,9 @@ async def test_the_newest_reply_wins_in_data_that_was_read_before_the_adapter_ha
     tmp_path: Path,
 ) -> None:
     files = [written(tmp_path / f"{age}.jsonl", *conversations(1, age)) for age in ("old", "new")]
-    async with imported(tmp_path) as (swarm, base):
+    async with imported(tmp_path) as (_, base):
         data = await opened(list(map(str, files)))
-        settings = await for_small_job(Owner(swarm).session, base.info, Adaptation(), data)
-        adapter = await base.adapter(rounds=settings.rounds)
+        adapter = await base.fine_tune(data, epochs=1)
         chat = ChatFormat.of(await adapter.tokenizer())
         examples = chat.examples(samples_of(*await adapter.samples(data, lazy=True)))
         assert [chat.text(each.reply) for each in examples] == ["new", "new"]
@@ -148,6 +161,45 @@ async def test_a_resumed_job_keeps_its_conversations_and_reference(tmp_path: Pat
             await adapter.train(conversations(24), **options)
             digests.append(await adapter.digest())
     assert digests[0] == digests[1]
+
+
+async def test_a_run_that_0_5_0_began_resumes_with_its_recipe(tmp_path: Path) -> None:
+    async with imported(tmp_path) as (swarm, base):
+        adapter, data = await base.adapter(2, rounds=2), conversations(80)
+        slow_down(swarm["a"], 1.0)
+        run = asyncio.create_task(adapter.train(data, lr=0.01, resume=True))
+        await swarm.until(lambda: swarm["a"].host.compute.steps == 7)
+        run.cancel()
+        await asyncio.gather(run, return_exceptions=True)
+        file = ResumeFile(adapter._network)
+        file._path.write_text(json.dumps({key: file.read()[key] for key in ("what", "after_step")}))
+        await adapter.fine_tune(data, lr=0.01)
+        assert (await adapter.status()).committed_step == 10
+
+
+async def test_a_job_whose_epoch_repeats_a_dataset_is_audited_from_its_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
+    monkeypatch.setattr(recipe, "RECIPE_STEPS_MIN", 2)
+    files = [
+        str(written(tmp_path / "facts.jsonl", {"question": "When is high tide?", "answer": "Now"})),
+        str(written(tmp_path / "texts.jsonl", *({"text": "x" * 400} for _ in range(3)))),
+    ]
+    async with imported(tmp_path) as (swarm, base):
+        await emulate_rounding(swarm)
+        tuned = await base.fine_tune(files)
+        assert (await tuned.job()).items() >= {"epochs": 1, "steps": 8}.items()
+        assert (await tuned.audit(files)).verdict == "same"
+
+
+async def test_no_hint_advises_epochs_without_rehearsal(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with imported(tmp_path, trusted="a") as (_, base):
+        await (await base.adapter(2)).train(conversations(4))
+        assert "which repeat them with rehearsal" in caplog.text
+        assert "--epochs" not in caplog.text
 
 
 async def test_volunteers_rehearse_and_only_a_cheater_is_blamed(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from scripted_model import published
 
 from p2pnet.client.inspection.adapter_plan import plan_adapter
 from p2pnet.client.inspection.network_json import status_json
+from p2pnet.client.training.fine_tuning import FineTuning
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import Adaptation
 from p2pnet.records.manifest import open_manifest
@@ -35,7 +36,7 @@ async def test_adapter_trains_in_rounds_unless_told_otherwise(
     published(tmp_path / "model")
     async with MemorySwarm(tmp_path / "swarm", "ax") as swarm, governor(swarm) as client:
         base = await client.import_model(tmp_path / "model", name="base")
-        plan = await plan_adapter(client.session, "base", Adaptation())
+        plan = await plan_adapter(client.session, "base", FineTuning(Adaptation()))
         assert (plan["rounds"]["peers"], plan["checks"]["repeated"]) == (2, 1.0)
         assert {row["peer_id"] for row in plan["placements"]} == {swarm["a"].peer_id}
 

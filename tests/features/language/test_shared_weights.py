@@ -20,6 +20,7 @@ from p2pnet.client import submission
 from p2pnet.client.inspection.adapter_plan import plan_adapter
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.client.training.fine_tuning import FineTuning
 from p2pnet.errors import NotFoundError, RefusedError
 from p2pnet.features.language.adapters import adapt
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
@@ -74,7 +75,7 @@ async def test_adapters_join_their_model_and_share_its_weights(tmp_path: Path) -
         await asyncio.sleep(1)  # it loads by itself
         before = outputs(hosted(swarm, "a", base).hosted, TOKENS)
         swarm.add("b")
-        foreseen = await plan_adapter(session, "lm", Adaptation(2))
+        foreseen = await plan_adapter(session, "lm", FineTuning(Adaptation(2)))
         (host,) = foreseen["training"]["hosts"]
         assert (host["peer_id"], host["memory_bytes"]) == (me, each)
         networks, losses = [base], []
@@ -133,16 +134,16 @@ async def test_plan_reads_only_a_config_and_says_what_would_fit(tmp_path: Path) 
     async with MemorySwarm(tmp_path / "swarm", "") as swarm:
         swarm.add("a", memory_limit_bytes=GIB * 5 // 2)
         session, name = MemorySession(swarm), str(tmp_path)
-        found = await plan_adapter(session, name, Adaptation(), weights="bfloat16")
+        found = await plan_adapter(session, name, FineTuning(Adaptation()), weights="bfloat16")
         assert "importing it in bfloat16 and training it needs" in found["error"]
         assert round(found["memory_missing_bytes"] / 2**20) == 838
         assert [each["weights"] for each in found["alternatives"]] == ["int8", "int4"]
         for each in found["alternatives"]:
-            how = Adaptation(max_length=each["max_length"])
+            how = FineTuning(Adaptation(max_length=each["max_length"]))
             found = await plan_adapter(
                 session, name, how, weights=each["weights"], context=each["context"]
             )
             assert found["training"]["tokens_per_s"] > 0
             assert not found["imported"]
         with pytest.raises(NotFoundError, match="no network or file 'missing'"):
-            await plan_adapter(session, "missing", Adaptation())
+            await plan_adapter(session, "missing", FineTuning(Adaptation()))

@@ -6,19 +6,16 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from dataclasses import asdict, replace
+from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from p2pnet.api.async_client import AsyncClient
-from p2pnet.client.inspection.adapter_plan import for_small_job
-from p2pnet.client.training.data_sources import TrainingData
-from p2pnet.client.training.small_jobs import AUTOMATIC
+from p2pnet.client.training.fine_tuning import USUAL_ADAPTER
 from p2pnet.features.dashboard import community_view
 from p2pnet.features.dashboard.governing.comparison_view import comparison_of
 from p2pnet.features.dashboard.local_view import pick
-from p2pnet.graph.adapters import parse_adaptation
 
 # These patterns exclude paths and URLs, which the commands would read, and flags.
 Id = Annotated[str, Field(pattern=r"^[0-9A-Za-z]{1,128}$")]
@@ -52,7 +49,7 @@ def _flags(**values: object) -> list[str]:
     return [word for name in given for word in (f"--{name.replace('_', '-')}", str(given[name]))]
 
 
-def _outcome(proposal: Result) -> Result:
+def _outcome(proposal: Mapping[str, Any]) -> Result:
     return pick(proposal, "stage missing") | {"number": proposal.get("release_number")}
 
 
@@ -105,7 +102,7 @@ class Train(Action):
 
     model: Name
     name: Name | None = None
-    adapter: Text = "r=8"
+    adapter: Text = USUAL_ADAPTER
     epochs: Count | None = None
     batch_size: Annotated[int, Field(ge=1, le=1024)] | None = None
     rehearsal: Annotated[int, Field(ge=0, lt=2**31)] | None = None
@@ -116,20 +113,16 @@ class Train(Action):
         return ["train", self.model, *adapter, *options, "--detach"]
 
     async def run(self, client: AsyncClient) -> Result:
-        data = TrainingData(await client.training_mix())
-        network = await client.network(self.model)
-        if self.name:
-            adaptation = replace(parse_adaptation(self.adapter), name=self.name)
-            if not self.rehearsal and None in (self.epochs, self.rehearsal):
-                adaptation = await for_small_job(client.session, network.info, adaptation, data)
-            network = await network.adapter(**asdict(adaptation))
-        steps = await network.begin_job(
-            data,
-            epochs=self.epochs or AUTOMATIC,
+        tuned = await (await client.network(self.model)).fine_tune(
+            name=self.name or "",
+            adapter=self.adapter if self.name else "",
+            epochs=self.epochs,
             batch_size=self.batch_size,
-            rehearsal=AUTOMATIC if self.rehearsal is None else self.rehearsal,
+            rehearsal=self.rehearsal,
+            detach=True,
         )
-        return {"network": network.name, "steps": steps}
+        job = await tuned.job()
+        return {"network": tuned.name, "steps": job and job["steps"]}
 
 
 class Stop(Action):

@@ -55,7 +55,7 @@ export const FORMS = {
     ],
     button: "Start training", hasRoutineNotes: true,
     doing: "Preparing the training",
-    meanwhile: name && "For a small job, the model first writes conversations to rehearse, so that it keeps what it knew. That can take a few minutes.",
+    meanwhile: name && "For conversations, the model first writes conversations to rehearse, so that it keeps what it knew. That can take a few minutes.",
     done: ({network, steps}) => `${network} trains for ${plural(steps, "step")}. You can close this page, but keep the node running.`,
   }),
   stop: subject => ({

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.networks import NetworkInfo
+from p2pnet.client.networks import NetworkInfo, NetworkRef, network_name
 from p2pnet.client.weights import copy_network
 from p2pnet.errors import UsageError
 from p2pnet.features.governance import (
@@ -70,13 +70,15 @@ class CharterMethods(GovernanceBase):
         state = await self._find_charter(charter)
         return charters.history_json(await with_timeout(charters.versions_of(self.session, state)))
 
-    async def apply_charter(self, network: str, charter: str = "") -> dict[str, str | list[str]]:
+    async def apply_charter(
+        self, network: NetworkRef, charter: str = ""
+    ) -> dict[str, str | list[str]]:
         """Permanently hands control of your network's access to the governors. Returns access."""
         charter_id = await self._charter_id(charter)
-        return await self._govern(await self._find(network), charter_id)
+        return await self._govern(await self._find(network_name(network)), charter_id)
 
     async def fork(
-        self, name: str, charter: str = "", *, of: str = "", step: int | None = None
+        self, name: str, charter: str = "", *, of: NetworkRef = "", step: int | None = None
     ) -> dict[str, Any]:
         """Copies a model under a new charter that you govern, and makes that charter the default.
 
@@ -96,7 +98,7 @@ class CharterMethods(GovernanceBase):
                 f"the members of {joined.name} would not host a fork of another charter: fork it "
                 "on a node outside the community, which has its own --data-dir"
             )
-        trained = await self._main_network(original, of)
+        trained = await self._main_network(original, network_name(of))
         if (community := original.community) is not None:
             forked = community_forks.fork(session, me, community, trained, name, step)
             return await with_timeout(forked, WEIGHTS_TIMEOUT_S)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 from p2pnet.client.connection import with_timeout
+from p2pnet.client.results import Community
 from p2pnet.errors import UsageError
 from p2pnet.features.governance import (
     communities,
@@ -30,7 +31,7 @@ class CommunityMethods(GovernanceBase):
         verifiers: int = 1,
         private: bool = False,
         dnsaddr: Sequence[str] = (),
-    ) -> dict[str, Any]:
+    ) -> Community:
         """Founds a community with you as governor and the local node as trusted. Returns `invite`.
 
         Args:
@@ -47,7 +48,7 @@ class CommunityMethods(GovernanceBase):
             self.session, self.owner(), name, by=by, check=check, verifiers=verifiers,
             private=private, dnsaddr=as_list(dnsaddr),
         )  # fmt: skip
-        return await with_timeout(work)
+        return cast("Community", await with_timeout(work))
 
     async def community(self) -> dict[str, Any]:
         """Describes the community of the local node or link, as `p2pnet community show`.

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
+from p2pnet.client.networks import NetworkRef, network_name
+from p2pnet.client.results import Proposal
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import (
     charters,
@@ -33,6 +35,12 @@ from p2pnet.records.charter import LAPSE_MS
 from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)
+
+
+def _names(networks: NetworkRef | Sequence[NetworkRef]) -> list[str]:
+    if isinstance(networks, str) or not isinstance(networks, Iterable):
+        return [network_name(networks)]
+    return list(map(network_name, networks))
 
 
 class ProposalMethods(ReleaseMethods):
@@ -62,7 +70,7 @@ class ProposalMethods(ReleaseMethods):
         charter: str = "",
         *,
         release: int | str | None = None,
-        of: str = "",
+        of: NetworkRef = "",
         name: str = "",
         allow: Sequence[str] = (),
         add_governors: Sequence[str] = (),
@@ -79,15 +87,15 @@ class ProposalMethods(ReleaseMethods):
         add_data: Sequence[str] = (),
         remove_data: Sequence[str] = (),
         member_data_bytes: int | None = None,
-        host: Sequence[str] = (),
-        drop: Sequence[str] = (),
+        host: Sequence[NetworkRef] = (),
+        drop: Sequence[NetworkRef] = (),
         release_key: str | Path = "",
         why: str = "",
         lapses_in_s: float = LAPSE_MS / 1000,
         validation: Sequence[str] = (),
         compare: bool | Compared = True,
         compare_only: bool = False,
-    ) -> dict[str, Any]:
+    ) -> Proposal:
         """Proposes a change to the charter and signs it. Returns the proposal.
 
         Args:
@@ -122,6 +130,7 @@ class ProposalMethods(ReleaseMethods):
         Raises:
             UsageError: the proposal is invalid or changes nothing, or you are not a governor.
         """
+        of = network_name(of)
         if release is None and (name or allow or (of and not train_on)):
             raise UsageError("--of, --as and --allow describe a release: add --release STEP")
         if validation and (release is None or not compare):
@@ -148,8 +157,8 @@ class ProposalMethods(ReleaseMethods):
             access=access,
             member_data_bytes=member_data_bytes,
             release_key=release_keys.read_public(Path(release_key)) if release_key else None,
-            networks=(*changes.networks, *await self._network_ids(host)),
-            drop=await self._listed_ids(state, drop),
+            networks=(*changes.networks, *await self._network_ids(_names(host))),
+            drop=await self._listed_ids(state, _names(drop)),
             datasets=None if train_on is None else await self._dataset_ids(state, of, train_on),
             release=None
             if release is None
@@ -174,7 +183,7 @@ class ProposalMethods(ReleaseMethods):
         validation: Sequence[str] = (),
         compare: bool | Compared = True,
         compare_only: bool = False,
-    ) -> dict[str, Any]:
+    ) -> Proposal:
         """Signs a proposal, given a prefix of its id or else the only open one. Returns it.
 
         If it proposes a release, the weights are downloaded and verified first. In a community,
@@ -209,13 +218,13 @@ class ProposalMethods(ReleaseMethods):
 
     async def _compare_only(
         self, validation: Sequence[str], compare: bool | Compared, state: Governed, release: Release
-    ) -> dict[str, Any]:
+    ) -> Proposal:
         if release == state.release:
             raise UsageError(f"{release.name} is the current release: see `p2pnet releases`")
         reviewed = await self._review(validation, compare, state, release)
-        return {"name": release.name, "step": release.step, **reviewed}
+        return cast("Proposal", {"name": release.name, "step": release.step, **reviewed})
 
-    async def _propagate(self, proposal: dict[str, Any]) -> dict[str, Any]:
+    async def _propagate(self, proposal: dict[str, Any]) -> Proposal:
         """Returns a proposal, after writing it to the charter's networks if it is decided."""
         await with_timeout(data_proposals.describe(self.session, [proposal]))
         if proposal["stage"] == Stage.DECIDED and proposal.get("migrates"):
@@ -224,15 +233,15 @@ class ProposalMethods(ReleaseMethods):
         elif proposal["stage"] == Stage.DECIDED:
             work = governed_networks.apply_to_all(self.session, self.owner(), proposal["charter"])
             await with_timeout(work, WEIGHTS_TIMEOUT_S)
-        return proposal
+        return cast("Proposal", proposal)
 
     async def _network_ids(self, names: Sequence[str]) -> tuple[str, ...]:
-        return tuple([(await self._find(name)).network_id for name in as_list(names)])
+        return tuple([(await self._find(name)).network_id for name in names])
 
     async def _listed_ids(self, state: Governed, names: Sequence[str]) -> tuple[str, ...]:
         """Returns the ids under which a charter may list these networks, even if they are gone."""
         listed, found = state.current.networks, list[str]()
-        for name in as_list(names):
+        for name in names:
             found += (name,) if name in listed else (await self._find(name)).lineage
         return tuple(found)
 

@@ -194,7 +194,7 @@ def propose(
             client.propose, charter_id, access=access, train_on=datasets, fingerprints=given
         )
         try:
-            return send(compare=compare and shown_comparison(common), **changes)
+            return dict(send(compare=compare and shown_comparison(common), **changes))
         except WorseReleaseError as worse:
             if not still_working.confirm("Propose and sign it anyway?"):
                 is_new = not str(changes["release"]).startswith("v")
@@ -202,7 +202,7 @@ def propose(
                 raise UsageError(f"nothing was signed{advice}") from None
             if changes["release"] in ("best", "latest"):  # training may have gone on
                 changes["release"] = worse.step or "latest"
-            return send(compare=False, **changes | {"validation": ()})
+            return dict(send(compare=False, **changes | {"validation": ()}))
 
     with common.connect() as client:
         if compare_only:
@@ -263,16 +263,15 @@ def sign(
     """
 
     def act(given: Sequence[str]) -> dict[str, Any]:
+        send = partial(client.sign, proposal, charter_id, fingerprints=given)
         try:
             shown = compare and shown_comparison(common)
-            return client.sign(
-                proposal, charter_id, fingerprints=given, validation=validation, compare=shown
-            )
+            return dict(send(validation=validation, compare=shown))
         except WorseReleaseError:
             show()
             if not still_working.confirm("Sign it anyway?"):
                 raise UsageError("nothing was signed: `p2pnet object` tells the others") from None
-            return client.sign(proposal, charter_id, fingerprints=given, compare=False)
+            return dict(client.sign(proposal, charter_id, fingerprints=given, compare=False))
 
     def show() -> None:
         nonlocal proposal

@@ -64,6 +64,11 @@ def saved_at(source: RecordSource, place: Place) -> datetime | None:
         return None
 
 
+def are_saved(source: RecordSource) -> bool:
+    """Whether some records are saved examples. No dataset has both those and others."""
+    return saved_at(source, next(source.rows()).place) is not None
+
+
 async def who_reads(session: Session) -> str:
     """Tells the user who will be able to read a contribution."""
     community = await session.community()

@@ -33,8 +33,9 @@ async def examples_in(session: Session, chat: ChatFormat, taught: Sequence[str])
         dataset, holders = await datasets.look_up(session, dataset_id)
         if dataset is None or not holds_tokens(dataset.about):
             continue
-        if token_info(dataset.about).tokenizer == chat.tokenizer.vocabulary_id:
+        if (info := token_info(dataset.about)).tokenizer == chat.tokenizer.vocabulary_id:
             x, y, _ = await datasets.download(session, dataset, holders, range(1))
-            examples = await asyncio.to_thread(chat.examples, samples_of(x, y) or ())
+            as_written = (samples_of(x, y) or ())[: info.originals]
+            examples = await asyncio.to_thread(chat.examples, as_written)
             found |= {example.key: example for example in examples}
     return list(found.values())

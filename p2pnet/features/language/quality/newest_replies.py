@@ -29,7 +29,7 @@ from p2pnet.features.language.data.reply_keys import (
 from p2pnet.features.language.data.report import Place
 from p2pnet.features.language.data.samples import Rules
 from p2pnet.features.language.data.sources import RecordSource
-from p2pnet.features.language.feedback.contributing import saved_at
+from p2pnet.features.language.feedback.contributing import are_saved, saved_at
 
 
 class Part(NamedTuple):
@@ -108,7 +108,7 @@ def summary_lines(replaced: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 def _disputed_questions(sources: Sequence[RecordSource]) -> set[bytes]:
     """Those that have different answers, and are in several datasets or were saved in a chat."""
-    if len(sources) == 1 and not saved_at(sources[0], next(sources[0].rows()).place):
+    if len(sources) == 1 and not are_saved(sources[0]):
         return set()
     first: dict[bytes, tuple[int, bytes]] = {}
     repeated, differing = set(), set()

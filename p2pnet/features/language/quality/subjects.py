@@ -15,7 +15,7 @@ from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.features.language.text.words import spaced_words
 
 SHARED_WEIGHT_MAX = 0.7  # of an example's question, in one about something else
-_FUNCTION_WORD_IDS = 1000  # lower token ids are characters, and words such as "the" or "what"
+FUNCTION_WORD_IDS = 1000  # lower token ids are characters, and words such as "the" or "what"
 _STEM_CHARS = 6
 _BEGINNING_WORDS_MAX = 5
 
@@ -27,7 +27,7 @@ class Subjects:
         @cache
         def rarity(word: str) -> float:
             (tokens,) = tokenizer.encode_plain([f" {word}"])
-            ranks = (math.log1p(token / _FUNCTION_WORD_IDS) for token in tokens)
+            ranks = (math.log1p(token / FUNCTION_WORD_IDS) for token in tokens)
             return (sum(ranks) + len(tokens) - 1) ** 2
 
         self._weights = [

@@ -22,6 +22,7 @@ from test_hub import cached
 from p2pnet import AsyncClient
 from p2pnet.base.units import parse_size
 from p2pnet.client.inspection.adapter_plan import plan_adapter
+from p2pnet.client.training.fine_tuning import FineTuning
 from p2pnet.client.weight_format import bytes_to_train
 from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
@@ -86,7 +87,7 @@ async def test_import_and_plan_take_the_best_format_that_leaves_room_to_train(
     weights: str, model: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with one_host(tmp_path, to_train(graph_of(model, weights))) as client:
-        plan = await plan_adapter(client.session, str(model), Adaptation())
+        plan = await plan_adapter(client.session, str(model), FineTuning(Adaptation()))
         network = await client.import_model(model, name="lm")
         assert (await network.graph()).weights == plan["training"]["weights"] == weights
         await network.adapter()
@@ -155,7 +156,7 @@ async def test_the_memory_that_plan_and_an_adapter_advise_is_enough(
     model: Path, tmp_path: Path
 ) -> None:
     async with one_host(tmp_path, host_bytes(graph_of(model, "int4"))) as client:
-        plan = await plan_adapter(client.session, str(model), Adaptation())
+        plan = await plan_adapter(client.session, str(model), FineTuning(Adaptation()))
         network = await client.import_model(model, name="lm")
         with pytest.raises(UsageError) as refused:
             await network.adapter()
