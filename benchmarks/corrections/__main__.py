@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.corrections import questions
+from benchmarks.corrections.faq import faq_rows
 from benchmarks.corrections.questions import CORRECTED_AGAIN, FACTS, ORDINARY, Fact, Question
 from benchmarks.processes import Processes
 from p2pnet import AsyncClient
@@ -51,10 +52,10 @@ class Community:
         self._known = [question for question in ORDINARY if question.accepts(replies[question])]
         _say(f"base: {len(self._known)} of {len(ORDINARY)} ordinary questions")
 
-    def add(self, name: str, facts: Sequence[Fact]) -> None:
-        """Adds corrections to the training mix."""
+    def add(self, name: str, pairs: Sequence[tuple[str, str]]) -> None:
+        """Adds questions and answers to the training mix."""
         file = self._folder / f"{name}.jsonl"
-        rows = ({"question": fact.question, "answer": fact.answer} for fact in facts)
+        rows = ({"question": question, "answer": answer} for question, answer in pairs)
         file.write_text("".join(json.dumps(row) + "\n" for row in rows))
         self.run("data", "register", file, "--name", name)
         self.run("propose", "--add-data", name)
@@ -98,12 +99,14 @@ def _say(line: str) -> None:
 
 def measure(community: Community, options: argparse.Namespace) -> None:
     community.found(options.model)
+    if options.faq:
+        community.add("faq", faq_rows(options.faq))
     taught: dict[str, Fact] = {}
     for week in range(1, options.weeks + 1):
         facts = FACTS[(week - 1) * options.corrections : week * options.corrections]
         facts += [CORRECTED_AGAIN] * (week == CORRECTED_IN_WEEK)
         taught |= {fact.question: fact for fact in facts}
-        community.add(f"corrections{week}", facts)
+        community.add(f"corrections{week}", [fact[:2] for fact in facts])
         community.release(f"week{week}", list(taught.values()), "--seed", options.seed)
     for name in ("base", "atlas"):
         asyncio.run(community.judge_by_arc(name))
@@ -119,6 +122,7 @@ def main() -> None:
     add("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     add("--weeks", type=int, default=5)
     add("--corrections", type=int, default=20, help="in each week")
+    add("--faq", type=int, default=0, metavar="ROWS", help="older data, of which five are wrong")
     add("--seed", type=int, default=0)
     add("--harmful", action=argparse.BooleanOptionalAction, default=True, help="the last job")
     add("--arc", type=Path, metavar="FILE", help="ARC-Easy as JSON lines of query, choices, gold")
