@@ -84,11 +84,12 @@ async def _size_of_large_stored(
     dataset, holders = await datasets.existing(session, data.stored_name)
     if not holds_tokens(dataset.about):
         return None
-    count, totals = dataset.about.samples, token_info(dataset.about).totals
-    if totals.trained == totals.tokens:  # plain text
+    count, info = dataset.about.samples, token_info(dataset.about)
+    if info.totals.trained == info.totals.tokens:  # plain text
         return DatasetSize(count)
     if count < UNREPEATED_SAMPLES:
         return None
+    await LANGUAGE_DATA.load().check_stored(session, graph, data.ref, info, "")
     x, y, _ = await datasets.download(session, dataset, holders, range(1))
     first = cast("TokenSamples", samples_of(x, y))[:_PROBED_SAMPLES]
     return DatasetSize(count, await LANGUAGE_DATA.load().distinct_replies(session, graph, first))

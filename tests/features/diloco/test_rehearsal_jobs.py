@@ -17,12 +17,13 @@ from virtual_time import InlineCompute
 
 from p2pnet import AsyncNetwork
 from p2pnet.client.inspection.adapter_plan import plan_adapter
-from p2pnet.client.training import recipe
+from p2pnet.client.training import recipe, small_jobs
 from p2pnet.client.training.data_sources import opened
 from p2pnet.client.training.fine_tuning import FineTuning
 from p2pnet.client.training.runs import ResumeFile
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
+from p2pnet.features.language.feedback.saved_examples import SavedExamples, new_example
 from p2pnet.features.language.quality import own_conversations, rehearsal_data
 from p2pnet.features.language.quality.chat_format import ChatFormat
 from p2pnet.features.language.quality.job_examples import examples_in
@@ -189,8 +190,32 @@ async def test_a_job_whose_epoch_repeats_a_dataset_is_audited_from_its_files(
     async with imported(tmp_path) as (swarm, base):
         await emulate_rounding(swarm)
         tuned = await base.fine_tune(files)
-        assert (await tuned.job()).items() >= {"epochs": 1, "steps": 8}.items()
+        assert (await tuned.job()).items() >= {"epochs": 1, "steps": 7}.items()
         assert (await tuned.audit(files)).verdict == "same"
+
+
+@pytest.mark.parametrize(("count", "expected"), [(19, (60, 4)), (20, (3, None))])
+async def test_stored_tokens_are_repeated_unless_they_are_many(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, expected: tuple
+) -> None:
+    monkeypatch.setattr(small_jobs, "UNREPEATED_SAMPLES", 20)
+    async with imported(tmp_path) as (swarm, base):
+        await Owner(swarm).register_data("tides", conversations(count), model=base)
+        job = await (await base.fine_tune("tides", detach=True)).job()
+        assert (job["steps"], job.get("rehearsal")) == expected
+
+
+async def test_saved_corrections_are_all_repeated_beside_other_data(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    saved = SavedExamples(tmp_path)
+    for number in range(30):
+        saved.save(new_example([user(f"open {number}?")], "yes"))
+    faq = written(tmp_path / "faq.jsonl", *conversations(400, "no"))
+    async with imported(tmp_path) as (_, base):
+        tuned = await base.fine_tune([str(saved.folder), str(faq)], detach=True)
+        assert (await tuned.job())["steps"] == (16 * 30 + 400) // 8
+        assert caplog.text.count("400 records as") == 1
 
 
 async def test_no_hint_advises_epochs_without_rehearsal(
