@@ -72,6 +72,9 @@ def planned_s(
 
 async def state_recipe(network: NetworkHandle, terms: log_pb2.JobBegin, size: EpochSize) -> None:
     """Logs the steps, rehearsal and time of a job or run that is about to begin."""
+    status = await network.status()
+    if status.HasField("job") and not status.job.HasField("end"):
+        return  # this one will be refused, or will only follow that
     job, seconds = recipe_json(await network.graph(), terms, size.samples), None
     if terms.objective.kind != GRPO:  # whose time depends on the length of its replies
         work = _steps_s(network.session, network.info, terms, size, job["steps"])
