@@ -66,7 +66,8 @@ class Forked:
     def communicate(self, timeout: float, progress: Callable[[], object] = lambda: None) -> bytes:
         """Closes its stdin, and returns its stdout once it has ended.
 
-        Kills it and raises subprocess.TimeoutExpired if `progress` stays the same for `timeout`.
+        Kills it and raises subprocess.TimeoutExpired after `timeout` without more output or a
+        change of `progress`.
         """
         self.stdin.close()
         deadline, data, seen = time.monotonic() + timeout, b"", progress()
@@ -75,7 +76,7 @@ class Forked:
                 if select.select([self.stdout], [], [], max(0.0, deadline - time.monotonic()))[0]:
                     if not (more := os.read(self.stdout.fileno(), 1 << 16)):
                         break
-                    data += more
+                    deadline, data = time.monotonic() + timeout, data + more
                 elif (now := progress()) != seen:
                     deadline, seen = time.monotonic() + timeout, now
                 else:
