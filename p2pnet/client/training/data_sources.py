@@ -281,9 +281,8 @@ class TrainingData:
                 self._whole = {as_read: await self._whole_samples(session, graph, length)}
             if key not in self._whole:
                 loaded = {self: self._whole[as_read]}
-                self._whole[key] = (await _with_newest_replies(session, graph, loaded, length))[
-                    self
-                ]
+                newest = await _with_newest_replies(session, graph, loaded, length)
+                self._whole[key] = newest[self]
             return await asyncio.to_thread(fit, graph, *self._whole[key])
         x, y = await self._rows_for(session, graph)
         return (x, y) if graph is None else fit(graph, x, y)

@@ -20,6 +20,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.jobs import GRPO, begun
 from p2pnet.v1 import log_pb2
+from p2pnet.v1.orchestrator_pb2 import StatusReply
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +78,7 @@ async def state_recipe(network: NetworkHandle, terms: log_pb2.JobBegin, size: Ep
         return  # this one will be refused, or will only follow that
     job, seconds = recipe_json(await network.graph(), terms, size.samples), None
     if terms.objective.kind != GRPO:  # whose time depends on the length of its replies
-        work = _steps_s(network.session, network.info, terms, size, job["steps"])
+        work = _steps_s(network.session, status, terms, size, job["steps"])
         seconds = await _if_known(work)
     logger.warning("%s", recipe_text(network.name, job | {"seconds": seconds}))
     if job["rehearsal"]:
@@ -107,13 +108,13 @@ async def _left_s(session: Session, network: NetworkInfo) -> float | None:
         return known
     begin = begun(status.job.begin)
     steps = begin.after_step + begin.steps - status.step
-    return await _steps_s(session, network, begin, await stored_size(session, begin.dataset), steps)
+    return await _steps_s(session, status, begin, await stored_size(session, begin.dataset), steps)
 
 
 async def _steps_s(
-    session: Session, network: NetworkInfo, terms: log_pb2.JobBegin, size: EpochSize, steps: int
+    session: Session, status: StatusReply, terms: log_pb2.JobBegin, size: EpochSize, steps: int
 ) -> float | None:
-    status, batch_size = await session.status(network), min(terms.batch_size, size.samples)
+    batch_size = min(terms.batch_size, size.samples)
     planned = await plan(
         session,
         from_json(status.graph),
