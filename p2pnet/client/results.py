@@ -110,11 +110,14 @@ class Proposal(TypedDict, total=False):
     signatures: list[str]
     stage: str
     lapses_at_ms: int
-    missing: int
+    missing: str
     objections: dict[str, str]
     changes: dict[str, Any]
     warnings: list[Any]
     names: dict[str, str]
     data: dict[str, Any]
+    title: str
+    displaces: list[str]
+    accumulates_for: list[str]
     migrates: bool
     migrated: list[dict[str, Any]]

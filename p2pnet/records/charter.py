@@ -46,6 +46,7 @@ CHARTER_VERSION_MAX = 2**53  # milliseconds
 CHECKS = ("all", "auto")
 VERIFIERS_MAX = 3
 MEMBER_DATA_BYTES = 64 << 20
+MIX_TERMS = frozenset({"datasets", "weights"})  # keys of `shown`
 _COMMUNITY_TERMS = ("check", "verifiers", "sample_registered", "member_data_bytes")
 _KEY_BYTES = 32
 _RELEASE_KEY_BYTES = (0, 33)

@@ -97,15 +97,30 @@ def merge_signatures(
 
 
 def newest_per_governor(proposals: Iterable[Service]) -> list[Service]:
-    """The proposals that a board keeps: each governor's newest OPEN_MAX, newest first."""
-    count: dict[bytes, int] = {}
+    """The proposals that a board keeps: each governor's newest OPEN_MAX, newest first.
+
+    If these differ only in a community's mix, it also keeps the newest that differs in more.
+    Otherwise accepting two datasets would push out an open release.
+    """
+    by_governor: dict[bytes, list[Service]] = {}
     kept = []
     for each in sorted(proposals, key=lambda proposal: (-proposal.version, proposal.payload)):
         assert each.charter is not None
-        count[each.charter.proposer] = count.get(each.charter.proposer, 0) + 1
-        if count[each.charter.proposer] <= OPEN_MAX:
+        own = by_governor.setdefault(each.charter.proposer, [])
+        if len(own) < OPEN_MAX or (
+            _equal_but_for_mix(*own) and not _equal_but_for_mix(own[0], each)
+        ):
+            own.append(each)
             kept.append(each)
     return kept
+
+
+def _equal_but_for_mix(first: Service, *others: Service) -> bool:
+    from p2pnet.records.charter import MIX_TERMS, differences
+
+    if first.charter is None or not first.charter.HasField("community"):
+        return False
+    return all(differences(first.payload, each.payload).keys() <= MIX_TERMS for each in others)
 
 
 def has_lapsed(service: Service, now_ms: int) -> bool:

@@ -113,6 +113,7 @@ def proposal_of(proposal: Row) -> dict[str, Any]:
             *proposal.get("warnings", ()),
         ],
         "migrates": proposal.get("migrates", False),
+        **pick(proposal, "title displaces accumulates_for"),
     }
 
 

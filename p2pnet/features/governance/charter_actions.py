@@ -131,9 +131,13 @@ class Governed:
             raise NotFoundError(f"{what} with {text!r}: `p2pnet proposals` lists them")
         return found[0]
 
+    def open_proposals(self, now_ms: int) -> list[Service]:
+        """The proposals that can be signed, newest first."""
+        return [each for each in self.proposals if self.stage_of(each, now_ms) is Stage.OPEN]
+
     def only_open(self, now_ms: int) -> Service:
         """The one open proposal; raises UsageError if there are several or none."""
-        found = [each for each in self.proposals if self.stage_of(each, now_ms) is Stage.OPEN]
+        found = self.open_proposals(now_ms)
         if not found:
             raise NotFoundError("no proposal is open: `p2pnet proposals --all` lists the others")
         if len(found) > 1:

@@ -6,8 +6,10 @@ local node stores the lists that it has seen, so they can be read while no other
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +19,7 @@ from p2pnet.base.keys import KeyPair, peer_id_of, sha256
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find, find_all, pinned, publish
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.governance import charter_actions
+from p2pnet.features.governance import charter_actions, open_proposals
 from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
 from p2pnet.features.governance.community_proposals import check_fingerprints
 from p2pnet.features.governance.handover import warn_before_handover
@@ -29,10 +31,12 @@ from p2pnet.records.charter_risks import risks
 from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
-from p2pnet.records.proposals import open_list_or_proposal, version_id
+from p2pnet.records.proposals import newest_per_governor, open_list_or_proposal, version_id
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service, missing_signatures
 from p2pnet.v1 import log_pb2, records_pb2
+
+logger = logging.getLogger(__name__)
 
 WORDS = {  # labels for JSON keys, in text output
     "train": "may train",
@@ -195,6 +199,26 @@ def proposal_json(state: Governed, proposal: Service) -> dict[str, Any]:
         "warnings": risks(proposal, was),
         **_names_json(proposal, was),
         **_migrates_json(was, proposal),
+        **_relations_json(state, proposal),
+    }
+
+
+def _title(state: Governed, proposal: Service) -> str:
+    return f"{version_id(proposal.payload)[:SHORT]} ({open_proposals.summary_of(state, proposal)})"
+
+
+def _relations_json(state: Governed, proposal: Service) -> dict[str, Any]:
+    now_ms = wall_ms()
+    counts = state.stage_of(proposal, now_ms) in (Stage.OPEN, Stage.DECIDED)
+    displaced = open_proposals.displaced_by(state, proposal, now_ms) if counts else []
+    return {
+        "title": _title(state, proposal),
+        "displaces": [_title(state, each) for each in displaced],
+        "accumulates_for": [
+            peer_id_of(signer)
+            for signer in proposal.signers
+            if open_proposals.accumulating(state, signer, now_ms) == proposal
+        ],
     }
 
 
@@ -206,19 +230,17 @@ def _migrates_json(was: Service | None, proposal: Service) -> dict[str, bool]:
 
 
 def proposals_json(state: Governed, *, whole: bool = False) -> list[dict[str, Any]]:
-    """Lists the open proposals; with `whole`, also those that can no longer be decided."""
-    rows = [proposal_json(state, proposal) for proposal in state.proposals]
-    return [row for row in rows if whole or row["stage"] == Stage.OPEN]
+    """Lists the proposals to decide; with `whole`, also closed ones and those that have grown."""
+    listed = state.proposals if whole else open_proposals.undecided(state, wall_ms())
+    return [proposal_json(state, proposal) for proposal in listed]
 
 
 def awaits(state: Governed, governor: KeyPair) -> bool:
     """Whether a charter has an open proposal that a governor has not signed or objected to."""
     me = governor.public_key
     return any(
-        me in state.current.governors
-        and me not in (*proposal.signers, *proposal.objections)
-        and state.stage_of(proposal, wall_ms()) is Stage.OPEN
-        for proposal in state.proposals
+        me in state.current.governors and me not in (*proposal.signers, *proposal.objections)
+        for proposal in open_proposals.undecided(state, wall_ms())
     )
 
 
@@ -283,9 +305,17 @@ async def propose(
     *,
     why: str = "",
     lapse_ms: int = charters.LAPSE_MS,
+    mix_changes: open_proposals.Mix | None = None,
 ) -> dict[str, Any]:
-    """Proposes a change and signs it. Returns the proposal."""
+    """Proposes a change and signs it. Returns the proposal.
+
+    Args:
+        mix_changes: applied to the newest mix, which may have changed since the caller read it.
+    """
     state = await find_charter(session, charter_id)
+    if mix_changes:
+        mix = open_proposals.changed_mix(charters.mix_of(state.terms), mix_changes)
+        changes = replace(changes, datasets=tuple(mix), weights=mix)
     if changes.sample_registered and state.community is not None:
         await check_before_sampling(session, state.community.trusted)
     signed = state.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
@@ -302,8 +332,20 @@ async def _publish_signature(
         await warn_before_handover(session, governor.peer_id, before, after)
     if row.get("migrates"):
         await warn_before_move(session)
+    _warn_of_displaced(state, proposal)
     await publish(session, signed)
     return row
+
+
+def _warn_of_displaced(state: Governed, proposal: Service) -> None:
+    others = (each for each in state.proposals if each.payload != proposal.payload)
+    kept = newest_per_governor([proposal, *others]) if missing_signatures(proposal) else []
+    for each in open_proposals.displaced_by(state, proposal, wall_ms()):
+        if each in kept:
+            text = "%s is open too: when one is decided, the other must be proposed again"
+        else:
+            text = "this displaces %s, which must be proposed again"
+        logger.warning(text, _title(state, each))
 
 
 async def sign(

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import PurePath
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.redaction import public_name
+from p2pnet.base.text import counted
 from p2pnet.base.units import format_size
 from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import dataset_json
@@ -22,8 +22,8 @@ from p2pnet.data.mixtures import split_weight
 from p2pnet.data.references import parse_reference
 from p2pnet.data.stored_records import are_versions, holds_chat_examples
 from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.features.governance import open_proposals
 from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX, OpenDataset
 
@@ -44,31 +44,33 @@ def check_options(
         raise UsageError(f"a member's limit for data is from 0 to {most}")
 
 
-async def with_mix(
+async def mix_changes(
     session: Session,
     governor: KeyPair,
     state: Governed,
-    changes: Changes,
     add: Sequence[str],
     remove: Sequence[str],
     lapse_ms: int,
-) -> Changes:
-    """Adds changes of the mix to a proposal. Trusted nodes keep its datasets until it lapses.
+) -> dict[str, float]:
+    """A new proposal's changes of the mix, with those that its governor has already proposed.
+
+    Trusted nodes keep its datasets until it lapses.
 
     Raises:
         UsageError: the charter is not a community's, or a dataset is ambiguous or not in the mix.
         NotFoundError: no trusted node has a dataset.
     """
     if not (add or remove):
-        return changes
+        return {}
     if (community := state.community) is None:
         raise UsageError("only a community has a training mix: use --train-on for this charter")
     joined = await session.community()
     if joined is None or joined.community_id != community.community_id:
         raise UsageError(f"the datasets of {community.name} are found on its members: join it")
-    mix = community.mix
+    mix = await _accumulated_mix(session, governor, state, community, lapse_ms)
     for name in remove:
-        del mix[await _listed_id(session, community, mix, name.removeprefix(MEM_SCHEME))]
+        listed = community.mix | mix
+        mix.pop(await _listed_id(session, community, listed, name.removeprefix(MEM_SCHEME)), None)
     if remove:
         logger.warning(
             "a running job may go on with its own copy of the mix: `p2pnet stop` ends it"
@@ -89,7 +91,34 @@ async def with_mix(
                 dataset.about.name, other.about.name,
             )  # fmt: skip
         mix[dataset.dataset_id] = weight or inherited
-    return replace(changes, datasets=tuple(mix), weights=mix)
+    return open_proposals.mix_changes(community.mix, mix)
+
+
+async def _accumulated_mix(
+    session: Session, governor: KeyPair, state: Governed, community: Community, lapse_ms: int
+) -> dict[str, float]:
+    """The mix, as the governor's open proposal would change it."""
+    earlier = open_proposals.accumulating(state, governor.public_key, wall_ms())
+    if earlier is None:
+        return community.mix
+    changes = open_proposals.proposed_mix_changes(state, earlier)
+    held, statuses = await datasets.held_by_trusted(session, community)
+    if statuses is None:
+        raise datasets.no_trusted_error(community)
+    for name in sorted(changes.keys() - community.mix):
+        if name in held:
+            await datasets.keep_for_proposal(
+                session, community, held[name][0], wall_ms() + lapse_ms
+            )
+        else:
+            logger.warning("no online trusted node has %s, so this proposal leaves it out", name)
+            del changes[name]
+    if changes:
+        logger.warning(
+            "this proposal includes %s of the mix that you have already signed",
+            counted(len(changes), "change"),
+        )
+    return open_proposals.changed_mix(community.mix, changes)
 
 
 async def _other_versions(

@@ -26,6 +26,7 @@ def community(text: str) -> dict[str, Any]:
         "id": "1a2b", "why": text, "proposer": B, "lapses_at_ms": 1, "signatures": [B],
         "missing": "1 more must sign", "objections": {B: text}, "release": release,
         "added_data": ["new", "lost"], "removed_data": [], "others": [text], "migrates": True,
+        "title": text, "displaces": [], "accumulates_for": [],
         "decision": "1a2b3c", "added_governors": [], "added_trusted": [],
     }  # fmt: skip
     job = {
@@ -275,3 +276,13 @@ def test_a_grpo_job_has_the_curves_of_its_rollouts(page: browsers.Page) -> None:
     browsers.expect(page.locator("#in-training figcaption")).to_contain_text(
         ["Reward 0.500, from 0.250; validation 0.750", "a reply 6.00", "without signal 0.250"]
     )
+
+
+def test_signing_names_what_it_displaces_first(page: browsers.Page) -> None:
+    view = community("club")
+    [proposal] = view["community/decisions"]["proposals"]
+    proposal |= {"signatures": [], "objections": {}, "displaces": ["77aa (the release w3-9)"]}
+    show(page, view, GOVERNOR | {"contributions": []})
+    page.get_by_role("button", name="Sign", exact=True).click()
+    warning = page.get_by_text("If this is decided, 77aa (the release w3-9) must be proposed again")
+    browsers.expect(warning).to_be_visible()

@@ -30,7 +30,7 @@ def release(network_id: str, loss: float = 0.5) -> dict[str, Any]:
 
 def proposal(**changes: tuple[object, object]) -> dict[str, Any]:
     keys = "id decision why proposer lapses_at_ms signatures missing objections"
-    others = dict.fromkeys(keys.split())
+    others = dict.fromkeys([*keys.split(), "title", "displaces", "accumulates_for"])
     rows = {term: {"is": was, "would_be": now} for term, (was, now) in changes.items()}
     return community_view.proposal_of(others | {"changes": rows, "names": {"B": "bob"}})
 

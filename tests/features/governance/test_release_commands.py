@@ -22,6 +22,10 @@ DECIDED = {
     "id": "1c99a292", "decision": "1c99a292", "charter": "c" * 32, "name": "atlas", "why": "",
     "stage": "decided", "changes": {}, "missing": "", "objections": {}, "release_number": 3,
 }  # fmt: skip
+OPEN = DECIDED | {
+    "stage": "open", "lapses_at_ms": 10**12, "title": "1c99a292 (1 change of the mix)",
+    "displaces": ["77aa77aa (the release w3-9)"], "accumulates_for": ["ann"],
+}  # fmt: skip
 
 
 class Governor:
@@ -39,8 +43,11 @@ class Governor:
 
     sign = propose
 
-    def proposals(self, charter: str) -> list[dict[str, Any]]:
-        return [DECIDED]
+    def proposals(self, charter: str, *, closed: bool = False) -> list[dict[str, Any]]:
+        return [OPEN]
+
+    def owner(self) -> SimpleNamespace:
+        return SimpleNamespace(peer_id="ann")
 
     def choose_charter(self, charter: str) -> None:
         pass
@@ -88,6 +95,22 @@ def test_a_terminal_must_confirm_a_worse_release(
         "its loss is 10.0700 instead of 6.4900",
     ]
     assert ("the current release is atlas@v3" in done.stdout) == bool(signed)
+
+
+@pytest.mark.parametrize("answer", ["y", "n"])
+@pytest.mark.parametrize(
+    ("line", "displaced"),
+    [("propose --verifiers 2", "1c99a292"), ("propose --add-data a", ""), ("sign", "77aa77aa")],
+)
+def test_a_terminal_must_confirm_what_is_displaced(
+    monkeypatch: pytest.MonkeyPatch, line: str, displaced: str, answer: str
+) -> None:
+    governor, (command, *args) = Governor(), line.split()
+    monkeypatch.setattr(CommonOptions, "connect", lambda self: nullcontext(governor))
+    monkeypatch.setattr(proposals, "is_interactive", lambda: True)
+    done = CliRunner().invoke(getattr(proposals, command), [*args, "--no-compare"], input=answer)
+    assert (f"If this is decided, {displaced}" in done.stderr) == bool(displaced)
+    assert bool(governor.signed) == (answer == "y" or not displaced)
 
 
 def test_a_terminal_must_confirm_a_release_that_learned_little(

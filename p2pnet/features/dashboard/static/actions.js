@@ -31,7 +31,15 @@ export function openAction(kind, subject, values, options = {}) {
   if (same) return showRun(same);
   choices = options;
   showForm({kind, subject, values});
-  if (!formOf(draft).button) start();
+  if (!formOf(draft).button && !displacedBy(draft).length) start();
+}
+
+/** The titles of the open proposals that must be made again if this action is decided. */
+function displacedBy({kind, values}) {
+  const open = part("community", "decisions")?.proposals ?? [];
+  if (kind == "sign") return open.find(({decision}) => decision == values.proposal)?.displaces ?? [];
+  if (kind == "accept" || kind == "remove") return open.filter(each => !each.accumulates_for.includes(owner.key)).map(each => each.title);
+  return kind == "release" || kind == "appoint" ? open.map(each => each.title) : [];
 }
 
 // The form
@@ -39,17 +47,18 @@ export function openAction(kind, subject, values, options = {}) {
 function showForm(wanted) {
   [draft, shownId] = [wanted, null];
   const form = formOf(draft), fields = (form.fields ?? []).filter(Boolean), {compared} = draft;
+  const displaced = displacedBy(draft).map(title => `If this is decided, ${title} must be proposed again`);
   const hasWarnings = !!compared?.result.warnings.length;
   showDialog(form);
   setText($("action-about"), form.about ?? "");
   drawComparison(compared?.result);
-  setLines($("action-warnings"), "li", (compared ? warningsOf(compared) : []).map(sentence));
+  setLines($("action-warnings"), "li", [...displaced, ...(compared ? warningsOf(compared) : [])].map(sentence));
   $("action-fields").replaceChildren(...fields.filter(field => !field.isAdvanced).map(inputFor));
   $("action-more-fields").replaceChildren(...fields.filter(field => field.isAdvanced).map(inputFor));
   $("action-more").hidden = !fields.some(field => field.isAdvanced);
   setButtons($("action-buttons"), [
     {label: compared ? "Not now" : "Cancel", onclick: () => $("action").close()},
-    {label: `${form.button ?? "Start"}${hasWarnings ? " anyway" : ""}`, style: form.isDangerous || hasWarnings ? "danger" : "primary", type: "submit"},
+    {label: `${form.button ?? (displaced.length ? "Continue" : "Start")}${hasWarnings ? " anyway" : ""}`, style: form.isDangerous || hasWarnings ? "danger" : "primary", type: "submit"},
   ]);
   showCommand();
 }

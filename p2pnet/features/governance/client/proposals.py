@@ -117,6 +117,7 @@ class ProposalMethods(ReleaseMethods):
                 --data`. An empty list allows any data.
             add_data, remove_data: instead, in a community: datasets that join or leave its
                 training mix, by name or id. `NAME#weight=W` sets a weight; a file is registered.
+                The proposal includes your open one, if that changes only the mix.
             member_data_bytes: how much a member may store in datasets that are not in the mix.
             host, drop: networks that volunteers start or stop hosting.
             release_key: a PEM file with the public P-256 key that signs exported releases.
@@ -165,13 +166,21 @@ class ProposalMethods(ReleaseMethods):
             else await self._release(state, of, release, name, allow),
         )
         lapse_ms = round(lapses_in_s * 1000)
-        changes = await data_proposals.with_mix(
-            session, me, state, changes, as_list(add_data), as_list(remove_data), lapse_ms
+        mix_changes = await data_proposals.mix_changes(
+            session, me, state, as_list(add_data), as_list(remove_data), lapse_ms
         )
         more: dict[str, Any] = {}
         if changes.release is not None and changes.release != state.release:
             more = await self._review(validation, compare, state, changes.release)
-        work = charters.propose(session, me, state.charter_id, changes, why=why, lapse_ms=lapse_ms)
+        work = charters.propose(
+            session,
+            me,
+            state.charter_id,
+            changes,
+            why=why,
+            lapse_ms=lapse_ms,
+            mix_changes=mix_changes,
+        )
         return await self._propagate(await with_timeout(work) | more)
 
     async def sign(

@@ -25,6 +25,7 @@ def proposal_text(row: dict[str, Any]) -> Iterator[str]:
         yield from _dataset_text(dataset_id, dataset)
     yield from (f"    {warning}" for warning in row.get("warnings", ()))
     if row["missing"]:
+        yield from (f"    deciding it displaces {title}" for title in row.get("displaces", ()))
         yield f"    {row['missing']}"
     for governor, why in row["objections"].items():
         yield f"    {governor} objects: {why}"

@@ -14,7 +14,7 @@ import click
 from p2pnet.base.text import printable
 from p2pnet.base.units import parse_duration, parse_size
 from p2pnet.cli import still_working
-from p2pnet.cli.fingerprints import confirmed, fingerprint_option
+from p2pnet.cli.fingerprints import confirmed, fingerprint_option, is_interactive
 from p2pnet.cli.networks import AccessLists, access_options
 from p2pnet.cli.options import (
     PEER,
@@ -61,6 +61,12 @@ def _compare_only(common: CommonOptions, compare: bool, call: Callable[..., obje
     with suppress(WorseReleaseError):  # there is nothing to ask; never raised with --json
         row = call(compare=compare and shown_comparison(common), compare_only=True)
     common.print(row, "Nothing was signed: to sign, omit --compare-only.")
+
+
+def _confirm_displacing(titles: Sequence[str], verb: str) -> None:
+    question = f"If this is decided, {' and '.join(titles)} must be proposed again. {verb} it?"
+    if titles and not still_working.confirm(question):
+        raise UsageError("nothing was signed: `p2pnet proposals` shows what is open")
 
 
 _PROPOSE_SECTIONS = {
@@ -208,13 +214,23 @@ def propose(
         if compare_only:
             _compare_only(common, compare, partial(client.propose, charter_id, **changes))
             return
+        if is_interactive() and not common.as_json:
+            others, me = client.proposals(charter_id), client.owner().peer_id
+            if changes["add_data"] or changes["remove_data"]:
+                others = [each for each in others if me not in each["accumulates_for"]]
+            _confirm_displacing([each["title"] for each in others], "Propose")
         row = confirmed(act, fingerprints, as_json=common.as_json)
     common.print(row, proposal_text(row))
 
 
 @click.command()
 @charter_option
-@click.option("--all", "whole", is_flag=True, help="Include proposals that are closed.")
+@click.option(
+    "--all",
+    "whole",
+    is_flag=True,
+    help="Include proposals that are closed, or part of a newer one.",
+)
 @client_options
 def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
     """Show the open proposals, each with the current and the proposed terms.
@@ -226,7 +242,9 @@ def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
     `objections` has each objecting governor's reason. In a community, `data` has the datasets that
     it adds, by id, as for `p2pnet data`; null if no trusted node has one. `names` has machine
     names by key. `migrates` says whether the networks must move; the last signer then gets
-    `migrated`, as from `charter migrate`.
+    `migrated`, as from `charter migrate`. `displaces` has the `title` of each proposal that must be
+    made again if this one is decided. `accumulates_for` lists the governors whose next change of
+    the mix will include it.
     """
     with common.connect() as client:
         rows = client.proposals(charter_id, closed=whole)
@@ -273,18 +291,28 @@ def sign(
                 raise UsageError("nothing was signed: `p2pnet object` tells the others") from None
             return dict(client.sign(proposal, charter_id, fingerprints=given, compare=False))
 
-    def show() -> None:
+    def chosen() -> dict[str, Any] | None:
         nonlocal proposal
-        rows = [row for row in client.proposals(charter_id) if row["decision"].startswith(proposal)]
-        if len(rows) == 1:
-            proposal = rows[0]["decision"]  # what is shown is what gets signed
-            click.echo("\n".join(map(printable, proposal_text(rows[0]))), err=True)
+        rows = client.proposals(charter_id, closed=True)
+        rows = [
+            row for row in rows if row["stage"] == "open" and row["decision"].startswith(proposal)
+        ]
+        if len(rows) != 1:
+            return None
+        proposal = rows[0]["decision"]  # what is shown is what gets signed
+        return rows[0]
+
+    def show() -> None:
+        if row := chosen():
+            click.echo("\n".join(map(printable, proposal_text(row))), err=True)
 
     with common.connect() as client:
         if compare_only:
             call = partial(client.sign, proposal, charter_id, validation=validation)
             _compare_only(common, compare, call)
             return
+        if is_interactive() and not common.as_json and (found := chosen()):
+            _confirm_displacing(found["displaces"], "Sign")
         row = confirmed(act, fingerprints, as_json=common.as_json, before_asking=show)
         client.choose_charter(row["charter"])
     common.print(row, proposal_text(row))
