@@ -64,7 +64,8 @@ def not_utf8(line: int) -> MalformedError:
     """The error for a file in a legacy encoding."""
     return MalformedError(
         f"line {line} is not UTF-8; if the file comes from Windows, save it there as UTF-8 (in "
-        "Excel: CSV UTF-8), or convert it with `iconv -f WINDOWS-1252 -t UTF-8 FILE > NEW`"
+        "Excel: CSV UTF-8), or convert it with `iconv -f WINDOWS-1252 -t UTF-8 FILE > NEW`, with "
+        "its own code page unless it is in a Western European language"
     )
 
 

@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, tee
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TextIO, cast
 
@@ -265,15 +265,31 @@ def csv_records(
         raise UsageError(f"{name} has two columns of one name: rename one")
     with open_decoded(path, raw) as file:
         below = islice((check_line(text, at) for at, text in lines_of(file)), above, None)
+        below, copies = tee(below)
         reader = csv.reader(below, delimiter=separator, skipinitialspace=is_spaced, strict=True)
         line = above + 1
         try:
-            for cells in reader:
-                if any(cell.strip() for cell in cells):
-                    yield line, _csv_row(f"{name}, line {line}", names, cells, separator)
-                line = above + reader.line_num + 1
+            for parsed in reader:
+                end = above + reader.line_num + 1
+                lines = list(islice(copies, end - line))
+                for at, cells in enumerate(_unquoted_rows(lines, header) or [parsed], start=line):
+                    if any(cell.strip() for cell in cells):
+                        yield at, _csv_row(f"{name}, line {at}", names, cells, separator)
+                line = end
         except csv.Error as error:
             raise UsageError(f"{name}, line {line}, is not CSV: {error}") from None
+
+
+def _unquoted_rows(lines: list[str], header: Header) -> list[list[str]]:
+    """The lines that quotes have joined to one row, if each is a full row of a TSV file.
+
+    Many such files use no quoting, so their quotation marks are text.
+    """
+    if header.separator != "\t" or len(lines) == 1:
+        return []
+    rows = [line.removesuffix("\n").split("\t") for line in lines]
+    are_full = all(len(cells) == len(header.names) and all(cells) for cells in rows)
+    return rows if are_full else []
 
 
 def _csv_row(where: str, names: list[str], cells: list[str], separator: str) -> dict[str, str]:

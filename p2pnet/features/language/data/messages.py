@@ -34,7 +34,7 @@ _ROLES = {
 _UNKNOWN_ROLE = Remark(SKIPPED, "a role is none of system, user, assistant and tool")
 _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
 _REASONING = ("reasoning_content", "reasoning", "thinking")
-_FLAGS = ("weight", "label", "train", "training", "loss")
+_FLAGS = ("weight", "label", "train", "training", "loss", "loss_weight")
 _FLAG_VALUES = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 _JSON_MESSAGES = re.compile(r'\s*\[\s*\{\s*"role":\s*"(?:system|user|assistant)"')
 _PRINTED_MESSAGES = re.compile(r"(?=.*'role': '(?:user|assistant)')\[\{'.*\}\]", re.DOTALL)
@@ -176,7 +176,13 @@ def _translated(given: Any) -> tuple[dict[str, Any], bool]:
     flags = {key: flag_of(fields[key]) for key in _FLAGS if key in fields}
     if flags.get("weight", True) is None:
         raise UsageError(f"a message's weight must be 0 or 1, not {repr(fields['weight'])[:60]}")
-    return message, False not in flags.values()
+    return message, False not in flags.values() and not _is_rated_down(fields)
+
+
+def _is_rated_down(message: Message) -> bool:
+    """Whether it has a thumbs down in Open WebUI."""
+    annotation = decoded(message.get("annotation"))
+    return isinstance(annotation, dict) and annotation.get("rating") in (-1, "-1")
 
 
 def _is_parts(content: Any) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
@@ -66,6 +67,10 @@ _WINDOW_KEYS = ("tools", "functions", "chat_template_kwargs")  # read besides th
 _OPENING_CHARS = 60  # two different answers rarely begin with more of the same text
 _MEDIA = ("image", "images", "video", "videos", "audio", "audios")
 _LABELS = ("label", "kto_tag", "weight")
+_CORRECTION_KEY = re.compile(
+    "correction|corrected|"
+    "(better|improved|revised|rewritten|edited|fixed|ideal).?(answer|response|reply|output|text)"
+)
 _REJECTED = Remark(SKIPPED, "label is false, or weight is 0")
 _SINGLE_MESSAGE = Remark(SKIPPED, "it is one message of a tree: export whole conversations")
 _CORRECTED = Remark(SKIPPED, "an annotator has corrected it: make the correction its reply")
@@ -228,7 +233,8 @@ def _check_trainable(row: dict[str, Any], *, is_text: bool = False) -> None:
 
 def _is_correction(key: str, value: Any) -> bool:
     """Whether Argilla's flat export has a text there that is meant to replace the reply."""
-    if not (key.endswith(".responses") and ("correction" in key or "corrected" in key)):
+    name, _, kind = key.rpartition(".")
+    if not (kind == "responses" and _CORRECTION_KEY.search(name)):
         return False
     texts = decoded(value)
     return any(texts) if isinstance(texts, list) else bool(texts)

@@ -140,6 +140,7 @@ def test_calls_and_tools_have_the_apis_form(calling: list[Any], tools: Any) -> N
         ({"messages": [user("Q"), shared("narrator", "A")]}, "a role is none of"),
         ({"message_id": "c", "role": "assistant", "text": "A"}, "one message of a tree"),
         ({"prompt": "Q", "response": "A", "correction.responses": ["B"]}, "has corrected it"),
+        ({"question": "Q", "answer": "A", "better_answer.responses": ["B"]}, "has corrected it"),
         ({"prompt": "Q", "completion": None}, "completion is null"),
     ],
 )
@@ -187,6 +188,31 @@ def read(place: Path | str) -> list[tuple[int, Any]]:
     source = open_records(Reference(str(place)))
     assert source is not None
     return [(row.place.number, parse_record(row.text)[0]) for row in source.rows()]
+
+
+@pytest.mark.parametrize(
+    ("mark", "trained"),
+    [
+        ({"annotation": {"rating": -1}}, [3]),
+        ({"annotation": {"rating": 1}}, [1, 3]),
+        ({"loss_weight": 0.0}, [3]),
+        ({"loss_weight": 1.0}, [1, 3]),
+    ],
+)
+def test_rejected_replies_are_not_trained(mark: dict[str, Any], trained: list[int]) -> None:
+    messages = [user("Q"), assistant("A", **mark), user("R"), assistant("B")]
+    assert parse_record(json.dumps({"messages": messages}))[0].trained == trained
+
+
+def test_quoted_speech_joins_no_rows_of_a_tsv_file(tmp_path: Path) -> None:
+    speech, code = '"Wait.\tA\nIt is late."\tB\n', 'Loop\t"while x:\n\tpass"\n'
+    (tmp_path / "a.tsv").write_text(f"prompt\tcompletion\n{speech}{code}C\tD\n")
+    assert read(tmp_path / "a.tsv") == [
+        (2, ('"Wait.', "A")),
+        (3, ('It is late."', "B")),
+        (4, ("Loop", "while x:\n\tpass")),
+        (6, ("C", "D")),
+    ]
 
 
 ROWS = [{"prompt": 'a\u2028,"ä"\nb', "completion": " c"}, {"prompt": "d", "completion": "e"}]
