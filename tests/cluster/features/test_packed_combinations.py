@@ -86,8 +86,9 @@ def create(case: Case, folder: Path, model: str, check: str) -> None:
     rounds = 2 * case.has_rounds
     if model != "from-scratch":
         base = case.swarm.nodes[0].client.network(model)
-        # In rounds and on the corpus, the higher rate now and then ends above the first loss.
-        lr = 0.01 if rounds or case.data.train.startswith("text:") else 0.03
+        lr = 0.01 if case.data.train.startswith("text:") else 0.03
+        if rounds:  # peer ids seed their rounding, and a higher rate amplifies that noise
+            lr = 0.004
         base.adapter(4, lr=lr, name=case.name, rounds=rounds, check=check)
         return
     flags = ["--rounds", str(rounds)] * bool(rounds) + ["--check", check] * bool(check)
