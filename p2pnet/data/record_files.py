@@ -265,8 +265,8 @@ def csv_records(
         raise UsageError(f"{name} has two columns of one name: rename one")
     with open_decoded(path, raw) as file:
         below = islice((check_line(text, at) for at, text in lines_of(file)), above, None)
-        below, copies = tee(below)
-        reader = csv.reader(below, delimiter=separator, skipinitialspace=is_spaced, strict=True)
+        to_parse, copies = tee(below)
+        reader = csv.reader(to_parse, delimiter=separator, skipinitialspace=is_spaced, strict=True)
         line = above + 1
         try:
             for parsed in reader:
