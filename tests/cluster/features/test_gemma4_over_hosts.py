@@ -52,6 +52,6 @@ def test_output_matches_transformers(tmp_path: Path) -> None:
         swarm.grow(3, "--memory", f"{int(needed / 2.2 / 1024)}KiB")
         node = swarm.nodes[0]
         swarm.cli("import", str(path), "--name", "lm", node=node)
-        hosts = {row["peer_id"] for row in swarm.cli("whereis", "lm", "--json", node=node).json}
+        hosts = {row.host for row in node.client.network("lm").status().locations}
         assert len(hosts) == 3
         assert swarm.cli("chat", "lm", *asked, node=node).json["answer"] == wanted

@@ -58,7 +58,7 @@ class HostedModel:
 
     def hosts(self) -> list[Node]:
         """The nodes that host its VNodes."""
-        rows = self.swarm.cli("whereis", "lm", "--json", node=self.swarm.nodes[0]).json
+        rows = self.swarm.cli("status", "lm", "--json", node=self.swarm.nodes[0]).json["vnodes"]
         return [
             node for node in self.swarm.nodes if node.peer_id in {row["peer_id"] for row in rows}
         ]
@@ -292,7 +292,7 @@ def test_real_model_answers_sensibly(tmp_path: Path) -> None:
             "import", str(path), "--name", "smol", "--context", "1024", "--json", node=first
         )
         assert done.rc == 0, done
-        rows = swarm.cli("whereis", "smol", "--json", node=first).json
+        rows = swarm.cli("status", "smol", "--json", node=first).json["vnodes"]
         assert len({row["peer_id"] for row in rows}) == 3
         given = ("--message", "What is the capital of France?", "--temperature", "0")
         assert "Paris" in swarm.cli("chat", "smol", *given, node=first).out
