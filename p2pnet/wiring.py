@@ -32,6 +32,7 @@ HOOKS: Mapping[str, str] = {
     "quantized layers": "p2pnet.features.language.layers.layer_types:load_quantized",
     "kernels check": "p2pnet.features.language.layers.quantized_kernels:has_kernels",
     "decoder": "p2pnet.features.language.inference.decoder:LanguageDecoder",
+    "apply patch": "p2pnet.features.language.export.lora_merge:apply_patch",
     "remote layers": "p2pnet.features.hivemind.remote_stages:RemoteStages",
     "round forecast": "p2pnet.features.diloco.planning.forecast:forecast",
     "apply charter": "p2pnet.features.governance.governed_networks:apply",

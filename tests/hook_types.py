@@ -55,6 +55,7 @@ from p2pnet.features.hivemind.remote_stages import RemoteStages
 from p2pnet.features.language import training_data
 from p2pnet.features.language.data.preview import preview
 from p2pnet.features.language.export.card_writer import TRAINING_SUMMARY
+from p2pnet.features.language.export.lora_merge import apply_patch
 from p2pnet.features.language.inference.decoder import LanguageDecoder
 from p2pnet.features.language.layers.layer_types import LAYER_TYPES, load_quantized
 from p2pnet.features.language.layers.quantized_kernels import has_kernels
@@ -75,6 +76,7 @@ from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.orchestrator.orchestrator_shell import VERIFIER
 from p2pnet.orchestrator.placement.report import ROUND_FORECAST
+from p2pnet.storage.patches import APPLY_PATCH
 from p2pnet.vnode.hosting.host_shell import ROUND_WORKER
 from p2pnet.vnode.hosting.loading import REMOTE_LAYERS
 from p2pnet.vnode.hosting.role import FAULT_INJECTOR
@@ -106,6 +108,7 @@ IMPLEMENTATIONS = [
     _implements(QUANTIZED_LAYERS)(load_quantized),
     _implements(KERNELS_CHECK)(has_kernels),
     _implements(DECODER)(LanguageDecoder),
+    _implements(APPLY_PATCH)(apply_patch),
     _implements(REMOTE_LAYERS)(RemoteStages),
     _implements(ROUND_FORECAST)(forecast),
     _implements(APPLY_CHARTER)(governed_networks.apply),

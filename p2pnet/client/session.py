@@ -48,8 +48,10 @@ from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import BlobStore, open_state, store_exists
 from p2pnet.storage.chunk_download import ChunkDownload, is_shared
 from p2pnet.storage.download_history import DownloadHistory
+from p2pnet.storage.patches import can_merge, merge_for_client
 from p2pnet.storage.transfers import (
     LARGE_BYTES,
+    DeltaOffered,
     Transfers,
     append,
     content_of,
@@ -392,11 +394,32 @@ class Session(Transfers):
             return await append(into, await asyncio.to_thread(store.get, ref.digest.hex()))
         info = await self.info()
         me, trusted = info.peer_id, open_policy(info.community, info.charter).trusted
+        try:
+            return await self._download(ref, into, me, trusted, accepts_delta=can_merge())
+        except DeltaOffered as offer:
+            with suppress(RemoteError):  # mostly, the local node lacks the base
+                data = await merge_for_client(self, me, offer, ref)
+                into.truncate(into.seek(0))
+                await append(into, data)
+                into.seek(0)
+                return
+        await self._download(ref, into, me, trusted, accepts_delta=False)
+
+    async def _download(
+        self,
+        ref: common_pb2.BlobRef,
+        into: IO[bytes],
+        me: str,
+        trusted: Sequence[str],
+        *,
+        accepts_delta: bool,
+    ) -> None:
         if is_shared(ref, trusted, me) and me not in ref.holders:
             with suppress(RemoteError):
                 timeout_s = transfer_s(ref.size_bytes)
                 return await self.download_blob(me, ref.digest, into, timeout_s=timeout_s)
-            if await ChunkDownload(self, me, ref, "", trusted, self._history).run(into):
+            download = ChunkDownload(self, me, ref, "", trusted, self._history)
+            if await download.run(into, accepts_delta=accepts_delta):
                 return
         others = [holder for holder in ref.holders if holder != me]
         denied: RefusedError | None = None
@@ -407,8 +430,13 @@ class Session(Transfers):
         # Holders are asked twice: there may be only one, whose link may break.
         for holder in while_progressing((me, *others, *ref.holders), into):
             try:
-                timeout_s = transfer_s(ref.size_bytes)
-                return await self.download_blob(holder, ref.digest, into, timeout_s=timeout_s)
+                return await self.download_blob(
+                    holder,
+                    ref.digest,
+                    into,
+                    timeout_s=transfer_s(ref.size_bytes),
+                    accepts_delta=accepts_delta and holder != me and holder in trusted,
+                )
             except RemoteError as error:
                 if isinstance(error, RefusedError) and error.code == NO_ACCESS:
                     denied = error

@@ -21,6 +21,7 @@ from p2pnet.client.network_lookup import DESCRIBE_TIMEOUT_S, check_not_ended, de
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.ownership import reclaim
 from p2pnet.client.session import Session
+from p2pnet.client.state_upload import LazyState, StateUpload
 from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.client.training_version import check_trusted_nodes, named_peers
 from p2pnet.client.unloading import unload_idle
@@ -38,7 +39,6 @@ from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.records.policy import Policy
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import open_state, store_exists
-from p2pnet.storage.transfers import CHUNK_BYTES, transfer_s
 from p2pnet.v1 import common_pb2, data_pb2, gossip_pb2, log_pb2, orchestrator_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
@@ -48,8 +48,8 @@ SHARE_TIMEOUT_S = 10.0
 INITIAL_COPIES = 3
 SMALL_MODEL_BYTES = 4 << 20  # up to this size, the client itself uploads all replicas of the states
 
-States = Mapping[str, bytes | Callable[[], Awaitable[bytes]]]
-"""States by VNode, as bytes or as a function that fetches them."""
+States = Mapping[str, bytes | Callable[[], Awaitable[bytes]] | LazyState]
+"""States by VNode: as bytes, as a function that fetches them, or in a community by digest."""
 
 
 class NoRoomError(UsageError):
@@ -418,27 +418,28 @@ async def _store_states(
             "them, or submit it without access: export"
         )
     refs: dict[str, common_pb2.BlobRef] = {}
+    upload = StateUpload(session, manifest, guarded=guarded)
     for vnode in sorted(states):
         found = states[vnode]  # possibly read only now, since all states may not fit in memory
-        data = found if isinstance(found, bytes) else await found()
-        ref = refs[vnode] = common_pb2.BlobRef(digest=sha256(data), size_bytes=len(data))
+        if isinstance(found, LazyState):
+            data, digest, size_bytes = b"", found.ref.digest, found.ref.size_bytes
+        else:
+            data = found if isinstance(found, bytes) else await found()
+            digest, size_bytes = sha256(data), len(data)
+        ref = refs[vnode] = common_pb2.BlobRef(digest=digest, size_bytes=size_bytes)
         if store:
+            assert not isinstance(found, LazyState), "a community's states are on peers"
             await asyncio.to_thread(store.put, data, ref.digest.hex())
             stored(vnode)
             continue
         why, is_full = "", False
         for holder in willing[: copies + INITIAL_COPIES]:
+            is_held = False
+            if isinstance(found, LazyState) and not (is_held := await upload.offer(holder, found)):
+                data = data or await found.read()
             try:
-                if guarded or not await _holds(session, holder, ref, manifest):
-                    await session.put_blob(
-                        holder,
-                        data,
-                        network_id=network_id_of(manifest),
-                        timeout_s=transfer_s(len(data)),
-                        digest=ref.digest,
-                        guard=manifest if guarded else None,
-                        provisional=True,
-                    )
+                if not is_held:
+                    await upload.send(holder, ref, data)
             except RemoteError as error:
                 why = f"peer {short(holder)}: {error}"
                 is_full = getattr(error, "code", 0) == common_pb2.REFUSAL_CODE_NO_MEMORY
@@ -455,15 +456,6 @@ async def _store_states(
             raise UnreachableError(f"no peer could store the weights of {vnode}: {why}")
         stored(vnode)
     return refs
-
-
-async def _holds(
-    session: Session, holder: str, ref: common_pb2.BlobRef, manifest: common_pb2.Signed
-) -> bool:
-    """Whether a peer already holds a state, for example after an interrupted import."""
-    if ref.size_bytes <= CHUNK_BYTES:  # sending it is as fast as asking
-        return False
-    return await session.has_blob(holder, ref, network_id=network_id_of(manifest), provisional=True)
 
 
 async def _find_replicators(

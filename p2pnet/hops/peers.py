@@ -159,6 +159,8 @@ class Peers(Protocol):
         timeout_s: float,
         network_id: str = "",
         bytes_max: int = 0,
+        accepts_delta: bool = False,
+        patch_of: bytes = b"",
     ) -> None:
         """Like `get_blob`, but continues a file; see `Transfers.download_blob`.
 

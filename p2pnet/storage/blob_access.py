@@ -33,7 +33,7 @@ from p2pnet.log.trusted_nodes import trusted_nodes
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.records.access import EXPORT
 from p2pnet.records.keyspace import network_key
-from p2pnet.records.manifest import network_id_of
+from p2pnet.records.manifest import community_of, network_id_of
 from p2pnet.v1 import common_pb2, kept_pb2
 
 logger = logging.getLogger(__name__)
@@ -104,6 +104,17 @@ class BlobAccess:
     def is_for(self, digest: bytes, network_id: str) -> bool:
         """Whether this host may use a state on its own disk for this network."""
         return network_id in self._manifests.get(digest, {network_id: None})
+
+    def is_governed_by(self, digest: bytes, caller: Caller) -> bool:
+        """Whether the caller is a governor, and a state is unrestricted or the community's.
+
+        Such a caller could download and upload the state, and so may use it by its digest.
+        """
+        policy = self._swarm.policy()
+        if not any(peer_id in policy.governors for peer_id in caller.peer_ids):
+            return False
+        manifests = self._manifests.get(digest)
+        return manifests is None or policy.community_id in map(community_of, manifests.values())
 
     async def put(self, digest: bytes, manifest: common_pb2.Signed) -> None:
         """Restricts a state before it is stored; it may belong to several networks.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from typing import IO
 from weakref import WeakValueDictionary
 
@@ -16,6 +16,7 @@ from p2pnet.hops.refusals import NO_ACCESS, STATE_LOST
 from p2pnet.storage.blob_server import BlobServer
 from p2pnet.storage.chunk_download import ChunkDownload, is_shared
 from p2pnet.storage.download_history import DownloadHistory
+from p2pnet.storage.patches import probe
 from p2pnet.storage.transfers import transfer_s, while_progressing
 from p2pnet.v1 import common_pb2
 
@@ -46,6 +47,7 @@ class BlobDownloads:
         is_public: bool,
         is_unreadable: bool,
         bytes_max: int,
+        accepts_delta: bool,
     ) -> AsyncIterator[None]:
         """Completes and verifies a file. Raises as `BlobService.fetch`.
 
@@ -53,6 +55,7 @@ class BlobDownloads:
             is_public: others may fetch its chunks meanwhile, and within the `with` block.
             is_unreadable: it may be on this disk, so it does not count as lost.
             bytes_max: as for `BlobService.hold`; such a blob is fetched only from its holders.
+            accepts_delta: raise DeltaOffered if a trusted holder has one.
         """
         trusted, me = self._swarm.policy().trusted, self._swarm.keypair.peer_id
         if is_shared(ref, trusted, me) and not bytes_max:
@@ -66,7 +69,7 @@ class BlobDownloads:
             if is_public:
                 self._server.downloads[ref.digest] = download
             try:
-                if await download.run(into):
+                if await download.run(into, accepts_delta=accepts_delta):
                     self._swarm.emit(
                         "downloaded",
                         digest=ref.digest.hex(),
@@ -79,8 +82,19 @@ class BlobDownloads:
                 self._server.downloads.pop(ref.digest, None)
                 if download.file is not None:
                     download.file.detach()
-        await self._from_holders(ref, network_id, into, is_unreadable, bytes_max)
+        await self._from_holders(ref, network_id, into, is_unreadable, bytes_max, accepts_delta)
         yield
+
+    async def is_permitted(self, ref: common_pb2.BlobRef, network_id: str) -> bool:
+        """Whether a trusted holder would send this node a state for that network."""
+        trusted, me = self._swarm.policy().trusted, self._swarm.keypair.peer_id
+        alive = {member.peer_id for member in self._swarm.members() if member.alive}
+        for holder in ref.holders:
+            if holder != me and holder in trusted and holder in alive:
+                with suppress(RemoteError):  # the download that follows reports it
+                    await probe(self._swarm, holder, ref, network_id)
+                    return True
+        return False
 
     async def _from_holders(
         self,
@@ -89,8 +103,9 @@ class BlobDownloads:
         into: IO[bytes],
         is_unreadable: bool,
         bytes_max: int,
+        accepts_delta: bool,
     ) -> None:
-        me = self._swarm.keypair.peer_id
+        trusted, me = self._swarm.policy().trusted, self._swarm.keypair.peer_id
         unsure = {me} if is_unreadable else set()  # holders that may still have it
         denied: RemoteError | None = None
         here = dict.fromkeys(m.peer_id for m in self._swarm.members() if m.alive)
@@ -103,6 +118,7 @@ class BlobDownloads:
                     network_id=network_id,
                     timeout_s=transfer_s(ref.size_bytes),
                     bytes_max=bytes_max,
+                    accepts_delta=accepts_delta and holder in trusted,
                 )
             except RemoteError as error:
                 logger.info("cannot fetch a state from peer %s: %s", short(holder), error)

@@ -1,15 +1,18 @@
-"""Sends blobs to peers: whole, or in chunks, also while they are still arriving here."""
+"""Sends blobs to peers: whole, as patches, or in chunks, also while they are still arriving."""
 
 from __future__ import annotations
 
 import asyncio
+import io
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
+from typing import IO
 from weakref import WeakValueDictionary
 
 from p2pnet.base.core import add_count, keep_latest
-from p2pnet.errors import NotFoundError, RefusedError
+from p2pnet.base.keys import sha256
+from p2pnet.errors import LocalError, NotFoundError, RefusedError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, STATE_LOST, refused_as
 from p2pnet.net.rpc.methods import Caller, Method, served
@@ -19,8 +22,18 @@ from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.chunk_download import RECEIVERS_MAX, ChunkDownload
 from p2pnet.storage.chunk_file import chunk_count
 from p2pnet.storage.chunk_picker import from_bitmap, indexes, to_bitmap
+from p2pnet.storage.delta_store import DeltaStore
+from p2pnet.storage.patches import is_worth_sending
 from p2pnet.storage.tracker import BLOBS_MAX, Key, Tracker, Urgency
-from p2pnet.v1.vnode_pb2 import BlobChunk, BlobGetRequest, ChunksRequest, TrackReply, TrackRequest
+from p2pnet.v1.common_pb2 import BlobRef
+from p2pnet.v1.vnode_pb2 import (
+    BlobChunk,
+    BlobDelta,
+    BlobGetRequest,
+    ChunksRequest,
+    TrackReply,
+    TrackRequest,
+)
 
 UPLOADS_MAX = 64  # of a volunteer; RECEIVERS_MAX for each blob
 LONG_POLL_S, POLL_S_MAX = 1.0, 20.0  # how long a request waits for news
@@ -56,14 +69,32 @@ class BlobServer:
     async def _get(
         self, request: BlobGetRequest, caller: Caller
     ) -> AsyncGenerator[BlobChunk, None]:
-        await self._access.check(request.digest, request.network_id, caller)
-        # Verified once for a download: a caller whose result is wrong starts again from 0.
-        open_blob = self._store.open_unverified if request.offset else self._store.open
+        await self._access.check(request.patch_of or request.digest, request.network_id, caller)
+        if request.accepts_delta and (delta := await self._delta_of(request.digest)) is not None:
+            yield BlobChunk(delta=delta)
+            return
         with refused_as(STATE_LOST, NotFoundError):
-            file = await asyncio.to_thread(open_blob, request.digest.hex())
+            file = await asyncio.to_thread(self._open, request)
         with file:
             async for chunk in transfers.chunks_of_file(file, request, caller.timeout_s):
                 yield chunk
+
+    def _open(self, request: BlobGetRequest) -> IO[bytes]:
+        store, patched = self._store, request.patch_of.hex()
+        if patched:
+            # A deleted state has no guard any more, though its patch may still be on the disk.
+            if not (isinstance(store, DeltaStore) and store.has(patched)):
+                raise NotFoundError("this peer does not have that patch")
+            return io.BytesIO(store.delta_of(patched).patch)
+        # Verified once for a download: a caller whose result is wrong starts again from 0.
+        open_blob = store.open_unverified if request.offset else store.open
+        return open_blob(request.digest.hex())
+
+    async def _delta_of(self, digest: bytes) -> BlobDelta | None:
+        if isinstance(self._store, DeltaStore) and self._store.has_delta(digest.hex()):
+            with suppress(NotFoundError, LocalError):  # the full copy may still be intact
+                return await asyncio.to_thread(_describe_delta, self._store, digest.hex())
+        return None
 
     # Chunks
 
@@ -145,7 +176,9 @@ class BlobServer:
         key, tracker = (caller.peer_id, request.digest), self._tracker
         reply = TrackReply(size_bytes=self._size_of(request.digest))
         tracker.join(key, request.serves, self._swarm.now())
-        if request.wants_digests:
+        if request.accepts_delta and (delta := await self._delta_of(request.digest)) is not None:
+            reply.delta.CopyFrom(delta)
+        elif request.wants_digests:
             reply.chunk_digests.extend(await self._digests_of(request.digest))
         else:
             wanted = from_bitmap(request.wanted, chunk_count(reply.size_bytes))
@@ -180,3 +213,13 @@ class BlobServer:
     def _grant(self) -> None:
         for key, chunks in self._tracker.grant(self._swarm.now()):
             self._polls.pop(key).set_result(chunks)
+
+
+def _describe_delta(store: DeltaStore, digest: str) -> BlobDelta | None:
+    base, patch = store.delta_of(digest)
+    if not is_worth_sending(len(patch), store.size_of(digest)):
+        return None
+    return BlobDelta(
+        base=BlobRef(digest=bytes.fromhex(base), size_bytes=store.size_of(base)),
+        patch=BlobRef(digest=sha256(patch), size_bytes=len(patch)),
+    )

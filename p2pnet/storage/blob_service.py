@@ -2,7 +2,7 @@
 
 A state is stored locally and replicated to other PNodes before a commit references it. It is
 fetched from the local disk or from any live holder. With `--state URL`, states go to that shared
-store instead.
+store instead. A release's state may travel as a patch; see `p2pnet.storage.patches`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import IO
 from weakref import WeakValueDictionary
@@ -28,14 +29,24 @@ from weakref import WeakValueDictionary
 from p2pnet.base import clock
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import sha256, short
+from p2pnet.base.progress_shell import timeouts_paused
 from p2pnet.errors import (
+    MalformedError,
     NotFoundError,
+    P2PNetError,
     RefusedError,
     RemoteError,
     ResourceError,
 )
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, NO_ACCESS, NO_MEMORY, NOT_GRANTED, STATE_LOST
+from p2pnet.hops.refusals import (
+    BAD_REQUEST,
+    NO_ACCESS,
+    NO_MEMORY,
+    NOT_GRANTED,
+    STATE_LOST,
+    refused_as,
+)
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.log.history import open_manifest_of
 from p2pnet.net.rpc.methods import Caller, Method, served
@@ -45,11 +56,14 @@ from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.storage.blob_downloads import BlobDownloads
 from p2pnet.storage.blob_server import BlobServer
 from p2pnet.storage.blob_store import BlobStore, NoRoomError, StateStore, open_state
+from p2pnet.storage.delta_store import CHAIN_MAX, DeltaStore, StoredDelta
 from p2pnet.storage.garbage_collector import GarbageCollector
+from p2pnet.storage.patches import PATCH_BYTES_MAX, fetch_patch
 from p2pnet.storage.replication import replicate
 from p2pnet.storage.retention import BlobRetention
 from p2pnet.storage.transfers import BLOB_BYTES_MAX as BLOB_BYTES_MAX
 from p2pnet.storage.transfers import (
+    DeltaOffered,
     content_of,
     next_chunk,
     receive,
@@ -91,6 +105,7 @@ class BlobService:
         self, store: BlobStore, swarm: Peers, guards: Path | None = None, owners: Path | None = None
     ) -> None:
         self._store = store
+        self._deltas = store if isinstance(store, DeltaStore) else None
         self._swarm = swarm
         self._shared: dict[str, StateStore] = {}  # shared state stores, by URL
         self.check_claimant: CheckClaimant | None = None
@@ -98,6 +113,8 @@ class BlobService:
         self._warn_again_at = -math.inf
         self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._copying = asyncio.Lock()  # so that only one large state is in memory for that
+        self._merging = asyncio.Lock()  # likewise
+        self._patching: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         store.tidy()
         # File times are wall clock; everything else uses the node's clock.
         ago_s, found = clock.wall_ms() / 1000 - swarm.now(), store.written_at()
@@ -146,7 +163,12 @@ class BlobService:
             self._log_not_kept(error)
             full = error
 
-        ref.holders.extend(await replicate(self._swarm, data, digest, network_id, copy_to, guard))
+        has_delta = self._deltas is not None and self._deltas.has_delta(digest.hex())
+        ref.holders.extend(
+            await replicate(
+                self._swarm, data, digest, network_id, copy_to, guard, has_delta=has_delta
+            )
+        )
         if not ref.holders:
             raise full or ResourceError("no peer stored the state")
         if copy_to and ref.holders == [self._swarm.keypair.peer_id]:
@@ -264,9 +286,14 @@ class BlobService:
         returns_data: bool = False,
         is_public: bool = False,
         bytes_max: int = 0,
+        base_of: tuple[bytes, ...] = (),
     ) -> bytes:
-        """Verifies a state on this disk, or else downloads and stores it."""
+        """Verifies a state on this disk, or else merges or downloads it, and stores it.
+
+        `base_of` has the digests of the chain of states whose merges wait for this one.
+        """
         digest, is_unreadable = ref.digest.hex(), False
+        can_merge = self._deltas is not None and self._deltas.apply is not None and not bytes_max
         self._use(network_id)
 
         def read() -> bytes:
@@ -275,7 +302,7 @@ class BlobService:
             self._store.open(digest).close()
             return b""
 
-        async def download(into: IO[bytes]) -> bytes:
+        async def download(into: IO[bytes], accepts_delta: bool = False) -> bytes:
             async with self.downloads.download(
                 ref,
                 network_id,
@@ -283,6 +310,7 @@ class BlobService:
                 is_public=is_public or guard is None,
                 is_unreadable=is_unreadable,
                 bytes_max=bytes_max,
+                accepts_delta=accepts_delta,
             ):
                 try:
                     await self._keep(network_id, into, ref.digest, guard, uploader)
@@ -290,8 +318,22 @@ class BlobService:
                     self._log_not_kept(error)
             return await content_of(into) if returns_data else b""
 
+        async def merge_or_download(into: IO[bytes]) -> bytes:
+            try:
+                return await download(into, accepts_delta=can_merge and not is_unreadable)
+            except DeltaOffered as offer:
+                try:
+                    await self._fetch_delta(offer, ref, network_id, guard, uploader, base_of)
+                    return await asyncio.to_thread(read) if returns_data else b""
+                except P2PNetError as error:
+                    logger.info("a state is downloaded whole instead of merged: %s", error)
+            return await download(into)
+
         async with self.downloads.turn(ref):
             try:
+                is_withheld = not bytes_max and self._is_withheld(ref.digest, network_id)
+                if is_withheld and await self.downloads.is_permitted(ref, network_id):
+                    await self._reuse(network_id, ref.digest, guard, uploader)
                 if self._guards.is_for(ref.digest, network_id):
                     self._needs.adopt(network_id, ref.digest)
                     return await asyncio.to_thread(read)
@@ -302,12 +344,85 @@ class BlobService:
                 is_unreadable = True
             try:
                 with self._store.receiving(ref.size_bytes, digest) as file:
-                    return await download(file)
+                    return await merge_or_download(file)
             except ResourceError as error:  # the disk filled up during the download
                 if returns_data:
                     return await download(io.BytesIO())
                 self._log_not_kept(error)
                 return b""
+
+    def _is_withheld(self, digest: bytes, network_id: str) -> bool:
+        """Whether a state is here only for other networks, or only as the base of deltas."""
+        is_dropped = self._deltas is not None and self._deltas.is_dropped(digest.hex())
+        return is_dropped or not self._guards.is_for(digest, network_id)
+
+    async def _reuse(
+        self, network_id: str, digest: bytes, guard: common_pb2.Signed | None, uploader: str
+    ) -> bool:
+        """Like `_keep`, with the copy on this disk; False if there is none. Checks no access."""
+        is_on_disk = self._store.has if self._deltas is None else self._deltas.is_on_disk
+        async with self._lock(digest):
+            if not await asyncio.to_thread(is_on_disk, digest.hex()):
+                return False
+            await self._guard(digest, guard)
+            if self._deltas is not None:
+                await asyncio.to_thread(self._deltas.undrop, digest.hex())
+            self._needs.put(network_id, digest, self._swarm.now(), uploader)
+            return await self._has(digest)  # a dropped one goes with its last delta
+
+    async def _fetch_delta(
+        self,
+        offer: DeltaOffered,
+        ref: common_pb2.BlobRef,
+        network_id: str,
+        guard: common_pb2.Signed | None,
+        uploader: str,
+        base_of: tuple[bytes, ...],
+    ) -> None:
+        """Stores a state by its patch; raises P2PNetError if it must be downloaded whole.
+
+        The base may be any network's: the holder would have sent the whole state too.
+        """
+        assert self._deltas is not None
+        base, chain = offer.base.digest.hex(), (*base_of, ref.digest)
+        if offer.base.digest in chain or len(chain) > CHAIN_MAX:
+            raise MalformedError("a peer offered a chain of deltas that is too long")
+        has_base = partial(self._deltas.is_on_disk, base)
+        if self._is_trusted() and not await asyncio.to_thread(has_base):
+            # It needs the base anyway, which other releases share.
+            await self._find(offer.base, network_id, guard, uploader, base_of=chain)
+        if not await asyncio.to_thread(has_base):
+            raise NotFoundError("its base is not on this disk")
+        async with self._patching.setdefault(ref.digest, asyncio.Lock()):
+            if not await self.adopt(ref, network_id):  # unless another download was faster
+                patch = await fetch_patch(self._swarm, offer, ref, network_id)
+                await self._merge(network_id, ref.digest, StoredDelta(base, patch), guard, uploader)
+
+    async def _merge(
+        self,
+        network_id: str,
+        digest: bytes,
+        delta: StoredDelta,
+        guard: common_pb2.Signed | None,
+        uploader: str,
+    ) -> None:
+        """Merges, verifies and stores a state. Raises as `DeltaStore.merged` and `put`."""
+        assert self._deltas is not None
+        with timeouts_paused():  # no bytes arrive meanwhile
+            async with self._merging:
+                data = await asyncio.to_thread(self._deltas.merged, digest.hex(), delta)
+                put = partial(self._deltas.put_merged, data, digest.hex(), delta)
+                await self._write(network_id, put, digest, guard, uploader, evict=True)
+        self._swarm.emit(
+            "downloaded",
+            digest=digest.hex(),
+            trusted_bytes=len(delta.patch),
+            volunteer_bytes=0,
+            base=delta.base,
+        )
+
+    def _is_trusted(self) -> bool:
+        return self._swarm.keypair.peer_id in self._swarm.policy().trusted
 
     async def prefetch(
         self,
@@ -454,11 +569,24 @@ class BlobService:
         A blob that is already stored without restrictions stays public. For `uploader` see `Owner`.
         """
         file = io.BytesIO(data) if isinstance(data, bytes) else data  # not a copy
+        put = partial(self._store.put_received, file, digest.hex())
+        await self._write(network_id, put, digest, guard, uploader, evict=evict)
+
+    async def _write(
+        self,
+        network_id: str,
+        put: Callable[[], None],
+        digest: bytes,
+        guard: common_pb2.Signed | None,
+        uploader: str,
+        *,
+        evict: bool,
+    ) -> None:
         while True:
             try:
                 async with self._lock(digest):
                     await self._guard(digest, guard)
-                    await asyncio.to_thread(self._store.put_received, file, digest.hex())
+                    await asyncio.to_thread(put)
                     self._needs.put(network_id, digest, self._swarm.now(), uploader)
                     self._use(network_id)
                 return
@@ -490,25 +618,55 @@ class BlobService:
         check_network_id(first.network_id)
         uploader = caller.peer_id if first.provisional else ""
         try:
+            if first.base:
+                return await self._put_patch(first, chunks, caller, uploader)
             with self._store.receiving(first.size_bytes) as file:
                 if not await receive(first, chunks, file):
-                    return await self._put_by_reference(first, uploader)
+                    return await self._put_by_reference(first, caller, uploader)
                 await self._keep(first.network_id, file, first.digest, _guard_in(first), uploader)
         except ResourceError as error:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         return vnode_pb2.BlobPutReply()
 
+    async def _put_patch(
+        self,
+        first: vnode_pb2.BlobChunk,
+        rest: AsyncIterator[vnode_pb2.BlobChunk],
+        caller: Caller,
+        uploader: str,
+    ) -> vnode_pb2.BlobPutReply:
+        if self._deltas is None or not self._guards.is_governed_by(first.base, caller):
+            raise RefusedError("this peer takes no such patch: send the state", code=BAD_REQUEST)
+        if first.size_bytes > PATCH_BYTES_MAX:
+            raise RefusedError("the patch is too large: send the state", code=BAD_REQUEST)
+        guard, patch = _guard_in(first), io.BytesIO()
+        await receive(first, rest, patch)
+        if not await asyncio.to_thread(self._deltas.is_on_disk, first.base.hex()):
+            raise _lost("the patch's base is not here: send it")
+        delta = StoredDelta(first.base.hex(), patch.getvalue())
+        with refused_as(BAD_REQUEST, NotFoundError), refused_as(BAD_REQUEST, MalformedError):
+            await self._merge(first.network_id, first.digest, delta, guard, uploader)
+        return vnode_pb2.BlobPutReply()
+
     async def _put_by_reference(
-        self, asked: vnode_pb2.BlobChunk, uploader: str
+        self, asked: vnode_pb2.BlobChunk, caller: Caller, uploader: str
     ) -> vnode_pb2.BlobPutReply:
         """Handles a Put without data: adds a network as an owner of a public state stored here.
 
-        Otherwise the state is fetched from `holders`, if the caller names any.
+        A governor may also name a dropped state, or with a guard a restricted one. Otherwise the
+        state is fetched from `holders`, if the caller names any.
         """
         async with self._lock(asked.digest):
             if await self._has(asked.digest) and not self._guards.covers(asked.digest):
                 self._needs.put(asked.network_id, asked.digest, self._swarm.now(), uploader)
                 return vnode_pb2.BlobPutReply()
+        lifts_guard = self._guards.covers(asked.digest) and not asked.HasField("guard")
+        if (
+            self._guards.is_governed_by(asked.digest, caller)
+            and not lifts_guard
+            and await self._reuse(asked.network_id, asked.digest, _guard_in(asked), uploader)
+        ):
+            return vnode_pb2.BlobPutReply()
         if not asked.holders:
             raise _lost("this state is not here: send it")
         holders = asked.holders[:HOLDERS_MAX]
@@ -519,7 +677,7 @@ class BlobService:
         return vnode_pb2.BlobPutReply()
 
     async def _room(self, request: vnode_pb2.RoomRequest, caller: Caller) -> vnode_pb2.RoomReply:
-        if self._swarm.keypair.peer_id not in self._swarm.policy().trusted:
+        if not self._is_trusted():
             raise RefusedError("this peer is no community's trusted node", code=NOT_GRANTED)
         available = self._needs.available_to(request.network_id, set(request.digests))
         return vnode_pb2.RoomReply(room_bytes=await self.room_bytes(available))

@@ -117,14 +117,15 @@ class ChunkDownload:
         self.changed = asyncio.Event()
         self._add_candidates(self._rng.sample(list(ref.holders), len(ref.holders)))
 
-    async def run(self, into: IO[bytes]) -> bool:
+    async def run(self, into: IO[bytes], *, accepts_delta: bool = False) -> bool:
         """Completes a file and verifies it; False if the caller must fall back on Get.
 
         Raises:
             ResourceError: the file cannot be written.
+            DeltaOffered: only if the caller `accepts_delta`.
         """
         with waits.waiting("a trusted node to list the chunks of weights or data"):
-            if (file := await self._open(into)) is None:
+            if (file := await self._open(into, accepts_delta)) is None:
                 return False
         self._picker.missing = ((1 << len(file.digests)) - 1) & ~file.have
         self.file, self._began = file, clock.now()
@@ -160,11 +161,14 @@ class ChunkDownload:
         self._idle[tracker] = reply.is_idle and not reply.granted
         return reply
 
-    async def _open(self, into: IO[bytes]) -> ChunkFile | None:
+    async def _open(self, into: IO[bytes], accepts_delta: bool) -> ChunkFile | None:
         """Gets the chunks' digests. Older peers refuse that."""
         for tracker in self._rng.sample(self._trackers, len(self._trackers)):
             try:
-                reply = await self._ask(tracker, TrackRequest(wants_digests=True))
+                request = TrackRequest(wants_digests=True, accepts_delta=accepts_delta)
+                reply = await self._ask(tracker, request)
+                if accepts_delta and reply.HasField("delta"):
+                    raise transfers.DeltaOffered(tracker, reply.delta)
                 size_bytes, digests = reply.size_bytes, list(reply.chunk_digests)
                 if size_bytes > transfers.BLOB_BYTES_MAX or len(digests) != chunk_count(size_bytes):
                     raise MalformedError("the digests of a blob's chunks do not match its size")

@@ -26,8 +26,14 @@ async def replicate(
     network_id: str,
     copy_to: Sequence[str],
     guard: common_pb2.Signed | None,
+    *,
+    has_delta: bool = False,
 ) -> list[str]:
-    """Stores a state on the peers `copy_to`; returns those that have it."""
+    """Stores a state on the peers `copy_to`; returns those that have it.
+
+    If this node `has_delta` for the state, they fetch it from here, and may need only the patch.
+    """
+    here = (swarm.keypair.peer_id,) if has_delta else ()
     copies: list[str] = []
     now, late = asyncio.get_running_loop().time, asyncio.timeout(None)
     began = now()
@@ -54,6 +60,6 @@ async def replicate(
         async with late:
             # A large state is uploaded only once: the other peers fetch it from the first.
             first = copy_to[: len(data) > transfers.CHUNK_BYTES]
-            await asyncio.gather(*(copy(peer, ()) for peer in first))
-            await asyncio.gather(*(copy(peer, tuple(copies)) for peer in copy_to[len(first) :]))
+            await asyncio.gather(*(copy(peer, here) for peer in first))
+            await asyncio.gather(*(copy(peer, (*copies, *here)) for peer in copy_to[len(first) :]))
     return [peer for peer in copy_to if peer in copies]

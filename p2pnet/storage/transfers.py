@@ -42,6 +42,17 @@ SLOW_HOLDER = 8  # below this many times the minimum rate, a download tries the 
 CALL_S_MAX = 300.0  # for one call of a download, and for any transfer without progress
 
 
+class DeltaOffered(Exception):
+    """Redirects a download that accepts a delta; see `p2pnet.storage.patches`."""
+
+    def __init__(self, holder: str, delta: vnode_pb2.BlobDelta) -> None:
+        super().__init__(holder)
+        self.holder, self.patch = holder, delta.patch
+        self.base = common_pb2.BlobRef(
+            digest=delta.base.digest, size_bytes=delta.base.size_bytes, holders=[holder]
+        )
+
+
 def transfer_s(size_bytes: int) -> float:
     """The longest that a blob of this size can take: a slower transfer has timed out by then."""
     return TRANSFER_TIMEOUT_S + size_bytes / BLOB_BYTES_PER_S_MIN
@@ -62,6 +73,7 @@ def chunks_of(
     guard: common_pb2.Signed | None = None,
     *,
     provisional: bool = False,
+    base: bytes = b"",
 ) -> Iterator[vnode_pb2.BlobChunk]:
     """Splits a blob into messages; the first one, always present, has its digest and size."""
     yield vnode_pb2.BlobChunk(
@@ -71,6 +83,7 @@ def chunks_of(
         network_id=network_id,
         guard=guard,
         provisional=provisional,
+        base=base,
     )
     for at in range(CHUNK_BYTES, len(data), CHUNK_BYTES):
         yield vnode_pb2.BlobChunk(data=data[at : at + CHUNK_BYTES])
@@ -104,6 +117,8 @@ async def receive(
 ) -> bool:
     """Writes an upload to a file and verifies it; False if it has no data and only names a blob.
 
+    A patch is not verified, since the digest is that of the merged state.
+
     Raises:
         RefusedError: it does not match its size or digest.
         ResourceError: it cannot be written.
@@ -118,7 +133,7 @@ async def receive(
             chunk = await anext(rest, None)
     if first.size_bytes and not into.tell():
         return False
-    if await asyncio.to_thread(digest_of_file, into) != first.digest:
+    if not first.base and await asyncio.to_thread(digest_of_file, into) != first.digest:
         raise RefusedError("the bytes do not match the digest", code=BAD_REQUEST)
     return True
 
@@ -244,7 +259,8 @@ class Transfers(ABC):
         """Asks a peer to retain a state for a network without an upload; returns whether it does.
 
         The request is a Put without data. The peer may have the state already, or fetch it from its
-        holders. Older peers, and those that restrict access to the state, require the upload.
+        holders. Older peers require the upload. So do those that restrict access to the state,
+        unless a community's governor passes a `guard`.
 
         Raises:
             UnreachableError: no connection, or timeout.
@@ -269,6 +285,26 @@ class Transfers(ABC):
                 raise
             return False
         return True
+
+    async def put_patch(
+        self,
+        peer_id: str,
+        ref: common_pb2.BlobRef,
+        base: bytes,
+        patch: bytes,
+        *,
+        network_id: str,
+        guard: common_pb2.Signed | None,
+    ) -> None:
+        """Like a provisional `put_blob`, but the peer merges the state; only for governors.
+
+        Raises:
+            UnreachableError: no connection, or timeout.
+            RefusedError: STATE_LOST if the peer lacks the state with the digest `base`;
+                BAD_REQUEST if it cannot merge, or gets another state.
+        """
+        chunks = chunks_of(patch, ref.digest, network_id, guard, provisional=True, base=base)
+        await self._put_chunks(peer_id, chunks, min(transfer_s(ref.size_bytes), CALL_S_MAX))
 
     async def put_shard(
         self, peer_id: str, dataset: common_pb2.Signed, data: bytes, digest: bytes
@@ -343,15 +379,22 @@ class Transfers(ABC):
         network_id: str = "",
         bytes_max: int = 0,
         will_resume: bool = True,
+        accepts_delta: bool = False,
+        patch_of: bytes = b"",
     ) -> None:
         """Like `get_blob`, but into a file, which may have the blob's beginning already.
 
         After an UnreachableError, the file keeps what has arrived. If the caller `will_resume` (see
-        `while_progressing`), a slow holder causes one too. Also raises ResourceError.
+        `while_progressing`), a slow holder causes one too. Also raises ResourceError, and
+        DeltaOffered if the caller `accepts_delta`. For a patch, `patch_of` is its state's digest.
         """
         bytes_per_s_min = BLOB_BYTES_PER_S_MIN * (SLOW_HOLDER if will_resume else 1)
         request = vnode_pb2.BlobGetRequest(
-            digest=digest, network_id=network_id, unpacks=CAN_COMPRESS
+            digest=digest,
+            network_id=network_id,
+            unpacks=CAN_COMPRESS,
+            accepts_delta=accepts_delta,
+            patch_of=patch_of,
         )
         is_resumed = bool(into.seek(0, io.SEEK_END))
         try:
@@ -389,6 +432,8 @@ class Transfers(ABC):
             while (chunk := await stream.read()) is not None:
                 if chunk.HasField("refusal"):
                     raise RefusedError(clip(chunk.refusal.detail), code=chunk.refusal.code)
+                if request.accepts_delta and chunk.HasField("delta"):
+                    raise DeltaOffered(peer_id, chunk.delta)
                 if size_bytes is None:
                     size_bytes = chunk.size_bytes
                     into.truncate(into.seek(min(chunk.offset, request.offset)))

@@ -12,6 +12,7 @@ from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.community_datasets import CommunityDatasets
 from p2pnet.storage.dataset_service import DatasetService
+from p2pnet.storage.delta_store import DeltaStore
 from p2pnet.testing.nodes.disk import Disk
 from p2pnet.testing.nodes.pnode import MEMORY_BYTES
 from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
@@ -27,7 +28,7 @@ class DirectoryDisk(Disk):
 
     def blobs(self) -> BlobStore:
         """See `Disk`."""
-        return BlobStore(self._path / "blobs", MEMORY_BYTES)
+        return DeltaStore(self._path / "blobs", MEMORY_BYTES)
 
     @property
     def hosting(self) -> TenancyFiles | Path:

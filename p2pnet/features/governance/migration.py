@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,7 @@ from p2pnet.client import names, ownership, submission
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.datasets import ask_to_copy, held_by
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.state_upload import LazyState, held_state
 from p2pnet.client.training import jobs
 from p2pnet.client.training.commits import lost_states
 from p2pnet.data.labels import NAMELESS
@@ -274,13 +276,14 @@ class _Migration:
             self._session,
             graph,
             self._governor,
-            self._downloads(states),
+            self._downloads(graph, states),
             terms=succession.terms_of_successor(ended, len(self.trusted), wall_ms()),
             step=step,
             like=states,
             inherited=inherited,
             inherited_states={
-                commit.step: self._downloads(commit.states) for commit in inherited.job.commits
+                commit.step: self._downloads(graph, commit.states)
+                for commit in inherited.job.commits
             },
             after_upload=partial(self._check_not_continued, ended),
         )
@@ -306,8 +309,18 @@ class _Migration:
             )  # fmt: skip
         return job
 
-    def _downloads(self, states: Mapping[str, common_pb2.BlobRef]) -> submission.States:
-        return {vnode: partial(self._fetch, ref) for vnode, ref in states.items()}
+    def _downloads(
+        self, graph: CompiledGraph, states: Mapping[str, common_pb2.BlobRef]
+    ) -> submission.States:
+        """Trained states are always read: if one is damaged, an earlier commit may be intact."""
+        return {
+            vnode: self._frozen(ref) if graph.is_frozen(vnode) else partial(self._fetch, ref)
+            for vnode, ref in states.items()
+        }
+
+    def _frozen(self, ref: common_pb2.BlobRef) -> LazyState:
+        state = held_state(self._session, ref, self._on_sources(ref).holders)
+        return replace(state, read=partial(self._fetch, ref))
 
     def _on_sources(self, ref: common_pb2.BlobRef) -> common_pb2.BlobRef:
         """Names all sources as a state's holders: not all that hold it are in the log."""

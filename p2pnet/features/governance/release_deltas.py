@@ -1,7 +1,8 @@
 """Shrinks a community's superseded releases on a trusted node's disk to their adapters.
 
 A merge has the same bits everywhere, so a merged layer can be rebuilt from its base and its
-adapter. Those are recorded as its delta while the trained network still keeps the commit.
+adapter. Usually it has arrived as that delta. If it came whole, as from an earlier version, the
+delta is recorded here, while the trained network still keeps the commit.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from p2pnet.v1.records_pb2 import Release
 logger = logging.getLogger(__name__)
 
 FIRST_SHRINK_S, SHRINK_EVERY_S = 10.0, 600.0
+SHRINK_MOVED_EVERY_S = 5.0
 RESTORED_KEPT_S = 3600.0  # how long a full copy stays after it was written
 
 
@@ -38,12 +40,12 @@ class ReleaseDeltaRole(Role):
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node, self._logs = node, roles.find(LogRole).replica
         self._store = roles.find(StorageRole).store
-        self._store.apply = _apply
         self._recorded: set[str] = set()  # the releases' network ids
         self._tasks = TaskSet("shrinking superseded releases")
 
     def start(self) -> None:
         self._tasks.spawn(self._run())
+        self._tasks.spawn(self._follow_moves())
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -51,12 +53,30 @@ class ReleaseDeltaRole(Role):
     async def _run(self) -> None:
         await asyncio.sleep(FIRST_SHRINK_S)
         while True:
-            if self._node.keypair.peer_id in self._node.policy().trusted:
-                await self._shrink()
+            if logs := self._open_logs():
+                await self._record(logs)
+                await self._shrink(logs, logs, RESTORED_KEPT_S)
             await asyncio.sleep(SHRINK_EVERY_S)
 
-    async def _shrink(self) -> None:
-        logs = [log for log in self._logs.histories() if log.manifest and log.closing is None]
+    async def _follow_moves(self) -> None:
+        """A move merges all past releases to verify them, and nobody needs those full copies."""
+        last_seen: object = None
+        while True:
+            await asyncio.sleep(SHRINK_MOVED_EVERY_S)
+            logs = self._open_logs() if self._node.policy().generation else []
+            moved = [log for log in logs if len(log.lineage) > 1]
+            seen = self._store.delta_count(), [log.commit is None for log in moved]
+            if moved and seen != last_seen:
+                last_seen = seen
+                await self._shrink(logs, moved, 0.0)
+
+    def _open_logs(self) -> list[History]:
+        """The logs of the open networks; none unless this node is trusted."""
+        if self._node.keypair.peer_id not in self._node.policy().trusted:
+            return []
+        return [log for log in self._logs.histories() if log.manifest and log.closing is None]
+
+    async def _record(self, logs: Sequence[History]) -> None:
         for release in await self._node.on_trio(self._releases):
             if release.network_id not in self._recorded:
                 try:
@@ -64,16 +84,18 @@ class ReleaseDeltaRole(Role):
                         self._recorded.add(release.network_id)
                 except P2PNetError as error:
                     logger.info("the release %s is stored in full: %s", release.name, error)
-        unused, used = set[bytes](), set[bytes]()
+
+    async def _shrink(self, logs: Sequence[History], of: Sequence[History], age_s: float) -> None:
+        """Deletes the full copies `of` some networks' states, unless one of `logs` runs on them."""
         policy = self._node.policy()
-        for log in logs:
-            # The current release's adapter is the likeliest one to be trained further.
-            is_origin = policy.release is not None and policy.release.of in log.lineage
-            digests = unused if is_storable(policy, log) and not is_origin else used
-            digests.update(ref.digest for s in needed_states(log).values() for ref in s.values())
-        for digest in sorted(unused - used):
+        # The current release's adapter is the likeliest one to be trained further.
+        origin = "" if policy.release is None else policy.release.of
+        continued = {network_id for log in logs for network_id in log.lineage[1:]}
+        latest = [log for log in logs if log.network_id not in continued]
+        used = [log for log in latest if not is_storable(policy, log) or origin in log.lineage]
+        for digest in sorted(filter(self._store.has_delta, _digests(of) - _digests(used))):
             try:
-                await asyncio.to_thread(self._store.shrink, digest.hex(), RESTORED_KEPT_S)
+                await asyncio.to_thread(self._store.shrink, digest, age_s)
             except P2PNetError as error:
                 logger.warning("a state of a superseded release stays in full: %s", error)
 
@@ -83,6 +105,11 @@ class ReleaseDeltaRole(Role):
         versions = self._node.dht.lists.known.history(charter) if charter else []
         found = (version.charter.release for version in reversed(versions) if version.charter)
         return list({release.network_id: release for release in found if release.of}.values())
+
+
+def _digests(logs: Sequence[History]) -> set[str]:
+    commits = (states for log in logs for states in needed_states(log).values())
+    return {ref.digest.hex() for states in commits for ref in states.values()}
 
 
 async def add_deltas(store: DeltaStore, release: Release, logs: Sequence[History]) -> bool:
@@ -110,9 +137,3 @@ async def add_deltas(store: DeltaStore, release: Release, logs: Sequence[History
                 patch = patch_for(log.genesis.graph, vnode, state)
                 await asyncio.to_thread(store.add_delta, digest, base, patch)
     return is_complete
-
-
-def _apply(base: bytes, patch: bytes) -> bytes:
-    from p2pnet.features.language.export.lora_merge import apply_patch
-
-    return apply_patch(base, patch)

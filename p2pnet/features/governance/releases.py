@@ -10,7 +10,13 @@ from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.client import names, submission
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.networks import access_of
-from p2pnet.client.release_checks import check_states, committed, digest_of, frozen_graph
+from p2pnet.client.release_checks import (
+    check_digest,
+    check_states,
+    committed,
+    digest_of,
+    frozen_graph,
+)
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.evaluation import accuracy_of
 from p2pnet.data.labels import NAMELESS
@@ -76,13 +82,12 @@ async def release(
         made.network_id, made.content = known.network_id, _content(known)
         if allow and _orchestrators(known) != allow:
             raise UsageError(taken)
-        made.model_digest = await _digest_for(
-            session, known, Merge(session, network, graph, states)
-        )
+        merge = Merge(session, network, graph, states)
+        made.model_digest = await _digest_for(session, known, merge)
         if not made.model_digest:
             raise UsageError(taken)
         try:
-            await _verify_new(session, made, graph)
+            await _verify_new(session, made, graph, await _merged_pin(merge))
         except ForgedError:
             raise UsageError(taken) from None
         return made
@@ -109,7 +114,7 @@ async def release(
         )  # fmt: skip
     made.model_digest = pin.model_digest
     made.network_id, made.content = known.network_id, _content(known)
-    await _verify_new(session, made, graph)
+    await _verify_new(session, made, graph, pin)
     labels = await names.find(session, network, graph)
     if labels != NAMELESS:
         await names.keep(session, known.network_id, owner, labels)
@@ -157,9 +162,15 @@ async def check_proposed(
         NotFoundError: there is no such network.
     """
     trained, graph = await session.look_up(proposed.of), None
+    merge, why_unverified = None, "the network that was trained is gone"
     if trained is not None:
         graph = from_json((await session.status(trained)).graph)
-    released = await _verify_new(session, proposed, graph)
+        try:
+            _, states = await committed(session, trained, graph, proposed.step or None)
+            merge = Merge(session, trained, graph, states)
+        except NotFoundError as error:
+            why_unverified = str(error)
+    released = await _verify_new(session, proposed, graph, await _merged_pin(merge))
     if community is not None:
         _check_community(community, released, proposed)
     if proposed.HasField("score"):
@@ -169,15 +180,11 @@ async def check_proposed(
                 f"the release {proposed.name} claims a validation score that is not in the trained "
                 "network's log: `p2pnet object` to it"
             )
-    try:
-        if trained is None or graph is None:
-            raise NotFoundError("the network that was trained is gone")
-        _, states = await committed(session, trained, graph, proposed.step or None)
-    except NotFoundError as error:
+    if trained is None or merge is None:
         logger.warning(
             "%s has the proposed digest, but an unverified origin: %s",
             proposed.name,
-            error,
+            why_unverified,
         )
         return
     if proposed.unverified_updates != await _review_unverified(session, trained, proposed.step):
@@ -185,7 +192,7 @@ async def check_proposed(
             f"the release {proposed.name} misstates how many of its updates are unverified: "
             "`p2pnet object` to it"
         )
-    digest = await _digest_for(session, released, Merge(session, trained, graph, states))
+    digest = await _digest_for(session, released, merge)
     if not digest or digest != proposed.model_digest:
         raise ForgedError(
             f"the release {proposed.name} does not have the weights of {trained.name} after step "
@@ -245,17 +252,32 @@ async def _review_unverified(session: Session, network: NetworkInfo, step: int) 
     return sum(entry.updates for entry in commit.unverified)
 
 
-async def verify(session: Session, network: NetworkInfo, of: CompiledGraph | None = None) -> None:
-    """Raises ForgedError unless a release is frozen, has the signed digest and `of`'s layers."""
+async def verify(
+    session: Session,
+    network: NetworkInfo,
+    of: CompiledGraph | None = None,
+    computed: Pin | None = None,
+) -> None:
+    """Raises ForgedError unless a release is frozen, has the signed digest and `of`'s layers.
+
+    If it has the states whose digests this client has `computed`, they are not read again.
+    """
     graph = await frozen_graph(session, network)
     if of is not None and not await _has_layers(session, graph, of):
         raise ForgedError(
             f"the release {network.name} has other layers than {of.name}: `p2pnet object` to it"
         )
-    await check_states(session, network, (await committed(session, network, graph))[1])
+    _, states = await committed(session, network, graph)
+    digests = {vnode: ref.digest for vnode, ref in states.items()}
+    if computed is not None and computed.states_digest == states_digest(digests):
+        check_digest(network, computed.model_digest)
+    else:
+        await check_states(session, network, states)
 
 
-async def _verify_new(session: Session, made: Release, of: CompiledGraph | None) -> NetworkInfo:
+async def _verify_new(
+    session: Session, made: Release, of: CompiledGraph | None, computed: Pin | None = None
+) -> NetworkInfo:
     """Like `verify`, for a release that is not in a charter yet; returns its network."""
     network = await session.look_up(made.network_id)
     if network is None:
@@ -263,8 +285,12 @@ async def _verify_new(session: Session, made: Release, of: CompiledGraph | None)
             f"no online peer has the release {made.name}, so it cannot be verified: try again "
             "when its hosts are back"
         )
-    await verify(session, replace(network, release=made), of)
+    await verify(session, replace(network, release=made), of, computed)
     return network
+
+
+async def _merged_pin(merge: Merge | None) -> Pin | None:
+    return await merge.pin() if merge is not None and adapters_of(merge.graph) else None
 
 
 def _is_merged(release: CompiledGraph, trained: CompiledGraph) -> bool:

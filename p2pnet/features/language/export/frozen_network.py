@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 
@@ -13,12 +13,14 @@ from p2pnet.client import names, submission
 from p2pnet.client.networks import access_of
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.state_upload import Delta, LazyState, held_state
 from p2pnet.data.labels import NAMELESS
 from p2pnet.features.language.export.base_model import named
 from p2pnet.features.language.export.lora_merge import (
     format_of,
     merged_format,
     merged_state,
+    patch_for,
 )
 from p2pnet.features.language.export.weight_stream import WeightStream
 from p2pnet.features.language.import_export import files_of, prepare_files
@@ -29,8 +31,10 @@ from p2pnet.graph.draft import FORWARD_ONLY, TRAIN, Settings, least_version
 from p2pnet.graph.spec import with_access
 from p2pnet.log.frozen import Pin, States, states_digest
 from p2pnet.records.access import ANYONE
-from p2pnet.records.manifest import Terms
+from p2pnet.records.manifest import Terms, community_of
+from p2pnet.v1.common_pb2 import BlobRef
 
+_CACHED_ADAPTERS_BYTES_MAX = 256 << 20
 _KEPT = (  # the settings that a frozen network keeps; the others only concern training
     "learning", "seed", "micro_batches", "batch_max", "codec", "may_train", "may_infer",
     "may_export", "context", "weights", "tokenizer",
@@ -72,7 +76,7 @@ def _settings(graph: CompiledGraph) -> Settings:
     return Settings(trainable=False, experts=experts, **kept)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Merge:
     """The states of a `merged_graph`, each computed on demand.
 
@@ -86,25 +90,40 @@ class Merge:
     graph: CompiledGraph
     states: States
     weights: str = ""
+    _merged: dict[str, BlobRef] = field(default_factory=dict, init=False)  # by `pin`
+    _pin: Pin | None = field(default=None, init=False)
+    _adapters: dict[str, bytes] = field(default_factory=dict, init=False)
 
     async def state(self, vnode: str) -> bytes:
         if self._is_unchanged(vnode):
             return await self._fetch(vnode)
-        adapter = adapters_of(self.graph).get(vnode)
-        states = await self._fetch(vnode), await self._fetch(adapter.id) if adapter else b""
+        states = await self._fetch(vnode), await self.adapter_state(vnode)
         return await asyncio.to_thread(merged_state, self.graph, vnode, *states, self.weights)
 
+    async def adapter_state(self, vnode: str) -> bytes:
+        """The state of a VNode's adapter, or b"". A release needs it several times."""
+        if (adapter := adapters_of(self.graph).get(vnode)) is None:
+            return b""
+        state = self._adapters.get(vnode) or await self._fetch(adapter.id)
+        if sum(map(len, self._adapters.values())) + len(state) <= _CACHED_ADAPTERS_BYTES_MAX:
+            self._adapters[vnode] = state
+        return state
+
     async def pin(self) -> Pin:
-        """The digests of the merged states and weights."""
+        """The digests of the merged states and weights. Only the first call merges."""
+        if self._pin is not None:
+            return self._pin
         digests: dict[str, bytes] = {}
 
         async def hashed(vnode: str) -> bytes:
             data = await self.state(vnode)
             digests[vnode] = await asyncio.to_thread(sha256, data)
+            self._merged[vnode] = BlobRef(digest=digests[vnode], size_bytes=len(data))
             return data
 
         model_digest = await WeightStream(self._vnodes(), hashed).digest()
-        return Pin(states_digest(digests), model_digest)
+        self._pin = Pin(states_digest(digests), model_digest)
+        return self._pin
 
     async def files(self, name: str) -> dict[str, str]:
         """The text files of a merged network. Its adapters will name it as their base model."""
@@ -119,7 +138,10 @@ class Merge:
         progress: Callable[[int, int], object] = lambda done, total: None,
         files: Mapping[str, str] | None = None,
     ) -> NetworkInfo:
-        """Submits the merged network, by default with `self.files`; see `submission.submit`."""
+        """Submits the merged network, by default with `self.files`; see `submission.submit`.
+
+        After `pin`, a community's trusted nodes get patches, and merge the states themselves.
+        """
         session, network = self.session, self.network
         wanted, upload = with_access(merged_graph(self.graph, name, self.weights), access), None
         if files := files or await self.files(name):
@@ -129,13 +151,33 @@ class Merge:
         shared = access_of(await session.status(network), self.graph).export == ANYONE
         vnodes = self._vnodes()
         kept = {v: self.states[v] for v in vnodes if shared and self._is_unchanged(v)}
-        new = {vnode: partial(self.state, vnode) for vnode in vnodes if vnode not in kept}
+        changing = [vnode for vnode in vnodes if vnode not in kept]
+        new: submission.States = {vnode: partial(self.state, vnode) for vnode in changing}
+        if self._pin and not self.weights and await self._stays_in_community():
+            graph_json = self.graph.to_json()
+            new = {vnode: self._lazy_state(vnode, graph_json) for vnode in changing}
         done = count(1)
         return await submission.submit(
             session, wanted, owner, new, terms=terms, kept=kept, kept_in=network.state_url,
             state_url=network.state_url or None, after_upload=upload,
             stored=lambda vnode: progress(next(done), len(new)),
         )  # fmt: skip
+
+    async def _stays_in_community(self) -> bool:
+        policy = await self.session.policy()
+        return bool(policy.trusted) and community_of(self.network.manifest) == policy.community_id
+
+    def _lazy_state(self, vnode: str, graph_json: bytes) -> LazyState:
+        base, merged = self.states[vnode], self._merged[vnode]
+
+        async def delta() -> Delta | None:
+            if not self.graph.is_frozen(vnode) or merged.digest == base.digest:
+                return None
+            state = await self.adapter_state(vnode)
+            patch = await asyncio.to_thread(patch_for, graph_json, vnode, state)
+            return Delta(held_state(self.session, base, base.holders), patch)
+
+        return LazyState(merged, partial(self.state, vnode), delta)
 
     def _vnodes(self) -> list[str]:
         adapters = {node.id for node in adapters_of(self.graph).values()}

@@ -1,6 +1,6 @@
 """Merges LoRA updates into the weights that they adapt, with equal bits on every CPU. Sans-I/O.
 
-Governors verify a release by merging it again, and trusted nodes rebuild superseded releases that
+Governors verify a release by merging it again, and nodes build releases from their patches that
 way, so any change to these bits needs a new version.
 
 Base weights lie on their format's grid, and an update is often below half a step of it: rounding
@@ -13,16 +13,18 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Self
 
 import numpy as np
 
-from p2pnet.errors import UsageError
+from p2pnet.base.keys import parse_message
+from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.catalogue.shapes import as_int, matrices
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.compiler import from_json, packed_as
+from p2pnet.graph.compiler import JSON_BYTES_MAX, from_json, packed_as
 from p2pnet.graph.draft import WEIGHTS
 from p2pnet.hops.tensors import Array
 from p2pnet.v1.kept_pb2 import KeptMerge
@@ -31,6 +33,7 @@ from p2pnet.vnode.state import BUFFER, PARAM, encode_state, view_state
 from p2pnet.vnode.stored_weights import FLOAT32, StoredWeight, stored_weights
 
 _FACTOR_BITS = 21  # a sum of 1,024 products of two such numbers is exact in float64
+_parse_graph = lru_cache(maxsize=8)(from_json)  # slow, and the same for all patches of a release
 
 
 class _Update:
@@ -136,16 +139,35 @@ def merged_state(
 
 
 def patch_for(graph_json: bytes, vnode: str, adapter: bytes) -> bytes:
-    """What `apply_patch` needs besides a VNode's state, given its adapter's."""
-    params = {name: each for name, each in view_state(adapter)[0].items() if name.startswith(PARAM)}
-    patch = KeptMerge(graph=zlib.compress(graph_json), vnode=vnode, adapter=encode_state(params, 0))
+    """What `apply_patch` needs besides a VNode's state, given its adapter's, which may be empty."""
+    if adapter:
+        tensors = view_state(adapter)[0]
+        params = {name: each for name, each in tensors.items() if name.startswith(PARAM)}
+        adapter = encode_state(params, 0)
+    patch = KeptMerge(graph=zlib.compress(graph_json), vnode=vnode, adapter=adapter)
     return patch.SerializeToString(deterministic=True)
 
 
 def apply_patch(base: bytes, patch: bytes) -> bytes:
-    """A VNode's state in a release."""
-    kept = KeptMerge.FromString(patch)
-    return merged_state(from_json(zlib.decompress(kept.graph)), kept.vnode, base, kept.adapter)
+    """A VNode's state in a release. The patch may be a peer's; raises MalformedError."""
+    kept = parse_message(KeptMerge, patch)
+    try:
+        graph = _parse_graph(zlib.decompressobj().decompress(kept.graph, JSON_BYTES_MAX + 1))
+        _check_shapes(graph.node(kept.vnode), base)
+        if kept.adapter:
+            _check_shapes(adapters_of(graph)[kept.vnode], kept.adapter)
+        with np.errstate(all="ignore"):  # the result's digest shows whether it is right
+            return merged_state(graph, kept.vnode, base, kept.adapter)
+    except (zlib.error, LookupError, TypeError, ValueError, UsageError) as error:
+        raise MalformedError(f"a patch does not fit its base: {str(error)[:200]}") from None
+
+
+def _check_shapes(node: Node, state: bytes) -> None:
+    """With other shapes, broadcasting could make a small patch take any amount of memory."""
+    weights = stored_weights(node.id, view_state(state)[0])
+    for name, shape in node.param_shapes.items():
+        if weights[f"{node.id}.{name}"].shape != tuple(shape):
+            raise ValueError(f"{node.id}.{name} has another shape")
 
 
 def merged_format(graph: CompiledGraph, wanted: str = "") -> str:

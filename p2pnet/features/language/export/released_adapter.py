@@ -19,8 +19,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.client.release_checks import check_one_step
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import ForgedError, NotFoundError
 from p2pnet.features.language.export.base_model import ADAPTER_KEY, base_model_of, named
 from p2pnet.features.language.export.frozen_network import Merge
@@ -31,7 +31,7 @@ from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import States
-from p2pnet.vnode.state import decode_state, encode_state, model_digest
+from p2pnet.vnode.state import decode_state, encode_state, model_digest, weights_of
 
 LORA_BYTES_MAX = 1 << 30  # a release with a larger adapter exports only merged
 _KEY_LABEL = b"p2pnet released adapter 1\0"  # the state's plain SHA-256 is public
@@ -142,8 +142,12 @@ async def _describe(merge: Merge) -> tuple[ReleasedAdapter, bytes] | None:
     adapters, files = adapters_of(merge.graph), await files_of(merge.session, merge.graph)
     if CONFIG not in files or sum(node.param_bytes for node in adapters.values()) > LORA_BYTES_MAX:
         return None
-    states = {node.id: merge.states[node.id] for node in adapters.values()}
-    weights = await fetch_weights(merge.session, merge.network, states)
+    states = await asyncio.gather(*map(merge.adapter_state, adapters))
+    decoded = list(map(decode_state, states))
+    check_one_step(step for _, step in decoded)
+    weights: dict[str, Array] = {}
+    for node, (tensors, _) in zip(adapters.values(), decoded, strict=True):
+        weights |= weights_of(node.id, tensors)
 
     def update(vnode: str) -> float:
         node = adapters[vnode]
