@@ -115,6 +115,8 @@ def plan(
         shared_bytes: weights that it has already; recomputed: the share of its layers that it
         computes twice; streams: it keeps the weights on its disk; missing_bytes: what it lacks
         for the longest samples
+    displaces: present if it counts on the memory of a community's idle models
+    release_warning: with --adapter, present if a community lacks the memory to release it
     imported: with --adapter: false if the plan includes importing the model
     epoch: with --adapter and --data: {"samples", "tokens", "trained_tokens", "longest", "seconds"}
     job: with those too, what `train` would do: {"steps", "epochs", "samples", "batch_size",
@@ -208,6 +210,10 @@ def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
         )
     if job := found.get("job"):
         yield f"{recipe_text(found['name'], job)}."
+    if found.get("displaces"):
+        yield "Idle models will go to disk for it, and cannot answer from there while it trains."
+    if warning := found.get("release_warning"):
+        yield warning
 
 
 def _training_text(found: dict[str, Any]) -> Iterator[str]:

@@ -41,7 +41,7 @@ async def choose_format(session: Session, graph: CompiledGraph) -> Choice:
     """Keeps a network's format if it fits with its longest text.
 
     Otherwise takes the most accurate one that leaves room to train, or else for the compiled
-    kernels, or else that can be placed at all.
+    kernels, or else that can be placed at all: beside the other networks if possible.
     """
     plans = {graph.weights: await auto_settings.plan(session, graph, graph.batch_max)}
     free = [free_bytes(host) for host in await hosts_of(session, graph, plans[graph.weights])]
@@ -49,7 +49,7 @@ async def choose_format(session: Session, graph: CompiledGraph) -> Choice:
     async def is_placed(model: CompiledGraph) -> bool:
         if model.weights not in plans:
             plans[model.weights] = await auto_settings.plan(session, model, model.batch_max)
-        return "error" not in plans[model.weights]
+        return not plans[model.weights].keys() & {"error", "displaces"}
 
     if host_bytes(graph, tokens=LONGEST) <= sum(free) and await is_placed(graph):
         return Choice(graph.weights)
@@ -58,6 +58,7 @@ async def choose_format(session: Session, graph: CompiledGraph) -> Choice:
         if _has_room_to_train(model, policy, free) and await is_placed(model):
             return Choice(model.weights)
     placed = [model.weights for model in models if await is_placed(model)]
+    placed = placed or [model.weights for model in models if "error" not in plans[model.weights]]
     if not placed:
         return Choice(models[-1].weights, fits=False)
     fast = [weights for weights in placed if not plans[weights].get("kernel_warning")]

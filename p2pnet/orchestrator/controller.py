@@ -132,14 +132,23 @@ class Controller:
 
     # Queries
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request, a commit or a migration is in progress, or steps are uncommitted."""
+        is_saving = self.training.commits.busy or self.training.has_uncommitted_work
+        return self._requests.has() or self._migrations.busy or is_saving
+
     def needs(self, peer_id: str) -> bool:
         """Whether a peer has a replica of a VNode, is about to get one, or is a log replica."""
+        if self.network.displaced:  # and a community's log replicas never change
+            return False
         hosts = (*self.network.current_hosts, *self._recovery.pending.hosts)
         return peer_id in hosts or peer_id in self.network.history.log_replicas
 
     def status(self) -> orchestrator_pb2.StatusReply:
         """The network's full status."""
-        network, training, health = self.network, self.training, self._heartbeats.health
+        network, training = self.network, self.training
+        health = {} if network.displaced else self._heartbeats.health
         return orchestrator_pb2.StatusReply(
             network_id=network.network_id,
             name=network.graph.name,
@@ -149,7 +158,7 @@ class Controller:
             committed_step=network.committed_step,
             orchestrator=network.key.peer_id,
             vnodes=[health[vnode] for vnode in network.graph.vnodes() if vnode in health],
-            locations=network.locations(),
+            locations=() if network.displaced else network.locations(),
             relocations=self._recovery.relocations,
             states=network.states,
             steps_decided=training.steps_decided,
@@ -203,6 +212,10 @@ class Controller:
                 self._stop(CLOSED if self.network.trusted else DRAINING, reason)
             case m.Unload():
                 self._unload()
+            case m.Displace():
+                self._recovery.displace()
+            case m.Wanted():
+                self._recovery.wanted()
             case m.Request():
                 self._requested(event)
             case Tick():
@@ -346,6 +359,8 @@ class Controller:
             if ours is Entry.STATEMENT:
                 self._requests.stated()
                 network.feeder.dirty |= history.terms != terms  # see `_placed`
+                if network.job is not None:
+                    self._recovery.wanted()
             if history.access != access:
                 self._end_forbidden_training()
             if ours is Entry.VERDICT:

@@ -74,6 +74,7 @@ class Planned:
     """The result of `MakePlan`: hosts for every VNode, or None and a reason.
 
     `members` are all live members, hosting or not; `absent` are probed hosts that did not answer.
+    `is_displaced` means that it has no hosts only because other networks have the memory.
     """
 
     purpose: Purpose
@@ -81,6 +82,7 @@ class Planned:
     reason: str = ""
     members: tuple[MemberView, ...] = ()
     absent: tuple[str, ...] = ()
+    is_displaced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +136,16 @@ class Excluded:
 @dataclass(frozen=True, slots=True)
 class Unload:
     """Nobody uses the network: its hosts drop it, and it stays on disk."""
+
+
+@dataclass(frozen=True, slots=True)
+class Displace:
+    """Other work needs the idle network's memory: its hosts drop it until there is room again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """Somebody waits for the network's hosts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +240,8 @@ class StatementRequested(Request):
 Event = (
     Begin | LogRead | LogReadFailed | Appended | NotAppended | Planned | HostReplied | HostFailed
     | ReportArrived | MemberGone | MemberJoined | FeederConnected | FeederDisconnected
-    | FeederCommand | Request | JobBlocked | HostDistrusted | Excluded | Unload | Tick
+    | FeederCommand | Request | JobBlocked | HostDistrusted | Excluded | Unload | Displace | Wanted
+    | Tick
 )  # fmt: skip
 
 

@@ -23,7 +23,7 @@ from p2pnet.log.timings import CLAIM_LEASE_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
-from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.controller_state import ControllerState, by_host
 from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_for, unplanned
 from p2pnet.orchestrator.placement.replicas import NO_LIMITS
 from p2pnet.orchestrator.placement.sharing import with_shared_weights
@@ -52,10 +52,16 @@ class PlannerShell:
         self._graph, self._network_id = graph, network_id
         self._planning = PlacementPlanner(graph, limits=limits, me=swarm.keypair.peer_id)
 
-    async def plan(self, request: MakePlan, states: States | None = None) -> Planned:
+    async def plan(
+        self,
+        request: MakePlan,
+        states: States | None = None,
+        question: pnode_pb2.DescribeRequest | None = None,
+    ) -> Planned:
         """Probes the requested hosts, then places the network on the usable ones.
 
-        Hosts that have the frozen ones of `states` loaded already are preferred.
+        Hosts that have the frozen ones of `states` loaded already are preferred. With a
+        `question` (see `with_shared_weights`), VNodes return to former hosts only if they fit.
         """
         answers = await asyncio.gather(*(self._describe(peer) for peer in request.probe))
         found = dict(zip(request.probe, answers, strict=True))
@@ -77,8 +83,25 @@ class PlannerShell:
         likely |= {peer for peers in request.current.values() for peer in peers}
         digests = {vnode: ref.digest for vnode, ref in states.items()}
         usable, asked = await with_shared_weights(
-            self._swarm, self._graph, usable, digests, network_id=self._network_id, likely=likely
+            self._swarm,
+            self._graph,
+            usable,
+            digests,
+            network_id=self._network_id,
+            likely=likely,
+            question=question,
+            placed=by_host(request.current),
         )
+        if question is not None:
+            former = {
+                peer
+                for peer, reply in found.items()
+                if reply is not None
+                and all(row.network_id != self._network_id for row in reply.vnodes)
+            }
+            left = self._planning.with_probed_memory(request, usable, rooms | asked)
+            if any(host.memory_free_bytes < 0 and host.peer_id in former for host in left):
+                request = replace(request, current={})
         usable = self._planning.with_probed_memory(request, usable, rooms | asked)
         now = self._swarm.now()
         try:
@@ -217,15 +240,18 @@ async def call_host(swarm: Peers, call: m.CallHost) -> m.HostReplied | m.HostFai
 
 
 OnOver = Callable[["ControllerShell", m.Stopped], None]
+Plan = Callable[["ControllerShell", MakePlan], Awaitable[Planned]]
 
 
 class ControllerShell:
     """Drives the `Controller` of one network. Runs on the gRPC thread.
 
-    `on_over` is called once, when the controller stops.
+    `on_over` is called once, when the controller stops. `plan` makes plans with `planner`.
     """
 
-    def __init__(self, swarm: Peers, core: Controller, log: Log, on_over: OnOver) -> None:
+    def __init__(
+        self, swarm: Peers, core: Controller, log: Log, on_over: OnOver, plan: Plan
+    ) -> None:
         self.core = core
         self.settled = asyncio.Event()  # set once placed and published, or stopped
         self.over: m.Stopped | None = None
@@ -233,10 +259,10 @@ class ControllerShell:
         self._log = log
         state = core.network
         self._publisher = Publisher(swarm, state)
-        self._planner = PlannerShell(
+        self.planner = PlannerShell(
             swarm, state.graph, state.network_id, state.parsed_manifest.limits
         )
-        self._on_over = on_over
+        self._on_over, self._plan = on_over, plan
         self._feeders: dict[int, asyncio.Queue[orchestrator_pb2.TrainEvent]] = {}
         self._feeder_numbers = itertools.count(1)
         self._driver = Driver[m.Event, m.Effect, common_pb2.Refusal | None](
@@ -254,6 +280,11 @@ class ControllerShell:
     def feed(self, event: m.Event) -> None:
         """Passes an event to the core and performs its effects."""
         self._driver.feed(event)
+
+    def displace(self) -> None:
+        """Takes a ready network out of memory; it is `settled` again once it is back."""
+        self.settled.clear()
+        self.feed(m.Displace())
 
     async def ask(self, make: Callable[[int], m.Event], timeout_s: float) -> None:
         """Sends the core a request and waits for its answer.
@@ -300,10 +331,7 @@ class ControllerShell:
             case m.Append():
                 self._spawn(self._append(effect), m.NotAppended)
             case m.MakePlan():
-                self._spawn(
-                    self._planner.plan(effect, self.state.states),
-                    partial(m.Planned, effect.purpose, None),
-                )
+                self._spawn(self._plan(self, effect), partial(m.Planned, effect.purpose, None))
             case m.CallHost():
                 self._spawn(call_host(self._swarm, effect), partial(m.HostFailed, effect))
             case m.Publish():

@@ -15,6 +15,7 @@ from p2pnet.log.jobs import Job
 from p2pnet.log.permissions import Permissions
 from p2pnet.log.replication.quorum import next_log_replicas
 from p2pnet.log.restrictions import why_data_denied
+from p2pnet.log.stored_networks import STORED
 from p2pnet.log.trusted_nodes import trusted_nodes
 from p2pnet.log.verdicts import quarantine_ends
 from p2pnet.orchestrator import controller_events as m
@@ -56,7 +57,7 @@ class Phase(Enum):
 class ControllerState:
     """The orchestrator's view of one network.
 
-    Only `Recovery` sets `phase`, `term`, `blocked` and `why`, and only `Commits` sets
+    Only `Recovery` sets `phase`, `term`, `blocked`, `displaced` and `why`, and only `Commits` sets
     `uncommitted`.
 
     Attributes:
@@ -66,6 +67,7 @@ class ControllerState:
         term: the term of our last claim; 0 before the first.
         taken_over: the term in which we took the network over from another orchestrator.
         blocked: the last attempt to place the network failed.
+        displaced: other networks have its memory, so `assignment` has only its former hosts.
         why: the human-readable reason for the current phase; see `detail`.
         uncommitted: why steps cannot be committed; "" if they can.
         uncompacted: why the log cannot be compacted, and what to do; "" if it can.
@@ -89,6 +91,7 @@ class ControllerState:
     term: int = 0
     taken_over: int = 0
     blocked: bool = False
+    displaced: bool = False
     why: str = ""
     uncommitted: str = ""
     uncompacted: str = ""
@@ -125,6 +128,11 @@ class ControllerState:
         return self.phase is Phase.READY
 
     @property
+    def logs_statements(self) -> bool:
+        """Whether it has a claim. A displaced network uses the one from before a restart."""
+        return bool(self.term) or (self.displaced and self.history.orchestrator == self.key.peer_id)
+
+    @property
     def state(self) -> str:
         """The state's name; see `StatusReply.state`."""
         match self.phase:
@@ -136,6 +144,8 @@ class ControllerState:
                 return "closed"
             case Phase.OVER | Phase.LOST:
                 return "lost"
+        if self.displaced:
+            return STORED
         if self.blocked:
             return "waiting"
         return "recovering" if self.placement else "placing"

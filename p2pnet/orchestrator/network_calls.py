@@ -26,12 +26,13 @@ from p2pnet.net.rpc.methods import Caller, Method, refusal_for, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_shell import ControllerShell
 from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.displacement import Displacement
 from p2pnet.orchestrator.stored_networks import USED_S, WRITTEN_S, Authorize, StoredNetworks
 from p2pnet.records.access import EXPORT, INFER, TRAIN
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
-RESOLVE_TIMEOUT_S = 5.0
+RESOLVE_TIMEOUT_S = 8.0  # enough to displace a model that has just been used
 
 
 class NetworkCalls:
@@ -41,11 +42,16 @@ class NetworkCalls:
     """
 
     def __init__(
-        self, swarm: Peers, find: Callable[[str], ControllerShell], stored: StoredNetworks
+        self,
+        swarm: Peers,
+        find: Callable[[str], ControllerShell],
+        stored: StoredNetworks,
+        displacement: Displacement,
     ) -> None:
         self._swarm = swarm
         self._find = find
         self._stored = stored
+        self._displacement = displacement
 
     def methods(self) -> dict[str, Method]:
         """The methods by name."""
@@ -70,6 +76,20 @@ class NetworkCalls:
             await self._stored.use(network_id, keep_s, authorize, is_rationed=is_rationed)
         return self._find(network_id)
 
+    async def _use_log(self, network_id: str, authorize: Authorize) -> ControllerShell:
+        """Like `_use`, for a signed statement. Logging it takes a claim, and that takes hosts."""
+        was_stored = network_id in self._stored
+        network = await self._use(network_id, authorize)
+        lacks_claim = network.state.displaced and not network.state.logs_statements
+        if lacks_claim:
+            await asyncio.to_thread(authorize, network.state.history.copy())
+        if lacks_claim or (was_stored and not self._has_last_claim(network.state)):
+            self._displacement.want(network, by_governor=True)
+        return network
+
+    def _has_last_claim(self, state: ControllerState) -> bool:
+        return state.history.orchestrator == self._swarm.keypair.peer_id
+
     async def _use_for(self, action: str, network_id: str, caller: Caller) -> ControllerShell:
         """Like `_use`, for a caller that needs the network's hosts, and has no signed statement."""
 
@@ -77,7 +97,17 @@ class NetworkCalls:
             _permissions_of(log).authorize(caller, action)
 
         is_governor = any(each in self._swarm.policy().governors for each in caller.peer_ids)
-        return await self._use(network_id, authorize, USED_S, is_rationed=not is_governor)
+        was_stored, displacement = network_id in self._stored, self._displacement
+        network = await self._use(network_id, authorize, USED_S, is_rationed=not is_governor)
+        if (state := network.state).displaced:
+            state.permissions.authorize(caller, action)
+            if not (
+                is_governor or displacement.is_current(state) or displacement.is_wanted(network)
+            ):
+                self._stored.count_member_load()
+        if was_stored or state.displaced:
+            displacement.want(network, by_governor=is_governor)
+        return network
 
     async def _status(self, request: pb.StatusRequest, caller: Caller) -> pb.StatusReply:
         if (stored := self._stored.status(request.network_id)) is not None:
@@ -100,7 +130,8 @@ class NetworkCalls:
         await wait_until_set(network.settled, RESOLVE_TIMEOUT_S)
         if not network.settled.is_set():  # its log has only the former hosts
             state = network.state
-            raise RefusedError(f"{state.graph.name} is {state.state}: {state.detail}", code=BUSY)
+            why = f"{state.state}: {state.detail}" if state.detail else "being loaded"
+            raise RefusedError(f"{state.graph.name} is {why}", code=BUSY)
         rows, wanted = network.state.locations(), request.vnodes
         return pb.ResolveReply(locations=[row for row in rows if not wanted or row.vnode in wanted])
 
@@ -122,6 +153,9 @@ class NetworkCalls:
         if log is not None and log.commit is not None:  # a stored network has nothing to commit
             (await asyncio.to_thread(_permissions_of, log)).authorize(caller, EXPORT)
             return pb.CommitReply(step=log.commit.step, states=log.states)
+        if log is None and _is_on_disk(state := self._find(request.network_id).state):
+            state.permissions.authorize(caller, EXPORT)
+            return pb.CommitReply(step=state.committed_step, states=state.states)
         network = await self._use_for(EXPORT, request.network_id, caller)
         state = network.state
         state.permissions.authorize(caller, EXPORT)
@@ -148,7 +182,7 @@ class NetworkCalls:
         network_id = _network_id_in(log_pb2.AccessTerms, request.terms)
         if self._stored.has_logged(network_id, request.terms):  # anybody can copy them from there
             return pb.AccessReply()
-        network = await self._use(network_id, authorize=authorize)
+        network = await self._use_log(network_id, authorize)
         if why := self._too_old(network.state, request.terms):
             raise RefusedError(why, code=BAD_REQUEST)
         statement = partial(m.StatementRequested, what="access", signed=request.terms)
@@ -179,7 +213,7 @@ class NetworkCalls:
             raise RefusedError("only its signer may send a job statement", code=NO_ACCESS)
         authorize = partial(self._authorize_job, request.terms, caller)
         network_id = _network_id_in(log_pb2.JobTerms, request.terms)
-        network = await self._use(network_id, authorize=authorize)
+        network = await self._use_log(network_id, authorize)
         may_train = False
         with suppress(RefusedError):  # the controller then checks the signer itself
             network.state.permissions.authorize(caller, TRAIN)
@@ -268,6 +302,11 @@ def _permissions_of(log: History) -> Permissions:
     assert log.parsed_manifest is not None
     graph = from_json(log.genesis.graph)
     return Permissions.of(log.network_id, log.parsed_manifest.owner, graph).updated(log.access)
+
+
+def _is_on_disk(state: ControllerState) -> bool:
+    """Whether a network is displaced, and need not be loaded for a commit."""
+    return state.displaced and state.history.commit is not None and not state.history.revert_to
 
 
 def _is_inherited(history: History, step: int) -> bool:

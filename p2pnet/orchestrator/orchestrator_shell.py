@@ -47,6 +47,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import NOT_IN_USE, Controller
 from p2pnet.orchestrator.controller_shell import ControllerShell, call_host
 from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.displacement import Displacement
 from p2pnet.orchestrator.leader_takeover import (
     KnownNetwork,
     closed_by_owner,
@@ -125,7 +126,8 @@ class Orchestrator:
             take_over=lambda history: self._take_over(_known(history), "it is in use again"),
         )
         self._stored_records = StoredNetworkRecords(swarm, self._stored)
-        self._calls = NetworkCalls(swarm, self._find, self._stored)
+        self._displacement = Displacement(swarm, self._networks, local_log, self._stored.unload)
+        self._calls = NetworkCalls(swarm, self._find, self._stored, self._displacement)
         self._summary = Overview(logs, self._status_of)
         self._tasks = TaskSet("the orchestrator role")
         self._takeover = LeaderTakeoverShell(
@@ -262,6 +264,8 @@ class Orchestrator:
 
     async def _unload(self, request: pb.UnloadRequest, caller: Caller) -> pb.UnloadReply:
         self._trusted_key()
+        if request.network_ids:
+            return pb.UnloadReply(network_ids=await self._displacement.give_way(request))
         return pb.UnloadReply(network_ids=self._stored.unload_all())
 
     def _check_name(self, new: records_pb2.Manifest) -> None:
@@ -353,7 +357,7 @@ class Orchestrator:
             key, history, signed, graph, submitted=submitted, verifier=verifier, wall_ms=wall_ms
         )
         log = self._logs.take(network_id, signed)
-        network = ControllerShell(self._swarm, core, log, self._stopped)
+        network = ControllerShell(self._swarm, core, log, self._stopped, self._displacement.plan)
         self._networks[network_id] = network
         self._has_networks.set()
         self._former.pop(network_id, None)
@@ -393,6 +397,8 @@ class Orchestrator:
 
     async def _overview(self, request: pb.OverviewRequest, caller: Caller) -> pb.OverviewReply:
         self._trusted_key()
+        if request.displaceable_only:
+            return pb.OverviewReply(displaces=True, displaceable=self._displacement.displaceable())
         return self._summary.reply(request, self._swarm.policy(), self._swarm.now())
 
     def _status_of(self, network_id: str) -> pb.StatusReply | None:

@@ -30,6 +30,11 @@ BACKOFF_MAX_S = 60.0
 LIMITED_S = 60.0  # between retries while the owner's limits forbid another claim
 STABLE_S = 60.0
 RELOCATIONS_KEPT = 1000
+DISPLACED_RETRY_S = 30.0
+DISPLACED = (
+    "a job or another model has its memory: try again when that is done, or raise a trusted "
+    "node's --memory"
+)
 
 
 class Recovery:
@@ -112,6 +117,28 @@ class Recovery:
         self.resume_at = network.now + wait_s
         network.emit("waiting", reason=reason)
 
+    def displace(self) -> None:
+        """Has the hosts drop a ready network, whose memory other work needs."""
+        network = self._network
+        network.out += [network.release(host, network.term) for host in network.current_hosts]
+        self._reason = "it has memory again"
+        self._wait_for_memory()
+        self._training.interrupt(DISPLACED)
+
+    def wanted(self) -> None:
+        """Plans a displaced network now."""
+        if self._network.displaced and self._network.phase is Phase.WAITING:
+            self.resume_at = None
+            self.plan()
+
+    def _wait_for_memory(self) -> None:
+        network = self._network
+        if not network.displaced:
+            network.emit("stored", reason=DISPLACED, peer="")
+        network.phase, network.displaced, network.why = Phase.WAITING, True, DISPLACED
+        self.resume_at, self._noticed_at = network.now + DISPLACED_RETRY_S, None
+        network.flush_log()
+
     def member_joined(self, peer_id: str) -> None:
         """Retries early, in case the new member is what the network was waiting for."""
         network = self._network
@@ -120,7 +147,9 @@ class Recovery:
         if is_lost or (self._awaits_holders and not network.waits_for):
             network.lost.forget()
             self.resume_at = soon
-        elif network.phase is Phase.WAITING and self.resume_at is not None:
+        elif (
+            network.phase is Phase.WAITING and self.resume_at is not None and not network.displaced
+        ):
             self.resume_at = min(self.resume_at, soon)
 
     def reverted(self) -> None:
@@ -204,6 +233,10 @@ class Recovery:
         network.hosts.planned(event, network.now)
         if event.purpose is not m.Purpose.PLACE or network.phase is not Phase.PLANNING:
             return
+        if event.is_displaced:
+            self._wait_for_memory()
+            return
+        network.displaced = False
         if event.replicas is None:
             if network.history.term == 0:
                 self._over(FAILED, event.reason)

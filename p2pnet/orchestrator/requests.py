@@ -109,7 +109,7 @@ class PendingRequests:
                 return Entry.CLOSING, entry
             except RemoteError as error:
                 self._answer(closing, NOT_GRANTED, str(error))
-        for request in self._all(m.StatementRequested) if network.term else ():
+        for request in self._all(m.StatementRequested) if network.logs_statements else ():
             try:
                 signed = self._as_logged(request)
                 if not network.history.contains(signed):

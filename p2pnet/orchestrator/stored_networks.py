@@ -128,14 +128,14 @@ class StoredNetworks:
                     await self._check_not_loaded_elsewhere(history)
                     await asyncio.to_thread(authorize, history)
                     if is_rationed:
-                        self._count_member_load()
+                        self.count_member_load()
                     await self._make_room()
                     await self._take_over(history)
         if network_id in self._loaded:
             until = self._swarm.now() + keep_s
             self._unload_at[network_id] = max(until, self._unload_at.get(network_id, until))
 
-    def _count_member_load(self) -> None:
+    def count_member_load(self) -> None:
         """Raises RefusedError if members have used up their loads."""
         loads, now = self._member_loads, self._swarm.now()
         if len(loads) == MEMBER_LOADS_MAX and now < loads[0] + MEMBER_LOADS_WINDOW_S:
@@ -167,6 +167,12 @@ class StoredNetworks:
             self._unload_at |= dict.fromkeys(newest_first[LOADED_MAX - 1 :], -math.inf)
             self.unload_unused()
 
+    def unload(self, network_id: str) -> None:
+        """Unloads a network that `is_storable`, since its memory is needed."""
+        self._gave_way.add(network_id)
+        self._unload_at.pop(network_id, None)
+        self._loaded[network_id].feed(m.Unload())
+
     def unload_all(self) -> list[str]:
         """Unloads even the networks that are in use, and returns their ids."""
         self._unload_at = dict.fromkeys(self._loaded, -math.inf)
@@ -175,13 +181,16 @@ class StoredNetworks:
     def unload_unused(self, *, needs_memory: bool = False) -> list[str]:
         """Unloads the networks whose time is up, and returns their ids. Called periodically."""
         policy, now, unloaded = self._swarm.policy(), self._swarm.now(), []
-        is_any_waiting = any(each.state.phase is Phase.WAITING for each in self._loaded.values())
+        is_any_waiting = any(
+            each.state.phase is Phase.WAITING and not each.state.displaced
+            for each in self._loaded.values()
+        )
         before, self._unload_at = self._unload_at, {}
         for network_id, network in list(self._loaded.items()):
             state, is_known = network.state, network_id in before
             if not is_storable(policy, state.history):
                 continue
-            if not (is_known or network.settled.is_set()):
+            if not (is_known or state.displaced or network.settled.is_set()):
                 continue  # its submitter is waiting
             # After a move the next network needs the memory, and nobody is using this one.
             grace_s = 0.0 if state.parsed_manifest.predecessors else SUPERSEDED_S

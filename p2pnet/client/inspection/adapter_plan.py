@@ -13,6 +13,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.memory_advice import join_advice
 from p2pnet.base.tasks import cancellable
 from p2pnet.base.units import format_size
+from p2pnet.client.release_memory import release_warning
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.client.training.epoch_size import EpochSize, loaded_size
@@ -101,6 +102,8 @@ async def plan_adapter(
             "weights": graph.weights, "context": graph.context, "max_length": graph.max_length,
         }  # fmt: skip
         return found | {"alternatives": await _alternatives(model, graph.max_length, plan)}
+    if warning := await release_warning(session, model.graph):
+        found["release_warning"] = warning
     if data is None or epoch is None:
         return found
     found["epoch"] = epoch._asdict() | {"seconds": planned_s(found, epoch, epoch.samples, 0)}

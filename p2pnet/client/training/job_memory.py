@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from p2pnet.base.keys import short
 from p2pnet.base.memory_advice import join_advice
 from p2pnet.base.tasks import call_each
 from p2pnet.base.units import format_size
 from p2pnet.client.session import Session
 from p2pnet.client.trusted_needs import ROOM_TIMEOUT_S
-from p2pnet.client.unloading import unload_idle
+from p2pnet.client.unloading import make_room_for_job, unload_idle
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import headroom_bytes, host_bytes, sharing_key
@@ -50,10 +52,10 @@ async def check_job_fits(
         for vnode, ref in status.states.items()
         if (key := sharing_key(graph, vnode, ref.digest))
     }
-    request = DescribeRequest(network_id=status.network_id, weights=weights)
 
-    async def nearest() -> tuple[int, str]:
-        """The least memory that any peer lacks, and that peer."""
+    async def nearest(without: Sequence[str] = ()) -> tuple[int, str]:
+        """The least memory that any peer lacks if these networks are unloaded, and that peer."""
+        request = DescribeRequest(network_id=status.network_id, weights=weights, without=without)
         missing = dict.fromkeys(peers, 0)
         for peer, reply in (await call_each(session, peers, request, ROOM_TIMEOUT_S)).items():
             if reply.HasField("room_bytes"):
@@ -62,8 +64,14 @@ async def check_job_fits(
                 missing[peer] = needed - reply.room_bytes
         return min((size_bytes, peer) for peer, size_bytes in missing.items())
 
+    async def fits_without(network_ids: Sequence[str]) -> bool:
+        return (await nearest(network_ids))[0] <= 0
+
     missing_bytes, peer = await nearest()
     if missing_bytes > 0 and await unload_idle(session):
+        missing_bytes, peer = await nearest()
+    if missing_bytes > 0:
+        await make_room_for_job(session, status.network_id, fits_without)
         missing_bytes, peer = await nearest()
     if missing_bytes > 0:
         limit_bytes = limits[peer] + missing_bytes + headroom_bytes(graph)

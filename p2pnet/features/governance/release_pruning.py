@@ -5,16 +5,18 @@ A release is deleted by cancelling its network, which only the governor who owns
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.client import ownership
+from p2pnet.client.connection import with_timeout
 from p2pnet.client.releases import find_release
 from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.errors import NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance import governed_networks
 from p2pnet.features.governance.charter_actions import Governed, Stage
 from p2pnet.features.governance.charters import find_charter, find_releases
@@ -22,9 +24,12 @@ from p2pnet.features.governance.succession import manifest_of
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.stored_networks import is_storable
+from p2pnet.records.charter import LAPSE_MS
 from p2pnet.records.policy import OPEN_SWARM
 from p2pnet.records.release_numbers import NumberedRelease, identity_of, number_in, select
-from p2pnet.v1.records_pb2 import Release
+from p2pnet.v1.records_pb2 import Manifest, Release
+
+logger = logging.getLogger(__name__)
 
 
 async def prune(
@@ -54,6 +59,26 @@ async def prune(
     return [*rows, *({"number": None, "name": each} for each in undecided)]
 
 
+async def prune_abandoned(session: Session, owner: KeyPair, state: Governed, new: Release) -> None:
+    """Deletes a governor's undecided releases that are older than a proposal usually lasts.
+
+    A failure is only reported, since the `new` release does not depend on it.
+    """
+
+    def is_abandoned(manifest: Manifest) -> bool:
+        return manifest.name != new.name and manifest.created_at_ms + LAPSE_MS < wall_ms()
+
+    if state.community is None:
+        return
+    try:
+        names = await with_timeout(_prune_undecided(session, owner, state.charter_id, is_abandoned))
+    except (RemoteError, UsageError) as error:
+        logger.warning("cannot look for abandoned releases (%s): run `p2pnet prune` later", error)
+        return
+    for name in names:
+        logger.warning("%s was never released, and is deleted now", name)
+
+
 async def _prunable(
     session: Session, owner: KeyPair, state: Governed, found: NumberedRelease
 ) -> NetworkInfo:
@@ -77,7 +102,12 @@ async def _prunable(
     return network
 
 
-async def _prune_undecided(session: Session, owner: KeyPair, charter_id: str) -> list[str]:
+async def _prune_undecided(
+    session: Session,
+    owner: KeyPair,
+    charter_id: str,
+    is_due: Callable[[Manifest], bool] = lambda manifest: True,
+) -> list[str]:
     """Deletes a governor's releases in a community that nothing can decide; returns their names.
 
     An overtaken proposal is usually made again, so its release stays until it lapses.
@@ -93,7 +123,7 @@ async def _prune_undecided(session: Session, owner: KeyPair, charter_id: str) ->
     for log in await read_replicated_logs(session, others):
         manifest, by = manifest_of(log), governed(log.access)
         is_mine = is_community_release(manifest) and manifest.owner == owner.public_key
-        if not (is_mine and is_storable(community, log)):
+        if not (is_mine and is_due(manifest) and is_storable(community, log)):
             continue
         if by is not None and by.newest.version > last.version:
             continue  # this node has missed a decision, which may be about it

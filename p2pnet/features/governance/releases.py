@@ -92,6 +92,7 @@ async def release(
             raise UsageError(taken) from None
         return made
     if adapters_of(graph):
+        await submission.check_fit(session, merged_graph(graph, name), {})  # merging takes minutes
         merge = Merge(session, network, graph, states)
         pin = await merge.pin()
         files = await merge.files(name)

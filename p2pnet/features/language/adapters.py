@@ -24,6 +24,7 @@ from p2pnet.base.text import decode_text
 from p2pnet.client import submission
 from p2pnet.client.networks import access_of
 from p2pnet.client.release_checks import check_states, committed
+from p2pnet.client.release_memory import release_warning
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.submission import States
 from p2pnet.client.training_version import with_usual_version
@@ -116,6 +117,8 @@ async def adapt(
         lr = usual_lr(wanted) if theirs is None else theirs.optimizer.config["lr"]
         config = {**wanted.optimizer.config, "lr": lr}
         wanted = replace(wanted, optimizer=replace(wanted.optimizer, config=config))
+    if warning := await release_warning(session, graph):
+        logger.warning("%s", warning)
     initial = learned(wanted)
     if known is not None and theirs is not None:
         if with_access(theirs, access.shown()) != wanted or not await has_states(

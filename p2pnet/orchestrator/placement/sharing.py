@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from p2pnet.errors import P2PNetError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import sharing_key
+from p2pnet.graph.memory import lendable_bytes, sharing_key
 from p2pnet.hops.peers import Peers
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.v1 import pnode_pb2
@@ -25,6 +25,8 @@ async def with_shared_weights(
     *,
     network_id: str = "",
     likely: Collection[str] = (),
+    question: pnode_pb2.DescribeRequest | None = None,
+    placed: Mapping[str, Collection[str]] | None = None,
 ) -> tuple[list[HostView], dict[str, int]]:
     """The hosts with their `shared` VNodes, if the network trains; see `sharing_key`.
 
@@ -34,15 +36,22 @@ async def with_shared_weights(
     Args:
         states: the digests of the network's states, by VNode.
         likely: hosts to ask first; then come those with the most VNodes.
+        question: further fields of the request. With it, hosts are asked about any network.
+        placed: its last VNodes, by host. With a `question`, it then shares even if it is frozen.
     """
-    known = filter(states.__contains__, graph.vnodes() if graph.trainable else ())
+    shares = graph.trainable or (question is not None and placed)
+    known = filter(states.__contains__, graph.vnodes() if shares else ())
     vnodes = {key: vnode for vnode in known if (key := sharing_key(graph, vnode, states[vnode]))}
-    if not vnodes:
+    if not vnodes and question is None:
         return list(hosts), {}
-    request = pnode_pb2.DescribeRequest(network_id=network_id, weights=vnodes)
     rooms: dict[str, int] = {}
 
     async def ask(host: HostView) -> HostView:
+        request = pnode_pb2.DescribeRequest(network_id=network_id, weights=vnodes)
+        if question is not None:
+            request.MergeFrom(question)
+        if placed and not graph.trainable:
+            request.lendable_bytes = lendable_bytes(graph, placed.get(host.peer_id, ()))
         try:
             reply = await swarm.call(host.peer_id, request, timeout_s=SHARING_TIMEOUT_S)
         except P2PNetError:

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from p2pnet.base.driver import loop_time
 from p2pnet.errors import RefusedError
 from p2pnet.graph.draft import TARGET, TRAIN
 from p2pnet.hops.frames import Request
@@ -151,13 +152,17 @@ class HopHandlers:
         if hosted.net.permissions.access.infer != access.ANYONE:
             source = getattr(request, "source", TARGET)  # collecting an output needs permission too
             hosted.net.check_input(caller, access.INFER, source)
-        inference = self.engine().inference
-        if isinstance(request, vnode_pb2.CollectRequest):
-            wait_s = caller.timeout_s
-            return await inference.collect(hosted.net, request.request_id, wait_s, caller.ip_group)
-        request.ip_group = client_group(hosted.net, request, caller)
-        await _await_step(hosted, request.after_step)
-        return await inference.forward(hosted.net, hosted, request, payload, caller.timeout_s)
+        inference, net, wait_s = self.engine().inference, hosted.net, caller.timeout_s
+        net.inferring += 1
+        try:
+            if isinstance(request, vnode_pb2.CollectRequest):
+                return await inference.collect(net, request.request_id, wait_s, caller.ip_group)
+            request.ip_group = client_group(net, request, caller)
+            await _await_step(hosted, request.after_step)
+            return await inference.forward(net, hosted, request, payload, wait_s)
+        finally:
+            net.inferring -= 1
+            net.used_at = loop_time()
 
     def _find_for_inference(
         self, request: vnode_pb2.ForwardRequest | vnode_pb2.CollectRequest

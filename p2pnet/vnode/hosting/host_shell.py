@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from p2pnet import wiring
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.driver import TaskSet
+from p2pnet.base.driver import TaskSet, loop_time
 from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.base.units import CPU, Device
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError
@@ -49,6 +49,7 @@ from p2pnet.vnode.hosting.reservations import Reservations, Use, Weights
 from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
 from p2pnet.vnode.inference.own_release import OwnRelease
 from p2pnet.vnode.inference.serving import Serving
+from p2pnet.vnode.inference.sessions import ACTIVE_S
 
 if TYPE_CHECKING:
     from p2pnet.vnode.hosting.engine import Engine
@@ -252,17 +253,34 @@ class Host:
     async def _describe(
         self, request: pnode_pb2.DescribeRequest, caller: Caller
     ) -> pnode_pb2.DescribeReply:
-        held = self._memory.weights_beside(Use.HOSTED, request.network_id)
-        shared = Weights({key: held[key] for key in request.weights if key in held})
-        room_bytes = self._memory.room_bytes(Use.HOSTED, request.network_id, shared)
+        network_id = request.network_id
+        memory = self._memory.without(
+            {*request.without}, self._work() if request.keeps_work else ()
+        )
+        held = memory.weights_beside(Use.HOSTED, network_id)
+        shared = Weights(
+            {key: held[key] for key in request.weights if key in held},
+            request.lendable_bytes if request.HasField("lendable_bytes") else None,
+        )
+        room_bytes = memory.room_bytes(Use.HOSTED, network_id, shared)
+        here = self._hosted.graph_of(network_id), self._serving.graph_of(network_id)
         return pnode_pb2.DescribeReply(
             advert=self._swarm.member_record(),
             vnodes=self._hosted.rows(""),
             state_url=self._limits.state_url,
             service=self._service(),
-            room_bytes=room_bytes - sum(shared.sizes.values()),
+            room_bytes=max(0, room_bytes - sum(shared.sizes.values())),
             weights=shared.sizes,
+            idle_s=min((net.idle_s(loop_time()) for net in here if net is not None), default=None),
         )
+
+    def _work(self) -> list[tuple[Use, str]]:
+        """The evictable reservations that a community's rounds and replies are using."""
+        replying = (net for net in self._serving.present() if net.idle_s(loop_time()) < ACTIVE_S)
+        return [
+            *((Use.ROUNDS, network_id) for network_id in self.round_activities()),
+            *((Use.SERVED, net.network_id) for net in replying),
+        ]
 
     async def _heartbeat(
         self, request: pnode_pb2.HeartbeatRequest, caller: Caller
@@ -298,6 +316,7 @@ class Host:
                 reason=str(error),
             )
             raise
+        net.used_at = loop_time()  # whoever has had it loaded is about to use it
         if request.HasField("access"):
             net.access_changed(request.access)
         for vnode in request.vnodes:

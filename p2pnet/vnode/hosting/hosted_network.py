@@ -27,6 +27,7 @@ class HostedNetwork:
 
     `assignment` says which replica computes what, and `permissions` who may use the network.
     `locations` caches the VNodes' hosts; it may be cleared at any time, since the DHT has them.
+    `inferring` counts the inference requests in progress, and `used_at` is when the last one ended.
     """
 
     network_id: str
@@ -39,10 +40,16 @@ class HostedNetwork:
     assignment: ReplicaAssignment
     locations: dict[str, str] = field(default_factory=dict)
     terms: TrainingTerms = NO_TERMS
+    inferring: int = 0
+    used_at: float = 0.0
     permissions: Permissions = field(init=False)
 
     def __post_init__(self) -> None:
         self.permissions = Permissions.of(self.network_id, self.manifest.public_key, self.graph)
+
+    def idle_s(self, now: float) -> float:
+        """For how long nobody has used it for inference."""
+        return 0.0 if self.inferring else now - self.used_at
 
     def access_changed(self, terms: common_pb2.Signed | None) -> None:
         """Applies the owner's access terms from the log, unless newer ones are known.

@@ -10,7 +10,7 @@ when its network is loaded there.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Container, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -111,6 +111,16 @@ class Reservations:
     def weights_beside(self, use: Use, name: Hashable = "") -> Mapping[bytes, int]:
         """The weights that cost this reservation nothing, as others that stay include them."""
         return _weights(self._table[key] for key in self._staying(use, name))
+
+    def without(self, network_ids: Container[Hashable], kept: Iterable[_Key] = ()) -> Reservations:
+        """A copy for queries: these networks are unloaded, and those `kept` are not evictable."""
+        copy = Reservations(self.limit_bytes)
+        for (use, name), found in self._table.items():
+            network_id = name[0] if isinstance(name, tuple) else name  # texts have a term too
+            if network_id not in network_ids:
+                copy._table[use, name] = found
+        copy._protected = {*self._protected, *kept}
+        return copy
 
     def reserve(
         self,

@@ -122,8 +122,18 @@ async def test_grpo_never_streams(
         assert "of weights on its disk" not in caplog.text
 
 
+async def test_the_idle_base_model_makes_room_for_long_samples(tmp_path: Path, model: Path) -> None:
+    async with community(tmp_path, model) as (swarm, adapter):
+        leave_free(swarm, 0)
+        await adapter.begin_job(LONG)
+        assert [each.name for each in swarm["a"].host.working_for()] == [adapter.name]
+        assert (await ended(adapter))["state"] == "done"
+
+
 async def test_only_long_samples_need_the_memory_for_them(tmp_path: Path, model: Path) -> None:
     async with community(tmp_path, model) as (swarm, adapter):
+        await (await Owner(swarm).network("tiny")).cancel()  # or it would give way
+        await swarm.until(lambda: len(swarm["a"].host.working_for()) == 1)
         leave_free(swarm, 0)
         with pytest.raises(UsageError, match=r"^`p2pnet join --memory .* 1,50\d tokens") as refusal:
             await adapter.begin_job(LONG)

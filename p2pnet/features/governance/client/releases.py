@@ -148,6 +148,7 @@ class ReleaseMethods(CharterMethods):
         with waiting("the release's weights to be stored and verified"):
             release = await with_timeout(work, WEIGHTS_TIMEOUT_S)
         await self.apply_charter(release.network_id, state.charter_id)
+        await release_pruning.prune_abandoned(session, me, state, release)
         return release
 
     async def _decided_as(self, state: Governed, network: NetworkInfo) -> NumberedRelease | None:
