@@ -313,6 +313,10 @@ class Client:
         """Finds a network by name or id; see `AsyncClient.network`."""
         return Network(self, self.wait(self._twin.network(name)))
 
+    def chat_model(self, name: str) -> Network:
+        """Finds the model that `p2pnet chat` would use; see `AsyncClient.chat_model`."""
+        return Network(self, self.wait(self._twin.chat_model(name)))
+
     def owner(self) -> KeyPair:
         """Returns your key, which signs submissions and cancellations. Created on first use."""
         return self._twin.owner()

@@ -27,6 +27,9 @@ class NetworkInfo:
     If it was found through a charter, `charter` is ID for the current release or else ID@vNUMBER,
     and `release` is what the governors signed. If the user's own node holds that release,
     `held_graph` is its graph, and it runs without any other node.
+
+    For a chat, `may_be_held` lets the user's node run an imported model like a release, and
+    `stands_in_for` names the current release if this is an earlier model that answers instead.
     """
 
     network_id: str
@@ -40,6 +43,8 @@ class NetworkInfo:
     charter: str = ""
     release: records_pb2.Release | None = None
     held_graph: bytes = field(default=b"", repr=False, compare=False)
+    may_be_held: bool = field(default=False, repr=False, compare=False)
+    stands_in_for: str = field(default="", repr=False, compare=False)
 
     # The released names of two fields.
     epoch = property(lambda self: self.term)

@@ -8,10 +8,10 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pnet.client.connection import Connection
-from p2pnet.client.inference.held_release import held_log
+from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.network_lookup import check_not_ended, list_networks, look_up, records_of
-from p2pnet.client.networks import NetworkInfo, info_of
+from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.replicated_logs import ReplicatedLog, find_logs, read_replicated_log
 from p2pnet.client.signed_lists import find as find_lists
 from p2pnet.client.signed_lists import released
@@ -126,11 +126,11 @@ async def _was(connection: Connection, log: ReplicatedLog, release: records_pb2.
 
 async def _held_or_found(connection: Connection, policy: Policy, named: str) -> NetworkInfo:
     """Like `_community_release`, but the release that the user's node holds is always found."""
-    log = await held_log(connection, policy)
-    if log is None or log.genesis is None or policy.release is None:
+    release = policy.release
+    held = None if release is None else await held_model(connection)
+    if not (release and held and held.manifest and policy.runs_release(held.manifest, release)):
         return await _community_release(connection, policy, named)
-    replicated = ReplicatedLog(log.network_id, policy.release.name, log.log_replicas, (), ())
-    held = replace(info_of(replicated, log), charter=policy.community_id, release=policy.release)
+    held = replace(held, charter=policy.community_id, release=release)
     try:
         if named == policy.community_id:
             await Recipients(connection, policy).check_any_is_up()
@@ -143,7 +143,7 @@ async def _held_or_found(connection: Connection, policy: Policy, named: str) -> 
         else:
             raise
     is_held = found.network_id == held.network_id
-    return replace(found, held_graph=log.genesis.graph) if is_held else found
+    return replace(found, held_graph=held.held_graph) if is_held else found
 
 
 async def _community_release(connection: Connection, policy: Policy, named: str) -> NetworkInfo:

@@ -64,6 +64,9 @@ class GarbageCollector:
     Args:
         delete: deletes a blob that `needs` has released.
         file: where the blobs' owners are saved; None: they are not persisted.
+
+    Attributes:
+        spared: a network whose blobs stay even if it has ended, or "".
     """
 
     def __init__(
@@ -77,6 +80,7 @@ class GarbageCollector:
         self._needs = needs
         self._delete = delete
         self._file = file
+        self.spared = ""
         self._one_at_a_time = asyncio.Lock()
         self._hinted = asyncio.Event()
         self._hinted_at: dict[str, float] = {}  # by network
@@ -169,6 +173,7 @@ class GarbageCollector:
             continued = await self._continued(logs)
             logs = {name: listings for name, listings in logs.items() if name not in continued}
             ended = [*await self._closed(logs), *(n for n in needs.owners() if n in continued)]
+            ended = [network_id for network_id in ended if network_id != self.spared]
             deletes, searching = bool(ended or needs.abandoned(began)), bool(needs.without_owner())
             searching |= self._is_trusted()  # no orchestrator reports a stored network's needs
             for network_id, listings in logs.items():

@@ -94,6 +94,11 @@ class Club:
             )
             await self.swarm.keep(author.peer_id, key, record)
 
+    def start(self, names: str) -> None:
+        """Starts these nodes' background work, which simulated nodes otherwise leave out."""
+        for name in names:
+            self.swarm[name].loop.enter(self.swarm[name].host.start)
+
     def vouch_for(self, name: str, by: str = "owner", valid_s: int = 3600) -> None:
         node = self.swarm[name]
         issued = credentials.issue(keypair_of(by), node.peer_id, wall_ms(), valid_s * 1000)

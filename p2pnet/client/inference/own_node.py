@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from functools import partial
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.driver import loop_time
@@ -12,6 +13,7 @@ from p2pnet.base.units import format_size
 from p2pnet.base.waits import waiting
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.inference.serving import ask_to_serve
+from p2pnet.client.network_lookup import describe
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, RefusedError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
@@ -33,7 +35,7 @@ Place = tuple[str, int]  # a host's peer id, and the term in which it has the VN
 
 
 async def load_here(
-    session: Session, network: NetworkInfo, *, may_host: bool = True
+    session: Session, network: NetworkInfo, *, may_host: bool = True, hold: bool = False
 ) -> dict[str, Place] | None:
     """Makes the user's node serve a network for another SERVING_LEASE_S_MAX.
 
@@ -41,6 +43,7 @@ async def load_here(
 
     Args:
         may_host: the node may have VNodes. If it has all of these, it need not load them again.
+        hold: see `ServeRequest`.
 
     Raises:
         RemoteError: it cannot.
@@ -50,9 +53,11 @@ async def load_here(
     places = {
         row.vnode: (me, row.epoch) for row in rows if row.peer_id == me and row.role != STANDBY
     }
-    if len(places) == len(network.vnodes):
-        return places
-    reply = await ask_to_serve(session, network, me, SERVING_LEASE_S_MAX)
+    if len(places) == len(network.vnodes):  # the records outlive a displaced network's VNodes
+        hosted = (await describe(session, me)).vnodes
+        if any(row.network_id == network.network_id for row in hosted):
+            return places
+    reply = await ask_to_serve(session, network, me, SERVING_LEASE_S_MAX, hold=hold)
     raise_refusal(reply)
     return dict.fromkeys(network.vnodes, (me, SERVED_TERM)) if reply.ready else None
 
@@ -60,7 +65,8 @@ async def load_here(
 class LocalRelease:
     """Runs a community's release on the user's node, if that is a member and has room.
 
-    It does nothing for other networks. Runs on an asyncio loop.
+    Likewise an imported model that `may_be_held`. It does nothing for other networks. Runs on an
+    asyncio loop.
 
     Attributes:
         why_not: why the node does not run it, as of the last call of `places`.
@@ -72,7 +78,11 @@ class LocalRelease:
         self._manifest = records_pb2.Manifest.FromString(payload)
         self.why_not = ""
         self._places: dict[str, Place] | None = None
-        self._ask_at = -math.inf if is_community_release(self._manifest) else math.inf
+        is_release = is_community_release(self._manifest)
+        # A model for embeddings must not replace the one for chats.
+        is_chat_model = bool(graph.tokenizer and graph.context) and not graph.trainable
+        self._hold = network.may_be_held and is_chat_model and not is_release
+        self._ask_at = -math.inf if is_release or self._hold else math.inf
         self._retries = Backoff(OWN_NODE_RETRY_S, OWN_NODE_RETRY_MAX_S)
         self._asking = asyncio.Lock()
 
@@ -116,8 +126,9 @@ class LocalRelease:
         until = loop_time() + (0.0 if self.why_not else LOADING_S)
         size = format_size(sum(node.param_bytes for node in self._graph.nodes))
         what = f"this machine to load {self._network.name} ({size}), so prompts stay here"
+        load = partial(load_here, self._session, self._network, hold=self._hold)
         with waiting(what) as wait:
-            while not (places := await load_here(self._session, self._network, may_host=may_host)):
+            while not (places := await load(may_host=may_host)):
                 if loop_time() >= until:
                     raise RefusedError("it is still loading the release")
                 may_host, wait.why = False, (await self._session.info()).downloading

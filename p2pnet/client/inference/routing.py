@@ -282,13 +282,12 @@ class InferenceRouter:
         """A sentence on where a community's network runs; "" for any other network."""
         if not self._recipients.are_restricted:
             return ""
+        name, newer = self._network.name, self._network.stands_in_for
+        until = newer and f" It answers until this machine has verified the new release, {newer}."
         if await self._local.places():
-            return f"{self._network.name} runs on this machine: your prompts do not leave it."
+            return f"{name} runs on this machine: your prompts do not leave it.{until}"
         why = self._local.why_not and f" This machine does not run it: {self._local.why_not}."
-        return (
-            f"{self._network.name} runs on its community's trusted hosts, which see your prompts."
-            + why
-        )
+        return f"{name} runs on its community's trusted hosts, which see your prompts.{why}{until}"
 
     async def wait_to_retry(self, patience: RetryBudget, error: TransientError) -> None:
         """Waits before a retry.

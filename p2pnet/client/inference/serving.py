@@ -145,11 +145,19 @@ async def _next_release(session: Session, network: NetworkInfo) -> NetworkInfo |
 
 
 async def ask_to_serve(
-    session: Session, network: NetworkInfo, peer: str, lease_s: int = SERVING_LEASE_S
+    session: Session,
+    network: NetworkInfo,
+    peer: str,
+    lease_s: int = SERVING_LEASE_S,
+    *,
+    hold: bool = False,
 ) -> pnode_pb2.ServeReply:
-    """Asks a peer to serve a network for `lease_s` seconds. 0 ends the lease."""
+    """Asks a peer to serve a network for `lease_s` seconds. 0 ends the lease.
+
+    For `hold` see `ServeRequest`.
+    """
     request = pnode_pb2.ServeRequest(
-        manifest=network.manifest, lease_s=lease_s, keepers=network.log_replicas
+        manifest=network.manifest, lease_s=lease_s, keepers=network.log_replicas, hold=hold
     )
     try:
         return await session.call(peer, request, timeout_s=SERVE_TIMEOUT_S)

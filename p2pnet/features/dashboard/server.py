@@ -23,6 +23,7 @@ from aiohttp import web
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import DataDir
 from p2pnet.client.http_server import listen, parse_address, rejection_reason, run_app
+from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.inspection.explain import explain
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
@@ -38,6 +39,7 @@ from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.examples import ExampleRoutes
 from p2pnet.features.language.api.server import HTTP_BODY_BYTES_MAX, Api
 from p2pnet.features.language.feedback.chat_address import announced_url, owner_token, owner_url
+from p2pnet.log.entries import peek
 from p2pnet.net import identity
 from p2pnet.net.multiaddr import is_loopback
 from p2pnet.records.member_keys import fingerprint
@@ -132,10 +134,17 @@ class Dashboard:
         await poller.run(with_timeline=True)
 
     async def owner(self, request: web.Request) -> web.Response:
-        """GET /owner: the owner's public key and its fingerprint, and the address of the chat."""
+        """GET /owner: the owner's public key and its fingerprint, and the address of the chat.
+
+        `holds_model` is whether the node can chat even if no network is listed.
+        """
         self._controls.check_token(request)
         key, chat = self._client.owner().peer_id, owner_url("chat", self._data_dir)
-        return web.json_response({"key": key, "fingerprint": fingerprint(key), "chat": chat})
+        held = await held_model(self._session)
+        holds_model = held is not None and bool(peek(held.held_graph, "tokenizer"))
+        return web.json_response(
+            {"key": key, "fingerprint": fingerprint(key), "chat": chat, "holds_model": holds_model}
+        )
 
     async def metrics(self, request: web.Request) -> web.Response:
         """GET /metrics, for Prometheus."""

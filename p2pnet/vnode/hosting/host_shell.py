@@ -48,6 +48,7 @@ from p2pnet.vnode.hosting.hosted_vnodes import Hosting, Usage
 from p2pnet.vnode.hosting.reservations import Reservations, Use, Weights
 from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
 from p2pnet.vnode.inference.own_release import OwnRelease
+from p2pnet.vnode.inference.release_follower import ReleaseFollower
 from p2pnet.vnode.inference.serving import Serving
 from p2pnet.vnode.inference.sessions import ACTIVE_S
 
@@ -125,7 +126,12 @@ class Host:
         self._serving = Serving(
             swarm, blobs, limits, self._memory, self._load_served, self._dropped
         )
-        self._own_release = OwnRelease(swarm, self._serving, blobs, release_file)
+        self._own_release = OwnRelease(
+            swarm, self._serving, release_file, lambda network_id: len(hosted.rows(network_id))
+        )
+        self._follower = ReleaseFollower(
+            swarm, self._serving, self._own_release, lambda: hosted.draining or compute.paused
+        )
         self._worker: RoundWorker | None = None  # created for the first round
         answers = HopHandlers(self._hosted, self._serving, compute, self._get_engine)
         self.hop, self._deliver = answers.hop, answers.deliver_forward
@@ -156,7 +162,7 @@ class Host:
 
     def start(self) -> None:
         """Starts background work, once membership and the DHT run."""
-        self._own_release.start()
+        self._follower.start()
 
     async def close(self) -> None:
         """Stops every VNode."""
@@ -165,7 +171,7 @@ class Host:
         await self._tasks.close()
         if self._engine is not None:
             await self._engine.inference.close()
-        await self._own_release.close()
+        await self._follower.close()
         await self._serving.close()
         if self._worker is not None:
             await self._worker.close()
@@ -390,6 +396,8 @@ class Host:
     ) -> pnode_pb2.HeldReleaseReply:
         if not self._is_members_user(caller):
             raise RefusedError("only a member's own user may ask what it holds", code=NOT_GRANTED)
+        if request.await_update:
+            return pnode_pb2.HeldReleaseReply(updating=await self._follower.await_update())
         return await self._own_release.describe(request.tokenizer)
 
     async def _round(self, request: pnode_pb2.RoundRequest, caller: Caller) -> pnode_pb2.RoundReply:

@@ -2,7 +2,8 @@
 
 Hosted VNodes, their work in progress, and compiled kernels are never evicted. Their sum is what a
 node advertises as used, so a host accepts whatever an orchestrator finds to fit. Everything else
-uses the remaining memory, and is evicted when something of higher priority needs it.
+uses the remaining memory, and is evicted when something of higher priority needs it. An idle
+reservation has the lowest priority of all.
 
 On a node with a GPU, each device has a limit too. A reservation counts against it from the time
 when its network is loaded there.
@@ -76,6 +77,7 @@ class Reservations:
         self._table: dict[_Key, _Reservation] = {}  # oldest first
         self._devices: dict[_Key, str] = {}  # of the reservations that have been placed
         self._protected: set[_Key] = set()  # see `protect_rounds`
+        self._idle: set[_Key] = set()
         self.device_limits: Mapping[str, int] = {}
         self.on_freed: Callable[[str], None] = lambda device: None
 
@@ -141,10 +143,11 @@ class Reservations:
         """
         if size_bytes > self.room_bytes(use, name, weights):
             return False
+        self._idle.discard((use, name))
         self._table[use, name] = _Reservation(size_bytes, evict, weights)
         self._count_pinned()
         lower = [key for key in reversed(self._table) if self._is_evictable_by(key, use)]
-        for key in sorted(lower, key=lambda key: -key[0]):
+        for key in sorted(lower, key=lambda key: (key not in self._idle, -key[0])):
             if (used_bytes := self.used_bytes) <= self.limit_bytes:
                 break
             if key not in self._table:  # an earlier eviction has released it
@@ -173,7 +176,7 @@ class Reservations:
         """The largest size that `reserve_on` would grant."""
         room_bytes = self.room_bytes(use, name)
         if device in self.device_limits:
-            staying = (key for key in self._placed_on(device) if not _gives_way(key, use))
+            staying = (key for key in self._placed_on(device) if not self._gives_way(key, use))
             others = self._total(key for key in staying if key != (use, name))
             room_bytes = min(room_bytes, self.limit_on(device) - others)
         return max(0, room_bytes)
@@ -184,9 +187,17 @@ class Reservations:
             self._protected.add((Use.ROUNDS, name))
             self._count_pinned()
 
+    def set_idle(self, use: Use, name: Hashable, *, is_idle: bool) -> None:
+        """Sets whether an evictable reservation gives way to every other one."""
+        if is_idle and (use, name) in self._table:
+            self._idle.add((use, name))
+        else:
+            self._idle.discard((use, name))
+
     def release(self, use: Use, name: Hashable = "") -> None:
         """Removes a reservation, if there is one."""
         self._table.pop((use, name), None)
+        self._idle.discard((use, name))
         if use in (Use.HOSTED, Use.ROUNDS):
             self._protected.discard((Use.ROUNDS, name))
         self._unplace((use, name))
@@ -203,7 +214,7 @@ class Reservations:
         """
         keys: dict[str, list[_Key]] = {device: []}
         for key, home in (self._devices | {(use, name): device}).items():
-            if key in self._table and not _gives_way(key, use):
+            if key in self._table and not self._gives_way(key, use):
                 keys.setdefault(home, []).append(key)
         return {home: self._total(placed) for home, placed in keys.items()}
 
@@ -216,7 +227,7 @@ class Reservations:
             self._unplace(key)
             self._devices[key] = device
         for other in reversed(self._placed_on(device)):
-            is_evictable = other in self._table and _gives_way(other, use)
+            is_evictable = other in self._table and self._gives_way(other, use)
             if is_evictable and self._total(self._placed_on(device)) > self.limit_on(device):
                 self._evict(other)
 
@@ -229,12 +240,17 @@ class Reservations:
 
     def _evict(self, key: _Key) -> None:
         evicted = self._table.pop(key)
+        self._idle.discard(key)
         self._unplace(key)
         assert evicted.evict is not None
         evicted.evict()
 
     def _is_evictable_by(self, key: _Key, to: Use) -> bool:
-        return key[0] > to and not self._is_pinned(key)
+        return (key[0] > to or key in self._idle) and not self._is_pinned(key)
+
+    def _gives_way(self, key: _Key, to: Use) -> bool:
+        """Whether a reservation is evicted when its device is full. Networks in use never are."""
+        return key[0] > max(to, Use.TEXTS) or key in self._idle
 
     def _is_pinned(self, key: _Key) -> bool:
         return self._table[key].evict is None or key in self._protected
@@ -249,11 +265,6 @@ class Reservations:
 
     def _count_pinned(self) -> None:
         self.pinned_bytes = self._total(filter(self._is_pinned, self._table))
-
-
-def _gives_way(key: _Key, to: Use) -> bool:
-    """Whether a reservation is evicted when its device is full. Networks never are."""
-    return key[0] > max(to, Use.TEXTS)
 
 
 def _weights(reservations: Iterable[_Reservation]) -> dict[bytes, int]:

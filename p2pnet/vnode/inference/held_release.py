@@ -11,8 +11,9 @@ from pathlib import Path
 
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.versioned_files import MessageFormat
-from p2pnet.errors import LocalError, P2PNetError, UnreachableError
+from p2pnet.errors import LocalError, P2PNetError, ResourceError, UnreachableError
 from p2pnet.hops.peers import Peers
+from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.records.datasets import open_dataset
 from p2pnet.records.keyspace import dataset_key
@@ -33,23 +34,20 @@ class HeldRelease:
     def __init__(self, swarm: Peers, file: Path | None) -> None:
         self._swarm, self._file = swarm, file
         self._held: HeldReleaseReply | None = None
+        self._history: History | None = None
 
     async def read(self) -> HeldReleaseReply:
         """What is held; empty if nothing is."""
         if self._held is None:
             loaded = await asyncio.to_thread(self._load)
-            self._held = loaded if self._held is None else self._held
+            if self._held is None:
+                self._held, self._history = loaded, _verified_log(loaded)
         return self._held
 
-    async def history(self, network_id: str) -> History | None:
-        """The held log, verified again; None unless it is that network's."""
-        history = History(network_id)
-        try:
-            for signed in (await self.read()).entries:
-                history.add(signed)
-        except P2PNetError:
-            return None
-        return None if history.genesis is None else history
+    async def history(self) -> History | None:
+        """The held log, if there is one."""
+        await self.read()
+        return self._history
 
     async def keep(self, history: History, tokenizer: str) -> None:
         """Holds a log, and the dataset `tokenizer` unless that is "". Raises P2PNetError."""
@@ -63,9 +61,9 @@ class HeldRelease:
         await self.replace(held)
 
     async def replace(self, held: HeldReleaseReply) -> None:
-        """Replaces what is held; an empty value deletes the file."""
-        self._held = held
+        """Replaces what is held; an empty value deletes the file. Raises LocalError."""
         await asyncio.to_thread(self._save, held)
+        self._held, self._history = held, _verified_log(held)
 
     async def _download(self, dataset_id: str) -> HeldReleaseReply:
         trusted, key = self._swarm.policy().trusted, dataset_key(dataset_id)
@@ -102,5 +100,18 @@ class HeldRelease:
                 write_whole(self._file, _FORMAT.seal(held))
             elif self._file is not None:
                 self._file.unlink(missing_ok=True)
-        except (OSError, LocalError) as error:
-            logger.warning("cannot store the release's log in %s: %s", self._file, error)
+        except OSError as error:
+            raise ResourceError(f"cannot write {self._file}: {error}") from None
+
+
+def _verified_log(held: HeldReleaseReply) -> History | None:
+    if not held.entries:
+        return None
+    try:
+        history = History(parse_entry(held.entries[0]).network_id)
+        for signed in held.entries:
+            history.add(signed)
+    except P2PNetError as error:
+        logger.warning("the stored log of the community's release is invalid: %s", error)
+        return None
+    return None if history.genesis is None else history

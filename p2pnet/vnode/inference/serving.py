@@ -3,16 +3,15 @@
 Callers hold leases, which they renew. This host reads the network's log itself, so callers choose
 which networks it serves but not the weights. A commit is served until the next one is loaded beside
 it. Serving uses only memory that hosted VNodes and rounds leave free, and is evicted if they need
-it.
+it. What only this node itself has asked for evicts nothing, and gives way to everything while idle.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,17 +22,17 @@ from p2pnet.base.driver import Alarm, TaskSet, loop_time
 from p2pnet.base.units import format_size
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BUSY, CLOSED, NO_MEMORY, NOT_HOSTED, bad_request, clip, refused
+from p2pnet.hops.refusals import BUSY, CLOSED, NO_MEMORY, NOT_HOSTED, clip, refused
 from p2pnet.log.cache import LogCache
-from p2pnet.log.frozen import States, is_community_release, pin_of
 from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
 from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
-from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
+from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting.admission import Limits, validate_history
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, StateOf
 from p2pnet.vnode.hosting.reservations import Reservations, Use
+from p2pnet.vnode.inference.release_download import check_digest, is_pinned_release
 from p2pnet.vnode.preemption import urgent
 
 if TYPE_CHECKING:
@@ -45,6 +44,8 @@ SERVED_MAX = 16  # networks
 LESSEES_MAX = 16  # per network
 SERVING_LEASE_S_MAX = 60
 LOAD_WAIT_S = 3.0  # for a commit to load; loading then continues while the caller polls
+IDLE_MODEL_S = 60.0  # without a request
+THIS_NODE = ""  # the caller, for a network that is loaded in case somebody asks
 
 
 class Leases:
@@ -65,6 +66,10 @@ class Leases:
 
     def end(self, network_id: str, caller: str) -> None:
         self._until.get(network_id, {}).pop(caller, None)
+
+    def is_requested(self, network_id: str) -> bool:
+        """Whether anybody but this node itself has a lease."""
+        return any(caller != THIS_NODE for caller in self._until.get(network_id, ()))
 
     def forget(self, network_id: str) -> None:
         """Ends all leases on a network."""
@@ -93,6 +98,7 @@ class _Served:
     running: LoadedVNodes | None = None  # None until a commit is loaded
     commit: tuple[int, int] = (0, 0)  # its term and step
     problem: RefusedError | None = None  # why it cannot be served
+    used_at: float = -math.inf
 
 
 @dataclass(eq=False)
@@ -106,7 +112,7 @@ class Serving:
     Attributes:
         networks: the ids of the loaded networks. Other threads read it, so it is replaced, never
             modified.
-        stays_on_disk: the id of a network whose states are not deleted after loading.
+        stays_on_disk: the ids of the networks whose states are not deleted after loading.
         read_log: reads the log of a network, given its id.
         loaded: called whenever a network is found to be loaded at its latest commit.
     """
@@ -120,7 +126,7 @@ class Serving:
 
     def __post_init__(self) -> None:
         self.networks: tuple[str, ...] = ()
-        self.stays_on_disk = ""
+        self.stays_on_disk: Collection[str] = ()
         self.read_log: Callable[[str, Log], Awaitable[History]] = lambda _, log: log.history()
         self.loaded: Callable[[History, HostedNetwork], Awaitable[None]] | None = None
         self._leases = Leases()
@@ -157,14 +163,28 @@ class Serving:
         served = self._served.setdefault(network_id, _Served(log))
         served.log = log
         self._alarm.by(until)
+        self.mark_idle()
         if served.update is None or served.update.done():
             served.update = self._tasks.spawn(self._update(network_id, served))
-        # A release never changes, and its user's next token may be waiting for this reply.
-        if served.running is None or not _is_release(served.running.net):
+        # These never change, and their user's next token may be waiting for this reply.
+        is_frozen = is_pinned_release(request.manifest) or network_id in self.stays_on_disk
+        if served.running is None or not is_frozen:
             await asyncio.wait([served.update], timeout=LOAD_WAIT_S)
         if served.problem is not None:
             raise served.problem
         return pnode_pb2.ServeReply(ready=served.running is not None, step=served.commit[1])
+
+    def keep_loaded(self, network_id: str, until: float) -> None:
+        """Gives this node a lease on a network that is served or being loaded."""
+        if network_id in self._served and self._leases.renew(network_id, THIS_NODE, until):
+            self._alarm.by(until)
+
+    def mark_idle(self) -> None:
+        """Lets anything evict the networks that nobody has asked for lately."""
+        for network_id, served in self._served.items():
+            is_used = served.running is None or loop_time() < served.used_at + IDLE_MODEL_S
+            is_idle = not (is_used or self._leases.is_requested(network_id))
+            self.memory.set_idle(Use.SERVED, network_id, is_idle=is_idle)
 
     def end_lease(self, network_id: str, caller: str) -> None:
         """Ends a caller's lease, and stops serving the network if that was the last one."""
@@ -177,6 +197,8 @@ class Serving:
         if served is not None and served.running is not None:
             with suppress(KeyError):
                 served.running.net.graph.home(node)
+                served.used_at = loop_time()
+                self.memory.set_idle(Use.SERVED, network_id, is_idle=False)
                 return served.running
         raise RefusedError(f"this peer does not serve {node[:80]} now", code=NOT_HOSTED)
 
@@ -194,12 +216,12 @@ class Serving:
         for network_id in list(self._served):
             self._end(network_id, reason)
 
-    def end_releases(self) -> bool:
-        """Stops serving communities' releases, to make room for a new one; False if none is."""
-        releases = [net.network_id for net in self.present() if _is_release(net)]
-        for network_id in releases:
-            self._end(network_id, "a newer release needs its memory")
-        return bool(releases)
+    def end_frozen(self) -> bool:
+        """Stops serving releases and imported models, to make room; False if there are none."""
+        frozen = [net.network_id for net in self.present() if not net.graph.trainable]
+        for network_id in frozen:
+            self._end(network_id, "another model needs its memory")
+        return bool(frozen)
 
     def _expire(self) -> float:
         for network_id in self._leases.expire(loop_time()):
@@ -254,6 +276,7 @@ class Serving:
             raise UnreachableError("the network has not been placed yet")
         newest = (commit.epoch, commit.step) if commit else (0, 0)
         if served.running is not None and served.commit == newest:
+            served.running.net.access_changed(history.access)
             return
         states = dict(history.states)
         offer = validate_history(history, self.limits, wall_ms())
@@ -261,17 +284,20 @@ class Serving:
         if offer.graph.trainable:  # two commits are in memory during a switch
             size_bytes = 2 * size_bytes - sum(weights.sizes.values())
         evict = partial(self._end, network_id, "VNodes need its memory")
-        if not self.memory.reserve(Use.SERVED, network_id, size_bytes, evict, weights):
-            room_bytes = self.memory.room_bytes(Use.SERVED, network_id, weights)
+        priority = Use.SERVED if self._leases.is_requested(network_id) else max(Use)
+        room_bytes = self.memory.room_bytes(priority, network_id, weights)
+        if size_bytes > room_bytes:
             raise RefusedError(
                 f"this peer lacks the memory to serve it: {format_size(size_bytes)} are needed, "
                 f"and {format_size(room_bytes)} free",
                 code=NO_MEMORY,
             )
+        self.memory.reserve(Use.SERVED, network_id, size_bytes, evict, weights)
         me = dict.fromkeys(offer.graph.vnodes(), (self.limits.me,))
         net = replace(offer, term=SERVED_TERM, replicas=me).network(newest[1])
         net.access_changed(history.access)
         served.running, served.commit = await self._loaded(net, states), newest
+        self.mark_idle()
         self._publish()
         self.swarm.emit(
             "serving", network=net.graph.name, network_id=network_id, step=net.base_step
@@ -281,40 +307,20 @@ class Serving:
         self, net: HostedNetwork, states: Mapping[str, common_pb2.BlobRef]
     ) -> LoadedVNodes:
         fetched: tuple[bytes, ...] = ()
-        if not net.state_url:
+        is_release = is_pinned_release(net.manifest)
+        # `prefetch` restricts states to one network, so a job would download its base again.
+        is_base = net.network_id in self.stays_on_disk and not is_release
+        if not (net.state_url or is_base):
             refs = list(states.values())
             fetched = await self.blobs.prefetch(refs, net.manifest, is_public=net.guard is None)
 
         try:
-            if _is_release(net):
-                await self._check_digest(net, states)
+            if is_release:
+                await check_digest(self.blobs, net, states)
             loaded = self.load(net, lambda network_id, vnode: states.get(vnode))
             with urgent():  # or each VNode would wait for a training pass
                 await loaded.ready()
             return loaded
         finally:  # this host does not store the commit
-            if net.network_id != self.stays_on_disk:
+            if net.network_id not in self.stays_on_disk:
                 await self.blobs.release(fetched, net.network_id)
-
-    async def _check_digest(self, net: HostedNetwork, states: States) -> None:
-        """Refuses a release with BAD_REQUEST unless its weights have the digest that it pins.
-
-        Clients compare that digest with the charter's.
-        """
-        from p2pnet.vnode.stored_weights import hash_states, in_order_of_names  # needs numpy
-
-        digest, fetch = hashlib.sha256(), self.blobs.fetch
-        where = net.network_id, net.state_url, net.guard
-        for vnodes in in_order_of_names(states):
-            found = {vnode: await fetch(states[vnode], *where) for vnode in vnodes}
-            await asyncio.to_thread(hash_states, digest, found)
-        pin = pin_of(records_pb2.Manifest.FromString(net.manifest.payload))
-        if pin is None or pin.model_digest != digest.hexdigest():
-            raise bad_request(
-                f"the weights of {net.graph.name} lack the digest that its governors signed: "
-                "do not use them, and notify the governors"
-            )
-
-
-def _is_release(net: HostedNetwork) -> bool:
-    return is_community_release(records_pb2.Manifest.FromString(net.manifest.payload))

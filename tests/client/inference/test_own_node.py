@@ -17,7 +17,8 @@ from p2pnet.errors import ForgedError
 from p2pnet.graph.memory import host_bytes
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.hosting.reservations import Use
-from p2pnet.vnode.inference.own_release import RELEASE_EVERY_S, WANTED_S
+from p2pnet.vnode.inference.own_release import WANTED_S
+from p2pnet.vnode.inference.release_follower import RELEASE_EVERY_S, RELOAD_AFTER_S
 from p2pnet.vnode.inference.serving import SERVING_LEASE_S_MAX
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -41,6 +42,7 @@ def stored(club: Club, member: str) -> int:
 async def test_prompts_stay_on_a_member_that_answers_nobody_else(tmp_path: Path) -> None:
     async with a_club(tmp_path) as club:
         network = await club.release(2)
+        club.start("x")
         await asyncio.sleep(60)
         assert (loaded(club, "x"), stored(club, "x")) == ([], 0), "until its user asks"
         router = await asking(club, "x")
@@ -86,12 +88,13 @@ async def test_trusted_node_that_hosts_the_release_does_not_load_it_again(tmp_pa
 async def test_new_release_replaces_the_old_one(tmp_path: Path, room_bytes: int) -> None:
     async with a_club(tmp_path) as club:
         club.swarm.add("m", memory_limit_bytes=room_bytes)
+        club.start("m")
         await club.release(2)
         assert await factor(await asking(club, "m")) == 2
         await club.release(3)
         await asyncio.sleep(3 * RELEASE_EVERY_S)
-        assert "model-3" in loaded(club, "m")
-        await asyncio.sleep(SERVING_LEASE_S_MAX)
+        assert "model-2" in loaded(club, "m"), "a reply may be in progress"
+        await asyncio.sleep(SERVING_LEASE_S_MAX + RELOAD_AFTER_S)
         assert (loaded(club, "m"), stored(club, "m")) == (["model-3"], 2)
         assert await factor(await asking(club, "m")) == 3
         assert club.saw_inputs() == {"m"}
@@ -107,7 +110,7 @@ async def test_earlier_release_runs_here_only_while_it_is_used(tmp_path: Path) -
         assert (loaded(club, "x"), stored(club, "x")) == ([], 0)
 
 
-async def test_unused_release_leaves_the_memory_and_is_not_followed(
+async def test_unused_release_leaves_the_memory_and_is_followed_on_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert WANTED_S > 100
@@ -115,11 +118,14 @@ async def test_unused_release_leaves_the_memory_and_is_not_followed(
     async with a_club(tmp_path) as club:
         await club.release(2)
         await factor(await asking(club, "x"))
+        club.start("x")
         await asyncio.sleep(101)
         assert (loaded(club, "x"), stored(club, "x")) == ([], 2)
         await club.release(3)
         await asyncio.sleep(2 * RELEASE_EVERY_S)
-        assert (loaded(club, "x"), stored(club, "x")) == ([], 0)
+        assert (loaded(club, "x"), stored(club, "x")) == ([], 2)
+        club.swarm.kill(club.swarm["a"].peer_id)
+        assert await factor(await asking(club, "x")) == 3
 
 
 @pytest.mark.parametrize(("room_bytes", "why"), [(0, "no memory"), (SIZE_BYTES - 1, "lacks the")])

@@ -3,11 +3,15 @@
 import {$, part, redraw, view} from "./common.js";
 import {owner} from "./owner.js";
 
-export const canChat = () => (view.networks ?? []).some(id => part("network", id)?.is_language_model);
+let hadChat = false;  // networks are not listed while the trusted nodes are off
+
+export const canChat = () => !!owner?.holds_model ||
+  (view.networks ?? []).some(id => part("network", id)?.is_language_model);
 
 export function drawTabs() {
   const isMember = !!view.community?.found, frame = $("chat-frame");
-  const exists = {overview: true, chat: canChat() || !!frame.src, machines: isMember, swarm: isMember};
+  hadChat ||= canChat();
+  const exists = {overview: true, chat: hadChat, machines: isMember, swarm: isMember};
   const wanted = location.hash.slice(2), current = exists[wanted] === true ? wanted : "overview";
   for (const link of $("tabs").children) {
     const tab = link.hash.slice(2);

@@ -48,7 +48,7 @@ async function models() {
   if (!reply.ok) return;
   const data = (await reply.json()).data.filter(model => model.capabilities.includes("chat"));
   $("model").replaceChildren(...data.map(({id}) => new Option(id, id, false, id == saved.model)));
-  if (!data.length) show("error", "This swarm has no chat model: add one with p2pnet import.");
+  if (!data.length) show("error", "This swarm has no chat model online: start the machines that have one, or add one with p2pnet import.");
 }
 /** Moves to a community's first release, and says when its name has come to mean another one. */
 async function followRelease(question) {

@@ -27,6 +27,7 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.core import keep_latest
 from p2pnet.base.tasks import all_of
 from p2pnet.client.http_server import run_app, url_of
+from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.networks import is_pinned, runs_in
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.features.language.api import inference, sse
@@ -152,6 +153,8 @@ class Api:
             found = [*compress(found, is_base), *found]
             if (community := await self._client.session.community()) and community.release:
                 found.insert(0, community.name)
+            elif community and (held := await held_model(self._client.session)):
+                found.append(held.name)  # the trusted nodes may be off
             known = await asyncio.gather(*map(self._model, dict.fromkeys(found)))
             rows = [row for row in known if row]
             self._listed = time.monotonic(), rows
@@ -160,7 +163,7 @@ class Api:
     async def _is_base_model(self, name: str) -> bool:
         """Clients preselect the first model, which must not be untrained or an unsigned release."""
         with suppress(P2PNetError):
-            network = self._networks.get(name) or await self._client.network(name)
+            network = self._networks.get(name) or await self._find(name)
             graph = await self._remember(name, network).graph()
             return not (graph.trainable or is_pinned(network.info))
         return False
@@ -170,6 +173,10 @@ class Api:
         with suppress(P2PNetError):
             return _model(name, (await self._generator(name)).tokenizer)
         return {}
+
+    async def _find(self, name: str) -> AsyncNetwork:
+        is_member = await self._client.session.community() is not None
+        return await (self._client.chat_model if is_member else self._client.network)(name)
 
     async def _network(self, name: str) -> AsyncNetwork:
         community = await self._client.session.community()
@@ -184,7 +191,7 @@ class Api:
         if name in self._networks:
             return self._use(name)
         try:
-            found = await self._client.network(name)
+            found = await self._find(name)
         except NotFoundError:  # clients default to other providers' model names
             known = ", ".join(row["id"] for row in await self._models())
             there = f"there are {known}" if known else "add one with `p2pnet import`"
@@ -201,9 +208,16 @@ class Api:
                     return self._use(key)
         elif named in self._networks and time.monotonic() < self._found_at.get(named, 0) + LIST_S:
             return self._use(named)  # later it may have been pruned
-        found = await self._client.network(name)
+        found = await self._client.chat_model(name)
         keep_latest(self._found_at, found.info.charter, time.monotonic(), NETWORKS_MAX)
         key = found.info.charter if "@" in named else f"{community.name}@{found.info.network_id}"
+        if found.info.stands_in_for:
+            key += f" for {found.info.stands_in_for}"
+            if key not in self._networks:
+                logger.warning(
+                    "%s answers as %s until this machine has verified the new release, %s",
+                    found.name, community.name, found.info.stands_in_for,
+                )  # fmt: skip
         return self._remember(key, found)
 
     def _remember(self, name: str, found: AsyncNetwork) -> AsyncNetwork:

@@ -334,7 +334,7 @@ def chat(
         )
     terminal = sys.stdin.isatty() and message is None
     with common.connect() as client:
-        network = client.network(name)
+        network = client.chat_model(name)
         where = network.who_answers()
         # A community's conversation continues with its next release.
         follows = bool(where and network.info.charter)
@@ -441,10 +441,11 @@ def _save_example(
 def _latest_release(client: Client, name: str, network: Network) -> Network:
     """The release that a name means by now; `network` if that cannot be found out."""
     try:
-        found = client.network(network.info.charter if "@" in name else name)
+        found = client.chat_model(network.info.charter if "@" in name else name)
     except (NotFoundError, RemoteError):  # this machine may still run the one that it has
         return network
-    if found.info.network_id == network.info.network_id:
+    is_same = found.info.network_id == network.info.network_id
+    if is_same and found.info.stands_in_for == network.info.stands_in_for:
         return network
     click.echo(f"({name} has a new release. {found.who_answers()})", err=True)
     return found

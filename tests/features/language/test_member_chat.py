@@ -1,0 +1,53 @@
+"""A member chats with its community's language model while the trusted node is off."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from memory_client import MemorySession
+from memory_swarm import NOTICE_S
+from objective_jobs import imported
+
+from p2pnet.api.async_client import AsyncClient
+from p2pnet.features.language.api.access import Access
+from p2pnet.features.language.api.server import Api
+from p2pnet.vnode.inference.release_follower import RELEASE_EVERY_S
+
+pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
+
+
+def user_of(swarm: Any, name: str) -> AsyncClient:
+    client = AsyncClient(data_dir=swarm.directory / f"user of {name}")
+    client._session = MemorySession(swarm, name)
+    return client
+
+
+async def reply(network: Any) -> str:
+    return "".join([piece async for piece in network.chat("Hi", tokens=3, temperature=0)])
+
+
+@pytest.mark.parametrize("has", ["chatted", "trained"])
+async def test_imported_model_answers_before_the_first_release(tmp_path: Path, has: str) -> None:
+    async with imported(tmp_path, "ax", trusted="a") as (swarm, base):
+        member, user, wanted = swarm["x"], user_of(swarm, "x"), await reply(base)
+        member.loop.enter(member.host.start)
+        adapter_id = (await base.adapter(2)).info.network_id
+        states = (await base.status()).states.values()
+        if has == "chatted":
+            assert await reply(await user.chat_model("tiny")) == wanted
+            for ref in states:
+                assert await member.run(member.blobs.adopt(ref, adapter_id)), "jobs can use it"
+        else:
+            await member.run(member.blobs.pin(adapter_id, ()))
+            for ref in states:
+                await member.run(member.blobs.hold(ref, adapter_id))
+        await asyncio.sleep(4 * RELEASE_EVERY_S)
+        swarm.kill(swarm["a"].peer_id)
+        member.host.pause()  # unloads it
+        member.host.accept_again()
+        await asyncio.sleep(2 * NOTICE_S)
+        assert await reply(await user.chat_model("tiny")) == wanted
+        assert [row["id"] for row in await Api(user, Access())._models()] == ["tiny"]
