@@ -394,17 +394,22 @@ class AsyncClient(Governance, ModelImporter):
             return AsyncNetwork(self, name.info)
         return AsyncNetwork(self, await with_timeout(self.session.find(name)))
 
-    async def chat_model(self, name: str) -> AsyncNetwork:
+    async def chat_model(self, name: str, *, local: bool = False) -> AsyncNetwork:
         """Like `network`, but chooses the model as `p2pnet chat` does.
 
         A member's own machine then also runs an imported model until the first release. And the
         community's name means the model that it holds, until it has verified a newer release.
         `who_answers` says so.
+
+        Args:
+            local: prompts must never leave this machine; see `AsyncNetwork.local`.
         """
         from p2pnet.client.inference.chat_lookup import find_for_chat
         from p2pnet.client.inference.own_node import LOADING_S
 
-        return AsyncNetwork(self, await with_timeout(find_for_chat(self.session, name), LOADING_S))
+        info = await with_timeout(find_for_chat(self.session, name, local=local), LOADING_S)
+        network = AsyncNetwork(self, info)
+        return network.local() if local else network
 
     def owner(self) -> KeyPair:
         """Returns your key, which signs submissions and cancellations. Created on first use."""

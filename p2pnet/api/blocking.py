@@ -313,9 +313,9 @@ class Client:
         """Finds a network by name or id; see `AsyncClient.network`."""
         return Network(self, self.wait(self._twin.network(name)))
 
-    def chat_model(self, name: str) -> Network:
+    def chat_model(self, name: str, *, local: bool = False) -> Network:
         """Finds the model that `p2pnet chat` would use; see `AsyncClient.chat_model`."""
-        return Network(self, self.wait(self._twin.chat_model(name)))
+        return Network(self, self.wait(self._twin.chat_model(name, local=local)))
 
     def owner(self) -> KeyPair:
         """Returns your key, which signs submissions and cancellations. Created on first use."""
@@ -423,6 +423,11 @@ class Network:
         batches_of: Any = fed.of
         return replace(fed, of=lambda epoch: portal.iterate(lambda: batches_of(epoch)))
 
+    def local(self) -> Network:
+        """Returns it for inputs that must never leave this machine; see `AsyncNetwork.local`."""
+        return Network(self._client, self._twin.local())
+
+    runs_locally = blocking(AsyncNetwork.runs_locally)
     who_answers = blocking(AsyncNetwork.who_answers)
     evaluate = blocking(AsyncNetwork.evaluate)
     begin_job = blocking(AsyncNetwork.begin_job)

@@ -18,10 +18,11 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.records.policy import Policy
 
 
-async def find_for_chat(session: Session, name: str) -> NetworkInfo:
+async def find_for_chat(session: Session, name: str, *, local: bool = False) -> NetworkInfo:
     """Like `Session.find`, but a member's own copy answers if the trusted nodes are off.
 
-    The community's name means that copy until the node has verified the current release.
+    The community's name means that copy until the node has verified the current release. If it
+    cannot get that, other hosts answer with it, unless prompts must stay `local`.
     """
     policy = await session.policy()
     if policy.charter is None:
@@ -35,6 +36,9 @@ async def find_for_chat(session: Session, name: str) -> NetworkInfo:
         current = await session.find(name)
     except RemoteError:
         return earlier
+    if local:
+        await is_updating(session)
+        return await _earlier_model(session, policy) or current
     # A trusted node has every release on its disk.
     is_trusted = (await session.info()).peer_id in policy.trusted
     if not is_trusted and await is_updating(session) and await _runs_here(session, earlier):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
-from typing import Any
+from typing import Any, Self
 
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.inference import batched
@@ -31,9 +31,26 @@ class NetworkInference(NetworkBase):
     """Runs inference on one network, after committing the steps that this client has trained."""
 
     _cached_router: InferenceRouter | None = None
+    _local: Self | None = None  # the result of `local`
+    _original: Self | None = None  # if this is such a result
+
+    def local(self) -> Self:
+        """Returns this network for inputs that must never leave this machine.
+
+        Calling it, and its `chat`, `generate` and `infer`, use only your own node. They raise
+        ResourceError while that cannot run the network. Training is not affected.
+        """
+        if self._original is not None:
+            return self
+        if self._local is None:
+            self._local = type(self)(self._client, self.info)
+            self._local._original = self
+        return self._local
 
     async def _router(self) -> InferenceRouter:
         """Returns the sender of forward passes. The first call verifies a release's weights."""
+        if self._cached_router is None and self._original is not None:
+            self._cached_router = (await self._original._router()).local()
         if self._cached_router is None:
             session, info = self._network.session, self.info
             await self._check_any_answers()
@@ -64,6 +81,10 @@ class NetworkInference(NetworkBase):
             UnreachableError: no peer that may answer is up.
         """
         return await (await self._router()).who_answers()
+
+    async def runs_locally(self) -> bool:
+        """Returns whether `who_answers` names this machine. Only `local` guarantees that."""
+        return await (await self._router()).runs_locally()
 
     async def __call__(self, x: Any) -> Any:
         """Returns the network's output for a batch: a Tensor for a Tensor, otherwise an array.

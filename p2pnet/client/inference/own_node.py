@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from functools import partial
 
@@ -15,7 +14,8 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.inference.serving import ask_to_serve
 from p2pnet.client.network_lookup import describe
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.errors import ForgedError, RefusedError, RemoteError
+from p2pnet.errors import ForgedError, RefusedError, RemoteError, ResourceError
+from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.log.frozen import is_community_release
@@ -23,8 +23,6 @@ from p2pnet.log.stored_networks import is_superseded
 from p2pnet.v1 import gossip_pb2, records_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.serving import SERVING_LEASE_S_MAX
-
-logger = logging.getLogger(__name__)
 
 STANDBY = "standby"  # the role of a non-primary replica in a `whereis` row
 LOADING_S = 600.0  # the longest that a prompt waits for its own node
@@ -65,10 +63,11 @@ async def load_here(
 class LocalRelease:
     """Runs a community's release on the user's node, if that is a member and has room.
 
-    Likewise an imported model that `may_be_held`. It does nothing for other networks. Runs on an
-    asyncio loop.
+    Likewise an imported model that `may_be_held`. Other networks run there only after `require`.
+    Runs on an asyncio loop.
 
     Attributes:
+        is_default: whether the node is asked to run this network even without `require`.
         why_not: why the node does not run it, as of the last call of `places`.
     """
 
@@ -82,7 +81,8 @@ class LocalRelease:
         # A model for embeddings must not replace the one for chats.
         is_chat_model = bool(graph.tokenizer and graph.context) and not graph.trainable
         self._hold = network.may_be_held and is_chat_model and not is_release
-        self._ask_at = -math.inf if is_release or self._hold else math.inf
+        self.is_default = is_release or self._hold
+        self._ask_at = -math.inf if self.is_default else math.inf
         self._retries = Backoff(OWN_NODE_RETRY_S, OWN_NODE_RETRY_MAX_S)
         self._asking = asyncio.Lock()
 
@@ -98,6 +98,17 @@ class LocalRelease:
                     await self._ask()
         return self._places
 
+    async def require(self) -> dict[str, Place]:
+        """Like `places`, but asks again after a refusal, and raises ResourceError for None."""
+        if self._places is None:
+            self._ask_at, self.why_not = -math.inf, ""
+        if places := await self.places():
+            return places
+        raise ResourceError(
+            f"your prompts must stay on this machine, which cannot run {self._network.name} now "
+            f"({self.why_not}): fix that, or let other hosts answer"
+        )
+
     def failed(self) -> None:
         """Notes that a request has failed, since the node may have dropped the release."""
         if self._places is not None:
@@ -110,15 +121,12 @@ class LocalRelease:
         except RemoteError as error:
             if isinstance(error, RefusedError) and error.code == BAD_REQUEST:
                 raise ForgedError(str(error)) from None  # other hosts have the same weights
-            if self._places is not None:
-                logger.warning(
-                    "from now on the community's trusted hosts answer, and see your prompts: this "
-                    "machine no longer runs %s (%s)", self._network.name, error,
-                )  # fmt: skip
             self._places, self.why_not = None, str(error)
             self._ask_at = loop_time() + self._retries.failed()
 
     async def _load(self) -> dict[str, Place]:
+        if any(neighbour_of(node.type) for node in self._graph.nodes):
+            raise RefusedError("some of its layers run in another system")
         may_host = bool((await self._own_capabilities()).vnodes)
         if may_host and is_superseded(await self._session.policy(), self._network.manifest):
             may_host = False  # its DHT records outlive its VNodes
@@ -141,7 +149,8 @@ class LocalRelease:
         members = await self._session.live_member_records()
         own = [one for one in members if one.peer_id == info.peer_id and one.grpc_targets]
         if not own or info.community != self._manifest.community:
-            raise RefusedError("this command uses no node that has joined the community")
+            group = "community" if self._manifest.community else "swarm"
+            raise RefusedError(f"this command uses no node that has joined the {group}")
         offer = own[0].capabilities
         if offer.paused:
             raise RefusedError("its node has paused")

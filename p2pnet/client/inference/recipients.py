@@ -64,6 +64,13 @@ class Recipients:
         await self._refresh(CHARTER_FRESH_S)
         return all(peer == self._me or peer in self._hosts for peer in peers)
 
+    async def names(self) -> list[str]:
+        """The online hosts that may receive inputs, by their names in the charter or their ids."""
+        await self._refresh(CHARTER_FRESH_S)
+        community = self._community
+        known = community.terms if community and community.charter else records_pb2.Community()
+        return sorted(known.names.get(peer) or short(peer) for peer in self._hosts)
+
     async def check_any_is_up(self) -> None:
         """Raises UnreachableError if no trusted node is up; other hosts need one too."""
         if not self.are_restricted:

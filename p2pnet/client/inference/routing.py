@@ -7,6 +7,7 @@ After any other failure, the caller retries. Nothing is sent to a peer that `Rec
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import time
@@ -45,6 +46,8 @@ from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.sessions import LACKS_MEMORY
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
+
+logger = logging.getLogger(__name__)
 
 REDIRECTS_MAX = 4
 REROUTE_PAUSE_S = 0.05
@@ -212,6 +215,8 @@ class InferenceRouter:
         self._network = network
         self._recipients = Recipients(session, network.manifest)
         self._local = LocalRelease(session, network, graph)
+        self._is_local_only = False
+        self._was_local = False  # as the user has last been told, or the last request has run
         self._on_demand = OnDemand(session, network, graph, self._recipients)
         self._only = [] if at is None else [_Route(0, dict(at), served=True)]
         self._routes: list[_Route] = []  # empty until they are looked up
@@ -231,6 +236,14 @@ class InferenceRouter:
             for node, slot in graph.consumers(name)
             if not graph.takes_target(node)
         )
+
+    def local(self) -> InferenceRouter:
+        """A router that asks only the user's own node, and otherwise raises ResourceError."""
+        router = InferenceRouter(self._session, self._network, self.graph)
+        router._is_local_only = True
+        if self._local.is_default:  # so that both know when the node drops the network
+            router._local = self._local
+        return router
 
     def require_step(self, step: int) -> None:
         """Makes `step` the least `after_step` of all later requests."""
@@ -278,16 +291,28 @@ class InferenceRouter:
                 raise
             raise TransientError(str(error)) from None
 
+    async def runs_locally(self) -> bool:
+        """Whether the next request goes to the user's own node."""
+        return bool(await self._local_places())
+
+    async def _local_places(self) -> dict[str, Place] | None:
+        return await (self._local.require() if self._is_local_only else self._local.places())
+
     async def who_answers(self) -> str:
         """A sentence on where a community's network runs; "" for any other network."""
-        if not self._recipients.are_restricted:
+        if not (self._recipients.are_restricted or self._is_local_only):
             return ""
         name, newer = self._network.name, self._network.stands_in_for
         until = newer and f" It answers until this machine has verified the new release, {newer}."
-        if await self._local.places():
+        self._was_local = await self.runs_locally()
+        if self._was_local:
             return f"{name} runs on this machine: your prompts do not leave it.{until}"
         why = self._local.why_not and f" This machine does not run it: {self._local.why_not}."
-        return f"{name} runs on its community's trusted hosts, which see your prompts.{why}{until}"
+        hosts = ", ".join(await self._recipients.names()) or "none is online"
+        return (
+            f"{name} runs on its community's trusted hosts, which see your prompts: {hosts}."
+            f"{why}{until}"
+        )
 
     async def wait_to_retry(self, patience: RetryBudget, error: TransientError) -> None:
         """Waits before a retry.
@@ -295,7 +320,7 @@ class InferenceRouter:
         Raises:
             UnreachableError: the time limit is reached, or a host is gone and cannot be replaced.
         """
-        if not (self._only or await self._local.places()):
+        if not (self._only or await self.runs_locally()):
             await self._recipients.check_any_is_up()
         if cause := await self._why_unrecoverable(error.host):
             raise UnreachableError(cause) from error
@@ -334,8 +359,15 @@ class InferenceRouter:
 
     async def _allowed_routes(self) -> list[_Route]:
         """The routes on which every host may see the inputs; raises TransientError if none is."""
-        if places := await self._local.places():
+        if places := await self._local_places():
+            self._was_local = True
             return [_Route(0, places, served=True)]
+        if self._was_local:
+            self._was_local = False
+            logger.warning(
+                "from now on the community's trusted hosts answer, and see your prompts: this "
+                "machine no longer runs %s (%s)", self._network.name, self._local.why_not,
+            )  # fmt: skip
         routes = [*await self._replica_routes(), *await self._serving_routes()]
         allow = self._recipients.allow
         if allowed := [way for way in routes if await allow(map(way.host, way.places))]:

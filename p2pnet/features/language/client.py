@@ -172,6 +172,8 @@ class LanguageModel(NetworkInference, NetworkWeights):
         """Returns the network's tokenizer; raises NotFoundError if no peer has its files."""
         from p2pnet.features.language import import_export
 
+        if self._original is not None:
+            return await self._original.tokenizer()
         if self._tokenizer is None:
             graph = await self.graph()
             self._tokenizer = await import_export.tokenizer_of(self._network.session, graph)

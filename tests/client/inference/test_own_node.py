@@ -13,7 +13,7 @@ from p2pnet.client.inference.own_node import OWN_NODE_RETRY_S
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.release_checks import committed
 from p2pnet.client.weights import fetch_weights
-from p2pnet.errors import ForgedError
+from p2pnet.errors import ForgedError, ResourceError
 from p2pnet.graph.memory import host_bytes
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.hosting.reservations import Use
@@ -166,6 +166,24 @@ async def test_release_yields_and_returns_without_a_second_download(
         assert await factor(router) == 2
         assert not [call for call in club.swarm.sent_calls if call.method == "Blob/Get"]
         assert club.saw_inputs() == {"m"}
+
+
+@pytest.mark.parametrize("name", ["club", "unreleased"])
+async def test_local_inputs_fail_instead_of_leaving(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str
+) -> None:
+    async with a_club(tmp_path) as club:
+        memory = club.swarm.add("m", memory_limit_bytes=SIZE_BYTES).host._memory
+        await (club.release(2) if name == "club" else club.submit(name, 2))
+        router = (await asking(club, "m", name)).local()
+        assert await factor(router) == 2
+        assert memory.reserve(Use.ROUNDS, "tuned", SIZE_BYTES, lambda: None)
+        with pytest.raises(ResourceError, match=r"must stay on this machine.*lacks the memory"):
+            await factor(router)
+        memory.release(Use.ROUNDS, "tuned")
+        assert await factor(router) == 2
+        assert club.saw_inputs() == {"m"}
+        assert "trusted hosts answer" not in caplog.text
 
 
 async def test_weights_that_lack_the_charters_digest_are_not_run(tmp_path: Path) -> None:

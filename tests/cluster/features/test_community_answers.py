@@ -57,12 +57,16 @@ def test_members_and_visitors_ask_the_community_by_name(tmp_path: Path) -> None:
         local = swarm.cli("chat", "club", *CHAT, node=member)
         assert "lm-1 runs on this machine" in local.err
         assert local.json == remote.json
+        refused = swarm.cli("chat", "club", "--local", *CHAT, *visitor)
+        assert "must stay on this machine" in refused.sentence()
 
         api = swarm.process(
             "api", "--listen", "127.0.0.1:0", "--json", "--data-dir", str(member.data_dir)
         )
         url = api.next_event("ready")["base_url"]
         assert [row["id"] for row in ask_api(url, "/models")["data"]] == ["club", "lm", "lm-1"]
+
+        assert ask_api(url.removesuffix("/v1"), "/readers?model=club")["local"]
 
         def logprob(model: str) -> float:
             body = {

@@ -20,6 +20,9 @@ class FakeNetwork:
 
     asked: Any = None
 
+    def who_answers(self) -> str:
+        return ""
+
     def generate(self, prompt: str, **settings: Any) -> Iterator[str]:
         self.asked = (prompt, settings)
         yield from ("ovo", " usque", " ad mala")
@@ -28,7 +31,7 @@ class FakeNetwork:
 @pytest.fixture
 def network(monkeypatch: pytest.MonkeyPatch) -> FakeNetwork:
     fake = FakeNetwork()
-    client = SimpleNamespace(network=lambda name: fake)
+    client = SimpleNamespace(chat_model=lambda name, local: fake)
     monkeypatch.setattr(options.CommonOptions, "connect", lambda *where: nullcontext(client))
     return fake
 

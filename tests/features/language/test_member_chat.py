@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from memory_client import MemorySession
@@ -12,6 +15,7 @@ from memory_swarm import NOTICE_S
 from objective_jobs import imported
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.errors import ResourceError
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.server import Api
 from p2pnet.vnode.inference.release_follower import RELEASE_EVERY_S
@@ -51,3 +55,22 @@ async def test_imported_model_answers_before_the_first_release(tmp_path: Path, h
         await asyncio.sleep(2 * NOTICE_S)
         assert await reply(await user.chat_model("tiny")) == wanted
         assert [row["id"] for row in await Api(user, Access())._models()] == ["tiny"]
+
+
+async def test_local_and_ordinary_requests_share_a_server(tmp_path: Path) -> None:
+    async with imported(tmp_path, "ax", trusted="a") as (swarm, _):
+        swarm["x"].host.drain()
+        api = Api(user_of(swarm, "x"), Access())
+        body = {"model": "tiny", "prompt": "Hi", "max_tokens": 1}
+
+        async def complete(headers: dict[str, str]) -> None:
+            read = AsyncMock(return_value=json.dumps(body).encode())
+            await api.complete(SimpleNamespace(read=read, headers=headers))
+
+        await complete({})
+        del swarm.sent_calls[:]
+        with pytest.raises(ResourceError, match="must stay on this machine"):
+            await complete({"X-Local-Only": "1"})
+        assert "VNode/Forward" not in {call.method for call in swarm.sent_calls}
+        await complete({})
+        assert "VNode/Forward" in {call.method for call in swarm.sent_calls}

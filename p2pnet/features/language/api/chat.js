@@ -4,6 +4,9 @@ const $ = id => document.getElementById(id);
 const WAIT_POLL_MS = 2000;
 let messages = [], running = null;
 let release;  // the community's release when the page last looked; null if it had none
+let readers;  // who sees prompts, as the page says: {local, text}; null outside a community
+let readersAsked = 0;
+const LOCAL_ONLY = {"X-Local-Only": "1"};
 const apiKey = () => $("token").value || (isInDashboard && ownerToken);
 const headers = () => ({
   "Content-Type": "application/json",
@@ -49,6 +52,7 @@ async function models() {
   const data = (await reply.json()).data.filter(model => model.capabilities.includes("chat"));
   $("model").replaceChildren(...data.map(({id}) => new Option(id, id, false, id == saved.model)));
   if (!data.length) show("error", "This swarm has no chat model online: start the machines that have one, or add one with p2pnet import.");
+  refreshReaders();
 }
 /** Moves to a community's first release, and says when its name has come to mean another one. */
 async function followRelease(question) {
@@ -66,6 +70,35 @@ async function followRelease(question) {
     question.before(show("note", `${community.name} has switched to another release, which answers from here on.`));
   }
 }
+/** Asks who would see a prompt, shows that, and returns it. It waits while this machine loads the model. */
+async function checkReaders(signal, wait) {
+  const number = ++readersAsked;
+  const reply = await fetch(`readers?${new URLSearchParams({model: $("model").value})}`, {
+    signal, headers: {...headers(), ...($("local").checked && LOCAL_ONLY), ...(wait && {"X-Wait-Id": wait.id})}
+  });
+  const found = await reply.json();
+  if (number == readersAsked) {
+    readers = reply.ok ? found : undefined;
+    const isElsewhere = !/^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
+    const server = isElsewhere ? `The server ${location.hostname} sees your prompts. It says: ` : "";
+    $("privacy").hidden = !found;
+    $("who-reads").textContent = found ? server + (found.text ?? found.error.message) : "";
+  }
+  if (!reply.ok) throw new Error(found.error.message);
+  return found;
+}
+function refreshReaders() {
+  if (!$("model").value) return;
+  readers = undefined;
+  $("who-reads").textContent = "Checking who would see your prompts…";
+  checkReaders().catch(() => {});  // the request for a reply will say why
+}
+/** Returns whether a prompt must stay here. Throws if others would see it, and the page had not said so. */
+async function mustStayHere(told, signal, wait) {
+  const now = $("model").value && await checkReaders(signal, wait);
+  if (now && !now.local && (!told || told.local)) throw new Error(`Not sent. ${now.text} Repeat it to agree.`);
+  return $("local").checked || !!now?.local;
+}
 /** Shows in `line` what a request waits for, until `stop` is called. The request must carry `id`. */
 function showWait(line) {
   const id = crypto.getRandomValues(new Uint32Array(4)).join("-"), began = Date.now();
@@ -82,9 +115,10 @@ function showWait(line) {
   }};
 }
 /** Requests a reply, and yields its chunks as lists of those that have arrived together. */
-async function* generate(prompt, signal, wait, options = {}) {
+async function* generate(prompt, signal, wait, options = {}, told = readers) {
+  const isLocal = await mustStayHere(told, signal, wait);
   const reply = await fetch("v1/chat/completions", {
-    method: "POST", headers: {...headers(), "X-Wait-Id": wait.id}, signal,
+    method: "POST", headers: {...headers(), ...(isLocal && LOCAL_ONLY), "X-Wait-Id": wait.id}, signal,
     body: JSON.stringify({
       model: $("model").value, messages: prompt, stream: true, truncation: "auto", ...options
     })
@@ -108,7 +142,7 @@ const textOf = chunks => chunks.map(chunk => chunk.choices[0]?.delta.content ?? 
 const hasEnd = chunks => chunks.some(chunk => chunk.choices[0]?.finish_reason == "stop");
 async function answer(content) {
   const conversation = messages;  // "New chat" replaces `messages`
-  const system = $("system").value.trim();
+  const system = $("system").value.trim(), told = readers;
   conversation.push({role: "user", content});
   const question = show("user", content), line = show("assistant", "…");
   let text = "", dropped = 0, isCutOff = true;  // by a limit, an error or "Stop"
@@ -117,7 +151,7 @@ async function answer(content) {
     if (!$("model").value) await listed;
     if (!$("model").value) await models();  // one may have been imported since
     await followRelease(question);
-    for await (const chunks of generate(promptOf(system, conversation), controller.signal, wait)) {
+    for await (const chunks of generate(promptOf(system, conversation), controller.signal, wait, {}, told)) {
       for (const chunk of chunks) {
         if (chunk.dropped && !dropped) {
           dropped = conversation.splice(0, chunk.dropped).length;
@@ -189,8 +223,16 @@ $("system").oninput = () => {
     localStorage.setItem("system", $("system").value);  // it outlasts the conversation
   } catch {}
 };
+$("model").onchange = refreshReaders;
+$("local").onchange = () => {
+  try {
+    localStorage.setItem("local", $("local").checked ? "1" : "");
+  } catch {}
+  refreshReaders();
+};
 let saved = {};
 try {
+  $("local").checked = !!localStorage.getItem("local");
   $("system-preview").textContent = $("system").value = localStorage.getItem("system") ?? "";
   saved = JSON.parse(localStorage.getItem("talk")) ?? {};
 } catch {}

@@ -29,7 +29,7 @@ from p2pnet.base.tasks import all_of
 from p2pnet.client.http_server import run_app, url_of
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.networks import is_pinned, runs_in
-from p2pnet.errors import NotFoundError, P2PNetError, UsageError
+from p2pnet.errors import NotFoundError, P2PNetError, UnreachableError, UsageError
 from p2pnet.features.language.api import inference, sse
 from p2pnet.features.language.api.access import Access, is_preflight
 from p2pnet.features.language.api.anthropic import (
@@ -61,15 +61,27 @@ NETWORKS_MAX = 256
 UNUSED_S = 300.0  # after this long, a model and its tokenizer are dropped when another is loaded
 NOTICES_MAX = 256  # distinct warnings about unused hints that are remembered
 NOTICE_CHARACTERS_MAX = 500
+LOCAL_HEADER = "X-Local-Only"  # with any value: the prompt must stay on this machine
 
 A = TypeVar("A", bound=BaseModel)
 
 
 class Api:
-    """The handlers of all requests. With `releases_only`, other networks seem not to exist."""
+    """The handlers of all requests. With `releases_only`, other networks seem not to exist.
 
-    def __init__(self, client: AsyncClient, access: Access, *, releases_only: bool = False) -> None:
+    With `local`, no prompt leaves this machine.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        access: Access,
+        *,
+        releases_only: bool = False,
+        local: bool = False,
+    ) -> None:
         self._releases_only = releases_only
+        self._local = local
         self._client = client
         self._access = access
         self._networks: dict[str, AsyncNetwork] = {}
@@ -90,6 +102,7 @@ class Api:
         app.router.add_get("/examples.js", _script)
         app.router.add_get("/health", _health)
         app.router.add_get("/community", self.community)
+        app.router.add_get("/readers", self.readers)
         app.router.add_get("/waits/{id}", self._waits.read)
         for base in ("/v1", "", "/v1/v1"):  # clients differ in whether the base URL includes /v1
             app.router.add_get(f"{base}/models", self.models)
@@ -129,6 +142,24 @@ class Api:
             return web.json_response(None)
         release = community.release.network_id if community.release else None
         return web.json_response({"name": community.name, "release": release})
+
+    async def readers(self, request: web.Request) -> web.Response:
+        """GET /readers?model=NAME: {"local", "text"}, who would see a prompt.
+
+        It is null outside a community, where any host may, unless prompts must stay here.
+        """
+        local = self._is_local(request)
+        if not local and await self._client.session.community() is None:
+            return web.json_response(None)
+        if not (name := request.query.get("model")):
+            raise UsageError("name a model, as in /readers?model=NAME")
+        network = await self._network(name, local=local)
+        network = network.local() if local else network
+        text = await network.who_answers()
+        return web.json_response({"local": await network.runs_locally(), "text": text})
+
+    def _is_local(self, request: web.Request) -> bool:
+        return self._local or LOCAL_HEADER in request.headers
 
     async def models(self, request: web.Request) -> web.Response:
         """GET /v1/models."""
@@ -178,14 +209,15 @@ class Api:
         is_member = await self._client.session.community() is not None
         return await (self._client.chat_model if is_member else self._client.network)(name)
 
-    async def _network(self, name: str) -> AsyncNetwork:
+    async def _network(self, name: str, *, local: bool = False) -> AsyncNetwork:
+        """`local` prefers a release that this machine has. It does not restrict the result."""
         community = await self._client.session.community()
         if community is not None:  # networks end when its trusted nodes change
             self._networks = {
                 key: net for key, net in self._networks.items() if runs_in(community, net.info)
             }
             if community.release_named(name):
-                return await self._release(name, community)
+                return await self._release(name, community, local=local)
         if self._releases_only:
             raise NotFoundError(f"there is no model {name!r} here: /v1/models lists the models")
         if name in self._networks:
@@ -199,16 +231,18 @@ class Api:
         # a charter's name is looked up each time, as its release may change
         return self._remember(found.info.network_id if is_network_id(name) else name, found)
 
-    async def _release(self, name: str, community: Community) -> AsyncNetwork:
+    async def _release(self, name: str, community: Community, *, local: bool) -> AsyncNetwork:
         """The release that a community's name means now. A step is looked up each time."""
         named = community.release_named(name)
         if community.release and named == community.community_id:
-            for key, network in self._networks.items():
-                if network.info.release == community.release:
-                    return self._use(key)
+            for key, network in list(self._networks.items()):
+                is_current = network.info.release == community.release
+                if is_current and (not local or await _runs_locally(network)):
+                    return self._remember(key, network)
         elif named in self._networks and time.monotonic() < self._found_at.get(named, 0) + LIST_S:
             return self._use(named)  # later it may have been pruned
-        found = await self._client.chat_model(name)
+        chosen = await self._client.chat_model(name, local=local)
+        found = AsyncNetwork(self._client, chosen.info)  # other requests share it
         keep_latest(self._found_at, found.info.charter, time.monotonic(), NETWORKS_MAX)
         key = found.info.charter if "@" in named else f"{community.name}@{found.info.network_id}"
         if found.info.stands_in_for:
@@ -231,10 +265,10 @@ class Api:
         keep_latest(self._used_at, name, time.monotonic(), NETWORKS_MAX)
         return self._networks[name]
 
-    async def _generator(self, name: str) -> TextGenerator:
-        network = await self._network(name)
+    async def _generator(self, name: str, *, local: bool = False) -> TextGenerator:
+        network = await self._network(name, local=local)
         try:
-            return await network.writer()
+            return await (network.local() if local else network).writer()
         except P2PNetError:  # it may have been resubmitted
             self._networks = {key: net for key, net in self._networks.items() if net is not network}
             raise
@@ -242,7 +276,7 @@ class Api:
     async def embed(self, request: web.Request) -> web.Response:
         """POST /v1/embeddings."""
         params = await _read(request, EmbeddingRequest)
-        generator = await self._generator(params.model)
+        generator = await self._generator(params.model, local=self._is_local(request))
         texts = await asyncio.to_thread(
             lambda: [generator.tokenizer.pieces(text, generator.context) for text in params.texts()]
         )
@@ -310,7 +344,7 @@ class Api:
     ) -> Generation:
         """Prepares the replies, and raises every error that is known before generation."""
         generation = await asyncio.to_thread(
-            Generation, await self._generator(params.model), params
+            Generation, await self._generator(params.model, local=self._is_local(request)), params
         )
         await generation.check()
         if generation.unused:
@@ -324,6 +358,12 @@ class Api:
         if line not in self._notices:
             self._notices = [*self._notices, line][-NOTICES_MAX:]
             logger.warning("%s", line)
+
+
+async def _runs_locally(network: AsyncNetwork) -> bool:
+    with suppress(UnreachableError):  # then an earlier release may
+        return await network.runs_locally()
+    return False
 
 
 async def _read(request: web.Request, kind: type[A]) -> A:
@@ -389,12 +429,13 @@ async def serve(
     data_dir: Path | None = None,
     *,
     releases_only: bool = False,
+    local: bool = False,
 ) -> None:
     """Serves requests on a listening socket until `stop` is set.
 
     With a `data_dir`, its owner can save and contribute examples in the chat page.
     """
-    app = Api(client, access, releases_only=releases_only).app()
+    app = Api(client, access, releases_only=releases_only, local=local).app()
     with ExitStack() as stack:
         if data_dir is not None:
             ExampleRoutes(client, data_dir).add_to(app)

@@ -8,6 +8,7 @@ from p2pnet.base import source_code
 from p2pnet.cli.options import CommonOptions, allow_origin_option, client_options
 from p2pnet.cli.terminal import stop_event
 from p2pnet.errors import LocalError, UsageError
+from p2pnet.features.language.commands.options import local_option
 
 
 @click.command()
@@ -23,10 +24,16 @@ from p2pnet.errors import LocalError, UsageError
     "--releases-only", is_flag=True,
     help="Serve only your community's releases, and none of its other networks.",
 )  # fmt: skip
+@local_option
 @allow_origin_option()
 @client_options
 def api(
-    address: str, token: str, releases_only: bool, origins: tuple[str, ...], common: CommonOptions
+    address: str,
+    token: str,
+    releases_only: bool,
+    local: bool,
+    origins: tuple[str, ...],
+    common: CommonOptions,
 ) -> None:
     """Serve language models over an OpenAI-compatible HTTP API.
 
@@ -67,6 +74,7 @@ def api(
                     stop,
                     common.data_dir if chat else None,
                     releases_only=releases_only,
+                    local=local,
                 )
 
     asyncio.run(run())

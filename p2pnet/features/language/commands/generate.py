@@ -10,6 +10,7 @@ import click
 from p2pnet.cli.input_options import release_option
 from p2pnet.cli.options import CommonOptions, FiniteFloat, Integer, client_options, traced
 from p2pnet.cli.output import print_generated, print_json
+from p2pnet.features.language.commands.options import local_option
 
 
 @click.command()
@@ -32,10 +33,13 @@ from p2pnet.cli.output import print_generated, print_json
     "--seed", type=Integer(0), default=0, show_default=True,
     help="The random seed for sampling. The same seed gives the same text.",
 )  # fmt: skip
+@local_option
 @traced
 @release_option
 @client_options
-def generate(name: str, prompt: str, tokens: int, common: CommonOptions, **sampling: Any) -> None:
+def generate(
+    name: str, prompt: str, tokens: int, local: bool, common: CommonOptions, **sampling: Any
+) -> None:
     """Continue a text with a language model.
 
     The model is either imported, or a byte-level model whose tokens are UTF-8 bytes, with an input
@@ -44,7 +48,9 @@ def generate(name: str, prompt: str, tokens: int, common: CommonOptions, **sampl
     "seconds"}.
     """
     with common.connect() as client:
-        network = client.network(name)
+        network = client.chat_model(name, local=local)
+        if where := network.who_answers():
+            click.echo(where, err=True)
         started = time.monotonic()
         pieces: list[str] = []
         try:

@@ -33,6 +33,7 @@ from p2pnet.cli.options import (
 from p2pnet.cli.output import print_generated, print_json
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import NotFoundError, RemoteError, ResourceError, TooLongError, UsageError
+from p2pnet.features.language.commands.options import local_option
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client, Network
@@ -299,6 +300,7 @@ def _progress_events(event: str) -> Callable[[int, int], None]:
     "--correct", "correction", default=None, metavar="TEXT",
     help="Replace the model's last reply by TEXT, save that as a training example, and exit.",
 )  # fmt: skip
+@local_option
 @release_option
 @client_options
 def chat(
@@ -311,6 +313,7 @@ def chat(
     seed: int,
     keep: bool,
     correction: str | None,
+    local: bool,
     common: CommonOptions,
 ) -> None:
     """Chat with a language model in the terminal.
@@ -334,7 +337,7 @@ def chat(
         )
     terminal = sys.stdin.isatty() and message is None
     with common.connect() as client:
-        network = client.chat_model(name)
+        network = client.chat_model(name, local=local)
         where = network.who_answers()
         # A community's conversation continues with its next release.
         follows = bool(where and network.info.charter)
@@ -350,6 +353,8 @@ def chat(
             conversation.messages = [{"role": "system", "content": system}, *turns]
         if where:
             click.echo(where, err=True)
+        # What a person has been told holds for the message that they type next.
+        stays_here = terminal and network.runs_locally()
         if terminal:
             click.echo(f"Chatting with {name}. Ctrl-D ends the conversation.", err=True)
             click.echo("/keep or /correct TEXT saves a reply as a training example.", err=True)
@@ -373,15 +378,20 @@ def chat(
             history = [*conversation.messages, {"role": "user", "content": text}]
             try:
                 if follows and message is None:
-                    network = _latest_release(client, name, network)
+                    network = _latest_release(client, name, network, local=local)
+                was_here, stays_here = stays_here, terminal and network.runs_locally()
+                if was_here and not stays_here:
+                    click.echo(f"(Not sent. {network.who_answers()} Repeat it to agree.)", err=True)
+                    continue
+                if stays_here and not was_here:
+                    click.echo(f"({network.who_answers()})", err=True)
+                asked = network.local() if stays_here else network
                 history = _recent(network, history)
                 # Vary the seed, so that a repeated question gets a new reply.
                 draw = seed + sum(earlier["role"] == "user" for earlier in history) - 1
                 sampling = {"tokens": tokens, "temperature": temperature, "seed": draw}
-                answer, cut_off = _stream_reply(
-                    network, history, sampling, shown=not common.as_json
-                )
-            except (KeyboardInterrupt, TooLongError) as error:
+                answer, cut_off = _stream_reply(asked, history, sampling, shown=not common.as_json)
+            except (KeyboardInterrupt, TooLongError, ResourceError) as error:
                 if not terminal:
                     raise
                 click.echo(f"\n{error}" if str(error) else "", err=True)
@@ -438,10 +448,10 @@ def _save_example(
     )
 
 
-def _latest_release(client: Client, name: str, network: Network) -> Network:
+def _latest_release(client: Client, name: str, network: Network, *, local: bool) -> Network:
     """The release that a name means by now; `network` if that cannot be found out."""
     try:
-        found = client.chat_model(network.info.charter if "@" in name else name)
+        found = client.chat_model(network.info.charter if "@" in name else name, local=local)
     except (NotFoundError, RemoteError):  # this machine may still run the one that it has
         return network
     is_same = found.info.network_id == network.info.network_id

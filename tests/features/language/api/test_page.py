@@ -88,6 +88,40 @@ def test_a_page_that_waits_says_for_what(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.more
+def test_a_prompt_leaves_the_machine_only_after_the_page_has_said_so() -> None:
+    readers = {"local": True, "text": "It runs here."}
+    stayed_here: list[bool] = []
+
+    async def complete(route: api.Route) -> None:
+        stayed_here.append("x-local-only" in route.request.headers)
+        await route.fulfill(body='data: {"choices": [{"delta": {"content": "Yes"}}]}\n\n')
+
+    async def use() -> None:
+        async with opened() as (page, _):
+            await page.route("**/readers?*", lambda route: route.fulfill(json=readers))
+            await page.route("**/chat/completions", complete)
+            await page.reload()
+            await page.get_by_text("It runs here.").wait_for()
+            replies = page.locator(".assistant", has_text="Yes")
+            await send_message(page, "Hi")
+            await replies.wait_for()
+            readers.update(local=False, text="The attic sees it.")
+            await send_message(page, "Secret")
+            await page.get_by_text("Not sent. The attic sees it.").wait_for()
+            assert stayed_here == [True]
+            await page.get_by_role("button", name="Send").click()
+            await replies.nth(1).wait_for()
+            assert stayed_here == [True, False]
+            await page.get_by_label("Only on this machine").check()
+            async with page.expect_request(lambda sent: "x-local-only" in sent.headers):
+                await page.reload()
+            assert await page.get_by_label("Only on this machine").is_checked()
+            await page.unroute_all(behavior="ignoreErrors")
+
+    run(use())
+
+
+@pytest.mark.more
 def test_only_its_own_site_can_frame_the_owners_buttons() -> None:
     async def use() -> None:
         async with opened() as (page, _), server() as (_, other_site):

@@ -33,7 +33,7 @@ class FakeNetwork:
 
 @pytest.mark.parametrize("ending", ["stop", "length", "Ctrl-C"])
 def test_a_cut_off_reply_must_be_corrected(tmp_path, monkeypatch, ending):
-    client = SimpleNamespace(chat_model=lambda name: FakeNetwork())
+    client = SimpleNamespace(chat_model=lambda name, local: FakeNetwork())
     monkeypatch.setattr(CommonOptions, "connect", lambda self: nullcontext(client))
     is_cut_off = ending != "stop"
 
