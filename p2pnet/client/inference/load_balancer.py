@@ -1,12 +1,14 @@
-"""Spreads inference requests over the replicas of a network. Sans-I/O."""
+"""Spreads inference requests and sessions over the replicas of a network. Sans-I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from p2pnet.base.core import add_count, keep_latest
+from p2pnet.vnode.inference.recent_sessions import RecentSessions
 
 FAILURE_LATENCY_S = 10.0
+FAILED_HOST_S = 10.0  # for how long a host that has failed is the last choice
 _LATENCY_DECAY = 0.95  # a route's latency estimate decays by this when another is chosen
 _ROUTES_MAX = 256
 
@@ -47,3 +49,42 @@ class LoadBalancer:
     def _wait(self, route: str, unknown_s: float) -> tuple[float, int]:
         asked = self._asked.get(route, 0)
         return self._took_s.get(route, unknown_s) * (asked + 1), asked
+
+
+class SessionBalancer:
+    """Least connections with session affinity: a session stays where its KV cache is.
+
+    A host's load is what it has last reported of other clients, plus this client's own sessions.
+    So a burst of new sessions is spread before any host has seen them.
+    """
+
+    def __init__(self) -> None:
+        self._own = RecentSessions()
+        self._others: dict[str, int] = {}  # by host that has answered the last poll
+        self._avoid_until: dict[str, float] = {}
+
+    def is_placed(self, session: bytes, hosts: Sequence[str]) -> bool:
+        """Whether a session is on one of these hosts."""
+        return self._own.host_of(session) in hosts
+
+    def reported(self, sessions: Mapping[str, int], now: float) -> None:
+        """Takes the hosts' loads. Those that are missing become the last choice."""
+        own = self._own.counts(now)
+        self._others = {host: max(0, count - own[host]) for host, count in sessions.items()}
+
+    def failed(self, host: str, now: float) -> None:
+        keep_latest(self._avoid_until, host, now + FAILED_HOST_S, _ROUTES_MAX)
+
+    def choose(self, session: bytes, hosts: Sequence[str], now: float) -> int:
+        """Returns the index of the host for a session's next chunk. Its random id breaks ties."""
+        host = self._own.host_of(session)
+        if host is None or host not in hosts:
+            own, first = self._own.counts(now), session[-1] % len(hosts)
+
+            def load(each: str) -> tuple[bool, bool, int]:
+                has_failed = now < self._avoid_until.get(each, now)
+                return has_failed, each not in self._others, own[each] + self._others.get(each, 0)
+
+            host = min((*hosts[first:], *hosts[:first]), key=load)
+        self._own.used(session, host, now)
+        return hosts.index(host)

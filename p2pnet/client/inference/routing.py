@@ -14,17 +14,19 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from weakref import WeakValueDictionary
 
 from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short
 from p2pnet.base.progress_shell import report_progress
-from p2pnet.base.tasks import all_of
+from p2pnet.base.tasks import all_of, call_each
 from p2pnet.base.waits import waiting
 from p2pnet.client.connection import RetryBudget
-from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer
+from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer, SessionBalancer
 from p2pnet.client.inference.own_node import STANDBY, LocalRelease, Place
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.stored_network import OnDemand
+from p2pnet.client.networks import is_pinned
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import (
     MalformedError,
@@ -44,7 +46,7 @@ from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
 from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
-from p2pnet.vnode.inference.sessions import LACKS_MEMORY
+from p2pnet.vnode.inference.sessions import EVICTED, LACKS_MEMORY
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 logger = logging.getLogger(__name__)
@@ -52,9 +54,10 @@ logger = logging.getLogger(__name__)
 REDIRECTS_MAX = 4
 REROUTE_PAUSE_S = 0.05
 OUTPUT_TIMEOUT_S = 15.0  # see `output_timeout_s`
-LONG_AT_ONCE = 2  # concurrent prefill chunks; hosts compute them one after another anyway
+LONG_AT_ONCE = 2  # concurrent prefill chunks per host, which computes them one after another anyway
 WAITING = "waiting"  # the state of a network that cannot be placed at present
 ASK_ROUTE_S = 5.0
+LOADS_FRESH_S, ASK_LOAD_S = 1.0, 2.0
 NOT_ALLOWED = "its host is down, or is neither a trusted node nor has a governor's credential"
 
 Answer = tuple[vnode_pb2.HopReply, memoryview | None]
@@ -146,7 +149,7 @@ class TokenChunk:
     """A chunk of tokens in a KV-cache session.
 
     Attributes:
-        session: the session's id. Its last byte selects the replicas to use.
+        session: the session's id. Its last byte selects the replicas, unless their load does.
         position: the index of the chunk's first token in the sequence.
         last: return only the output for the last token.
         together: hosts may batch the chunk with other sessions' chunks, which can change the last
@@ -227,7 +230,10 @@ class InferenceRouter:
         self._looked_at = -math.inf  # when `_served` was last refreshed
         self._after_step = 0
         self._chooser = LoadBalancer(os.urandom(1)[0])
-        self._long = asyncio.Semaphore(LONG_AT_ONCE)
+        self._is_release = self._recipients.are_restricted and is_pinned(network)
+        self._balancer = SessionBalancer()
+        self._polling, self._polled_at = asyncio.Lock(), -math.inf  # for the hosts' loads
+        self._long: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by host
         self._token_s = slowdown * OUTPUT_TIMEOUT_S
         self._slow_s = slowdown * output_timeout_s(graph)
         self._edges = tuple(
@@ -256,7 +262,7 @@ class InferenceRouter:
 
         If all VNodes have several replicas, or peers serve the whole network, requests are spread
         over them. All chunks of a session take the same route. A community's release runs on the
-        user's own node, if that has room.
+        user's own node, if that has room; otherwise a new session goes to its least loaded host.
 
         Raises:
             TransientError: there was no output. The next attempt looks up the VNodes' hosts again.
@@ -268,12 +274,8 @@ class InferenceRouter:
         try:
             routes = self._only or await self._allowed_routes()
             if part is not None:
-                route = _for_request(routes[part.session[-1] % len(routes)], after_step)
-                if next(iter(inputs.values())).shape[1] == 1:
-                    return await self._send(inputs, part, route, self._token_s)
-                async with self._long:
-                    return await self._send(inputs, part, route, LONG_AT_ONCE * self._slow_s)
-            hosts = [route.host(self.graph.home(self.graph.output)) for route in routes]
+                return await self._send_chunk(inputs, part, routes, after_step)
+            hosts = list(map(self._output_host, routes))
             chosen = self._chooser.choose(hosts)
             began_s, took_s = loop_time(), FAILURE_LATENCY_S
             try:
@@ -290,6 +292,45 @@ class InferenceRouter:
             if isinstance(error, TransientError):
                 raise
             raise TransientError(str(error)) from None
+
+    def _output_host(self, route: _Route) -> str:
+        return route.host(self.graph.home(self.graph.output))
+
+    async def _send_chunk(
+        self, inputs: Mapping[str, Array], part: TokenChunk, routes: list[_Route], after_step: int
+    ) -> Array:
+        route = _for_request(await self._route_of(part.session, routes), after_step)
+        host = self._output_host(route)
+        try:
+            if next(iter(inputs.values())).shape[1] == 1:
+                return await self._send(inputs, part, route, self._token_s)
+            async with self._long.setdefault(host, asyncio.Semaphore(LONG_AT_ONCE)):
+                return await self._send(inputs, part, route, LONG_AT_ONCE * self._slow_s)
+        except (TransientError, MalformedError, TooLongError) as error:
+            if EVICTED not in str(error):  # as after any long pause in a chat
+                self._balancer.failed(host, loop_time())
+            raise
+
+    async def _route_of(self, session: bytes, routes: list[_Route]) -> _Route:
+        """Only a community's hosts are asked for their load: strangers could attract prompts."""
+        if not self._is_release:
+            return routes[session[-1] % len(routes)]
+        # A host that serves it whole may still be in the DHT with VNodes that it has dropped.
+        by_host = {self._output_host(route): route for route in routes}
+        hosts = list(by_host)
+        if len(hosts) > 1 and not self._balancer.is_placed(session, hosts):
+            await self._poll_loads(hosts)
+        return by_host[hosts[self._balancer.choose(session, hosts, loop_time())]]
+
+    async def _poll_loads(self, hosts: list[str]) -> None:
+        async with self._polling:
+            if loop_time() < self._polled_at + LOADS_FRESH_S:
+                return
+            request = vnode_pb2.HealthRequest(network_id=self._network.network_id)
+            replies = await call_each(self._session, filter(None, hosts), request, ASK_LOAD_S)
+            self._polled_at = loop_time()
+            loads = {host: reply.sessions for host, reply in replies.items()}
+            self._balancer.reported(loads, loop_time())
 
     async def runs_locally(self) -> bool:
         """Whether the next request goes to the user's own node."""

@@ -414,7 +414,10 @@ class Host:
     async def _health(
         self, request: vnode_pb2.HealthRequest, caller: Caller
     ) -> vnode_pb2.HealthReply:
-        return vnode_pb2.HealthReply(vnodes=self._hosted.rows(request.network_id))
+        return vnode_pb2.HealthReply(
+            vnodes=self._hosted.rows(request.network_id),
+            sessions=0 if self._engine is None else self._engine.inference.recent_sessions(),
+        )
 
     async def _save(self, request: vnode_pb2.SaveRequest, caller: Caller) -> vnode_pb2.SaveReply:
         """Stores the states after a decided step, here and on peers."""

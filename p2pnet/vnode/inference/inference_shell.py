@@ -46,6 +46,7 @@ from p2pnet.vnode.inference.batching import (
 )
 from p2pnet.vnode.inference.decoder import HostGeneration, SessionChunk, evicted
 from p2pnet.vnode.inference.outputs import Outputs
+from p2pnet.vnode.inference.recent_sessions import RecentSessions
 from p2pnet.vnode.inference.request_validation import (
     computes_output,
     is_whole_network,
@@ -121,6 +122,7 @@ class Inference:
         }
         self._sessions = Sessions(self.memory)
         self._sessions_alarm = Alarm(self._expire_sessions)
+        self._recent = RecentSessions()
         self._outputs = Outputs()
         self._loading = 0
         self._remote_calls = 0
@@ -152,6 +154,10 @@ class Inference:
         if request.collect and computes_output(net.graph, loaded.inference_stages):
             return await self.collect(net, request.request_id, timeout_s, request.ip_group)
         return answer(), None
+
+    def recent_sessions(self) -> int:
+        """This host's load, by which clients choose among a release's hosts."""
+        return self._recent.counts(loop_time())[self.me]
 
     def dropped(self, net: HostedNetwork) -> None:
         """Drops the sessions and incomplete requests of VNodes that have left this host."""
@@ -211,6 +217,8 @@ class Inference:
             with refused_as(BAD_REQUEST, UsageError):
                 decoder = loaded.decoder  # refuses the session if the feature is missing
                 generated = decoder.parse_generation(request, head.tokens) if generates else None
+        if request.session:
+            self._recent.used(request.session, self.me, loop_time())
         for stage, place in head.places:
             here = _Pass(net, loaded, stage, common, head.tokens, choice, generated)
             self._drivers[here.is_urgent].feed(

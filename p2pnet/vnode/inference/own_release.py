@@ -70,6 +70,11 @@ class OwnRelease:
         held = await self._held.history()
         return None if held is None else held.manifest
 
+    async def is_hosted_whole(self) -> bool:
+        """Whether all VNodes of the held model are allocated to this node."""
+        held = await self._held.history()
+        return held is not None and self._hosted(held.network_id) >= len(held.placement)
+
     async def serve(self, request: pnode_pb2.ServeRequest) -> pnode_pb2.ServeReply:
         """Like `Serving.serve`, for the user, whose programs share one lease."""
         policy, me, manifest = self._swarm.policy(), self._swarm.keypair.peer_id, request.manifest

@@ -70,8 +70,12 @@ async def find_imported_base(swarm: Peers, network_id: str) -> History | None:
     return None
 
 
-async def download(blobs: BlobService, net: HostedNetwork, states: States) -> None:
+async def download(
+    blobs: BlobService, net: HostedNetwork, states: States, *, is_trusted: bool
+) -> None:
     """Stores a release's states beside the other blobs, and verifies them.
+
+    They are restricted as by `prefetch`, except on a trusted node, where other networks use them.
 
     Raises:
         ResourceError: the disk lacks room.
@@ -81,8 +85,9 @@ async def download(blobs: BlobService, net: HostedNetwork, states: States) -> No
         sizes = {ref.digest: ref.size_bytes for ref in states.values()}
         if (missing := sum(sizes.values()) - await blobs.room_bytes(sizes)) > 0:
             raise ResourceError(f"it needs {format_size(missing)} more: raise --disk, or free some")
+        guard = net.guard if is_trusted else net.manifest
         for ref in states.values():
-            await blobs.hold(ref, net.network_id, net.manifest, is_public=net.guard is None)
+            await blobs.hold(ref, net.network_id, guard, is_public=net.guard is None)
         if not await is_on_disk(blobs, net.network_id, states):
             raise ResourceError("the disk has filled up: raise --disk, or free some space")
     await check_digest(blobs, net, states)

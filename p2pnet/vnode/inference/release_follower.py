@@ -1,7 +1,8 @@
 """Follows a community's releases in the background.
 
 A member does so once its user has chatted, or once it has trained a language model. It downloads
-each release to its disk, and loads it only into memory that nothing else uses.
+each release to its disk, and loads it only into memory that nothing else uses. Trusted nodes
+and hosts with a governor's credential always do, and so become further replicas for all members.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from p2pnet.base.driver import TaskSet, loop_time
 from p2pnet.base.tasks import wait_until_set
 from p2pnet.base.units import format_size
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError
-from p2pnet.hops.peers import Peers
+from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.hops.refusals import BAD_REQUEST, NO_ACCESS
 from p2pnet.log.history import History
 from p2pnet.records.manifest import network_id_of
@@ -33,6 +34,8 @@ RELEASE_EVERY_S = 5.0
 UPDATE_WAIT_S = 30.0  # from the start of a download, for which chats wait for the new release
 FOLLOW_RETRY_MAX_S = 600.0
 RELOAD_AFTER_S = 60.0  # at first, if the release has found no free memory or has lost it
+REPLICA_AFTER_S = 30.0  # in which the orchestrator places a new release, perhaps on this node
+REPLICA_RENEW_S, REPLICA_LEASE_S = 15.0, 60.0  # a renewal also reads who may use the release
 
 
 class ReleaseFollower:
@@ -52,7 +55,8 @@ class ReleaseFollower:
         self._began_at = -math.inf
         self._settled = asyncio.Event()  # the update has ended, or cannot succeed as things are
         self._settled.set()
-        self._load_at = -math.inf
+        self._load_at = self._renew_at = -math.inf
+        self._release_id, self._released_at = "", math.inf  # as noticed here
         self._reloads = Backoff(RELOAD_AFTER_S, FOLLOW_RETRY_MAX_S)
         self._tasks = TaskSet("following the community's releases")
 
@@ -73,12 +77,23 @@ class ReleaseFollower:
         while True:
             try:
                 await self._own.drop_if_foreign()
+                self._note_release()
                 self._retarget()
                 await self._preload()
             except P2PNetError as error:  # the user's next request tries again, and reports it
                 logger.info("the community's release is not loaded: %s", error)
             self._serving.mark_idle()
             await asyncio.sleep(RELEASE_EVERY_S)
+
+    def _note_release(self) -> None:
+        release = self._swarm.policy().release
+        if release is not None and release.network_id != self._release_id:
+            self._release_id, self._released_at = release.network_id, loop_time()
+
+    def _is_replica(self) -> bool:
+        """Whether this node should serve the current release to others."""
+        is_due = loop_time() >= self._released_at + REPLICA_AFTER_S
+        return is_due and may_compute(self._swarm, self._swarm.keypair.peer_id, wall_ms())
 
     # On the disk
 
@@ -89,7 +104,7 @@ class ReleaseFollower:
             return None
         if policy.release is None:
             return (trained, policy.generation) if trained and not self._is_trusted() else None
-        follows = self._own.is_used or self._has_trained(policy.release.of)
+        follows = self._own.is_used or self._is_replica() or self._has_trained(policy.release.of)
         return (policy.release.network_id, policy.generation) if follows else None
 
     def _is_trusted(self) -> bool:
@@ -156,7 +171,7 @@ class ReleaseFollower:
     async def _hold(self, history: History) -> None:
         """Makes a model the held one, if this node has a use for it and could run it."""
         offer = validate_history(history, self._serving.limits, wall_ms())
-        if not (self._own.is_used or offer.graph.tokenizer):
+        if not (self._own.is_used or self._is_replica() or offer.graph.tokenizer):
             return
         if (missing := offer.size_bytes - self._serving.memory.limit_bytes) > 0:
             logger.log(
@@ -170,20 +185,34 @@ class ReleaseFollower:
         net.access_changed(history.access)
         await self._own.expect(net.manifest)
         if release_download.is_pinned_release(net.manifest):
-            await release_download.download(self._blobs, net, history.states)
+            await release_download.download(
+                self._blobs, net, history.states, is_trusted=self._is_trusted()
+            )
         await self._own.switch_to(history, net)
 
     # In memory
 
     async def _preload(self) -> None:
-        """Loads the current release into free memory, if the user has chatted lately."""
-        now, until = loop_time(), self._own.wanted_until
-        if self._is_paused() or not self._load_at <= now < until:
+        """Loads the current release into free memory, for others or a user who chatted lately."""
+        now, until, is_replica = loop_time(), self._own.wanted_until, self._is_replica()
+        if is_replica:
+            until = max(until, now + REPLICA_LEASE_S)
+        if self._is_paused() or until <= now:
             return
         held = await self._own.held_manifest()
         if held is None or not release_download.is_current(self._swarm.policy(), held):
             return
-        if network_id_of(held) not in self._serving.networks:
+        network_id = network_id_of(held)
+        if await self._own.is_hosted_whole():
+            self._serving.end_lease(network_id, THIS_NODE)
+            return
+        self._serving.keep_loaded(network_id, until)  # loading may outlast a lease
+        if network_id in self._serving.networks:
+            if not is_replica or now < self._renew_at:
+                return
+        elif now < self._load_at:
+            return
+        else:
             self._load_at = now + self._reloads.failed()
-            request = pnode_pb2.ServeRequest(manifest=held)
-            await self._serving.serve(request, THIS_NODE, until)
+        self._renew_at = now + REPLICA_RENEW_S
+        await self._serving.serve(pnode_pb2.ServeRequest(manifest=held), THIS_NODE, until)

@@ -21,6 +21,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import Alarm, TaskSet, loop_time
 from p2pnet.base.units import format_size
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
+from p2pnet.graph.memory import KERNEL_BYTES, uses_kernels
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, CLOSED, NO_MEMORY, NOT_HOSTED, clip, refused
 from p2pnet.log.cache import LogCache
@@ -29,7 +30,7 @@ from p2pnet.log.network_log import Log
 from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
-from p2pnet.vnode.hosting.admission import Limits, validate_history
+from p2pnet.vnode.hosting.admission import Limits, Offer, validate_history
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, StateOf
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.inference.release_download import check_digest, is_pinned_release
@@ -284,8 +285,7 @@ class Serving:
         if offer.graph.trainable:  # two commits are in memory during a switch
             size_bytes = 2 * size_bytes - sum(weights.sizes.values())
         evict = partial(self._end, network_id, "VNodes need its memory")
-        priority = Use.SERVED if self._leases.is_requested(network_id) else max(Use)
-        room_bytes = self.memory.room_bytes(priority, network_id, weights)
+        room_bytes = self._room_for(offer)
         if size_bytes > room_bytes:
             raise RefusedError(
                 f"this peer lacks the memory to serve it: {format_size(size_bytes)} are needed, "
@@ -302,6 +302,15 @@ class Serving:
         self.swarm.emit(
             "serving", network=net.graph.name, network_id=network_id, step=net.base_step
         )
+
+    def _room_for(self, offer: Offer) -> int:
+        """A network that nobody has asked for must fit into free memory, with its kernels."""
+        memory, network_id = self.memory, offer.network_id
+        if self._leases.is_requested(network_id):
+            return memory.room_bytes(Use.SERVED, network_id, offer.weights)
+        free_bytes = memory.room_bytes(max(Use), network_id, offer.weights)
+        lacks_kernels = uses_kernels(offer.graph) and not memory.size_bytes(Use.KERNELS)
+        return max(0, free_bytes - KERNEL_BYTES) if lacks_kernels else free_bytes
 
     async def _loaded(
         self, net: HostedNetwork, states: Mapping[str, common_pb2.BlobRef]

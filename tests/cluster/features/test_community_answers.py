@@ -25,7 +25,7 @@ def ask_api(url: str, route: str, body: Any = None) -> Any:
 
 
 def served_by(node: Node) -> list[str]:
-    lines = (node.data_dir / "events.jsonl").read_text().splitlines()
+    lines = filter(None, (node.data_dir / "events.jsonl").read_text().splitlines())
     return [event["network"] for event in map(json.loads, lines) if event["event"] == "serving"]
 
 
