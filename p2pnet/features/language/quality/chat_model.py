@@ -78,9 +78,7 @@ async def write_answer(
     def empty_reasoning(written: list[int]) -> str:
         return channels.empty_reasoning(chat.spelled(written))
 
-    text = chat.spelled(prompt)
-    added = channels.past_reasoning(text, tokenizer.delimiters, has_tools=False).removeprefix(text)
-    if not added:
+    if not (added := _reasoning_end(chat, prompt)):
         reply = await model.write(
             prompt, sampling, lambda written: bool(empty_reasoning(written)) or is_enough(written)
         )
@@ -88,6 +86,20 @@ async def write_answer(
             return prompt, reply
     prompt = prompt + tokenizer.encode_continuation(added)
     return prompt, await model.write(prompt, sampling, is_enough)
+
+
+def answer_in(chat: ChatFormat, example: Example) -> list[int]:
+    """An example's reply, without the empty reasoning that `write_answer` would add."""
+    reply = example.reply
+    added = _reasoning_end(chat, example.prompt) or channels.empty_reasoning(chat.spelled(reply))
+    start = chat.tokenizer.encode_continuation(added) if added else []
+    return reply[len(start) :] if reply[: len(start)] == start else reply
+
+
+def _reasoning_end(chat: ChatFormat, prompt: list[int]) -> str:
+    """The text that leads from a prompt's open reasoning to the answer, if any."""
+    text, delimiters = chat.spelled(prompt), chat.tokenizer.delimiters
+    return channels.past_reasoning(text, delimiters, has_tools=False).removeprefix(text)
 
 
 async def in_batches(

@@ -1,16 +1,23 @@
-"""Asks two chat models the same questions, to see what the later one has learned and forgotten."""
+"""Asks two chat models the same questions, to see what the later one has learned and forgotten.
+
+The earlier model is asked everything first, so that their hosts need memory for only one of them.
+"""
 
 from __future__ import annotations
 
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from p2pnet.base.tasks import all_of
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.quality.chat_format import Example
-from p2pnet.features.language.quality.chat_model import ChatModel, in_batches, write_answer
+from p2pnet.features.language.quality.chat_format import ChatFormat, Example
+from p2pnet.features.language.quality.chat_model import (
+    ChatModel,
+    answer_in,
+    in_batches,
+    write_answer,
+)
 from p2pnet.features.language.quality.comparison_text import has_learned_little
 from p2pnet.features.language.quality.ordinary_questions import Question, ordinary_questions
 from p2pnet.features.language.quality.own_conversations import own_conversations
@@ -24,20 +31,19 @@ EASY_QUESTIONS = 8  # if neither model knows any of them, the others are not ask
 DRIFT_CONVERSATIONS = 16
 DRIFT_MAX = 0.5
 CHANGES_SHOWN = 2  # of each kind
+NEW_EXAMPLES_ANSWERED = 6  # by the earlier model, before it is known which ones were learned
 _GREEDY = Sampling(tokens=24, temperature=0)
 _QUESTION_CHARS_SHOWN = 200
 
 
-class _Results(NamedTuple):
-    """Whether each model got some questions right."""
+class _Result(NamedTuple):
+    """Whether a model got a question right, and its reply if that is known."""
 
-    asked: Sequence[Example | Question]
-    before: list[bool]
-    after: list[bool]
+    is_right: bool
+    reply: list[int] | None = None
 
-    def changed(self, *, to_right: bool) -> list[Example | Question]:
-        rows = zip(self.asked, self.before, self.after, strict=True)
-        return [item for item, before, after in rows if before != after == to_right]
+
+_Results = dict[str, list[_Result]]  # of one model, by the kind of question
 
 
 async def compare_replies(
@@ -51,16 +57,29 @@ async def compare_replies(
     share = _question_share(old, new)
     has_same_tokens = old.chat.tokenizer.vocabulary_id == new.chat.tokenizer.vocabulary_id
     questions = ordinary_questions()
-    results = {"ordinary": await _ask(old, new, questions[: round(share * len(questions))])}
-    totals = {"ordinary": len(questions)}
-    for kind, examples in _by_kind(earlier, taught).items():
-        readable = [each for each in examples if old.can_read(each) and new.can_read(each)]
-        chosen = _some(readable, share) if has_same_tokens else []
-        known = await all_of(_knows(model, chosen, kind) for model in (old, new))
-        results[kind], totals[kind] = _Results(chosen, *known), len(examples)
+    totals, examples = {"ordinary": len(questions)}, {}
+    questions = questions[: round(share * len(questions))]
+    for kind, known in _by_kind(earlier, taught).items():
+        examples[kind] = _some(_readable(known, old, new), share) if has_same_tokens else []
+        totals[kind] = len(known)
 
-    counts = {kind: PairedCounts.of(found.before, found.after) for kind, found in results.items()}
-    drift = await _drift(old, new, [*earlier, *taught]) if has_same_tokens else None
+    before = await _ask(old, questions, examples, may_give_up=True)
+    await _add_wrong_replies(old, examples["new"], before["new"])
+    written = await _conversations(old, [*earlier, *taught]) if has_same_tokens else []
+    written = _readable(written, old, new)
+    old_loss = await _loss(old, written)
+
+    skipped = questions[len(before["ordinary"]) :]
+    after = await _ask(new, questions, examples, may_give_up=bool(skipped))
+    new_loss = await _loss(new, written)
+    changes = [row async for row in _changed_examples(new, examples, before, after)]
+    if skipped and len(after["ordinary"]) == len(questions):  # rare, so it may be loaded again
+        before["ordinary"] += await _answers(old, skipped)
+    changes += _changed_answers(old, new, questions, before["ordinary"], after["ordinary"])
+
+    counts = {kind: _counts(before[kind], after[kind]) for kind in before}
+    # An estimate of KL(old || new) per token, since `old` has sampled these replies.
+    drift = round(max(0.0, new_loss - old_loss), 3) if written else None
     ordinary = counts["ordinary"]
     is_worse = {
         "ordinary": ordinary.has_lost_many and ordinary.p_value < SIGNIFICANCE,
@@ -75,7 +94,7 @@ async def compare_replies(
         "shortened": share < 1,
         "worse": [reason for reason, applies in is_worse.items() if applies],
         "learned_little": has_learned_little(counts["new"].to_json()),
-        "changes": await _changes(old, new, results),
+        "changes": changes,
     }
 
 
@@ -107,75 +126,131 @@ def _some(examples: Sequence[Example], share: float) -> list[Example]:
     return chosen
 
 
-async def _ask(old: ChatModel, new: ChatModel, questions: Sequence[Question]) -> _Results:
-    easy, rest = questions[:EASY_QUESTIONS], questions[EASY_QUESTIONS:]
-    before, after = await all_of(_answers(model, easy) for model in (old, new))
-    if not any(before + after):
-        return _Results(easy, before, after)
-    more_before, more_after = await all_of(_answers(model, rest) for model in (old, new))
-    return _Results(questions, before + more_before, after + more_after)
+def _readable(examples: Sequence[Example], *models: ChatModel) -> list[Example]:
+    return [each for each in examples if all(model.can_read(each) for model in models)]
 
 
-async def _answers(model: ChatModel, questions: Sequence[Question]) -> list[bool]:
+def _counts(before: Sequence[_Result], after: Sequence[_Result]) -> PairedCounts:
+    return PairedCounts.of([each.is_right for each in before], [each.is_right for each in after])
+
+
+# Asking one model
+
+
+async def _ask(
+    model: ChatModel,
+    questions: Sequence[Question],
+    examples: Mapping[str, Sequence[Example]],
+    *,
+    may_give_up: bool,
+) -> _Results:
+    """With `may_give_up`, a model that knows no easy question is asked no other ordinary ones."""
+    answers = await _answers(model, questions[:EASY_QUESTIONS] if may_give_up else questions)
+    if any(answer.is_right for answer in answers):
+        answers += await _answers(model, questions[len(answers) :])
+    known = {kind: await _knows(model, examples[kind], kind) for kind in examples}
+    return {"ordinary": answers, **known}
+
+
+async def _answers(model: ChatModel, questions: Sequence[Question]) -> list[_Result]:
     """Whether the start of each greedy reply is right."""
     chat = model.chat
 
-    async def is_right(question: Question) -> bool:
+    async def answer(question: Question) -> _Result:
         def has_answer(written: list[int]) -> bool:
             return question.accepts(chat.text(written), is_complete=False)
 
         _, reply = await write_answer(model, chat.prompt_for(question.text), _GREEDY, has_answer)
-        return question.accepts(chat.text(reply))
+        return _Result(question.accepts(chat.text(reply)), reply)
 
-    return await in_batches(f"asking {model.graph.name} ordinary questions", questions, is_right)
+    return await in_batches(f"asking {model.graph.name} ordinary questions", questions, answer)
 
 
-async def _knows(model: ChatModel, examples: Sequence[Example], kind: str) -> list[bool]:
+async def _knows(model: ChatModel, examples: Sequence[Example], kind: str) -> list[_Result]:
     """Whether the model would give each example's reply. Any one token may be the fact."""
+
+    async def knows(example: Example) -> _Result:
+        is_right = (await model.scores(example))[:, 1].tolist() == example.reply
+        return _Result(is_right, answer_in(model.chat, example) if is_right else None)
+
     what = f"asking {model.graph.name} the {kind} examples"
-    scores = await in_batches(what, examples, model.scores, at_once=1)
-    return [
-        found[:, 1].tolist() == example.reply
-        for example, found in zip(examples, scores, strict=True)
+    return await in_batches(what, examples, knows, at_once=1)
+
+
+async def _add_wrong_replies(
+    model: ChatModel, examples: Sequence[Example], results: list[_Result]
+) -> None:
+    """Has the model answer the first few examples that it does not know."""
+
+    async def answer(number: int) -> None:
+        _, reply = await write_answer(model, examples[number].prompt, _GREEDY)
+        results[number] = results[number]._replace(reply=reply)
+
+    wrong = [number for number, result in enumerate(results) if not result.is_right]
+    what = f"{model.graph.name} answers new examples"
+    await in_batches(what, wrong[:NEW_EXAMPLES_ANSWERED], answer)
+
+
+async def _conversations(model: ChatModel, examples: Sequence[Example]) -> list[Example]:
+    """Those on which the drift is measured."""
+    return await own_conversations(model, examples, DRIFT_CONVERSATIONS, "drift", temperature=1.0)
+
+
+async def _loss(model: ChatModel, conversations: Sequence[Example]) -> float:
+    """The mean over the tokens of their replies."""
+    scores = await in_batches("measuring the drift", conversations, model.scores, at_once=1)
+    losses = [loss for each in scores for loss in each[:, 0]]
+    return math.fsum(losses) / max(1, len(losses))
+
+
+# Both models' replies to a few questions that only one has right
+
+
+async def _changed_examples(
+    new: ChatModel, examples: Mapping[str, Sequence[Example]], before: _Results, after: _Results
+) -> AsyncIterator[dict[str, str]]:
+    for change, kind in (("learned", "new"), ("forgotten", "earlier")):
+        for number in _changed(before[kind], after[kind], to_right=change == "learned"):
+            example, reply = examples[kind][number], after[kind][number].reply
+            if reply is None:
+                _, reply = await write_answer(new, example.prompt, _GREEDY)
+            yield {
+                "kind": change,
+                "question": example.question[:_QUESTION_CHARS_SHOWN],
+                "before": _shown(new.chat, before[kind][number].reply),
+                "after": _shown(new.chat, reply),
+            }
+
+
+def _changed_answers(
+    old: ChatModel,
+    new: ChatModel,
+    questions: Sequence[Question],
+    before: Sequence[_Result],
+    after: Sequence[_Result],
+) -> Iterator[dict[str, str]]:
+    for change in ("lost", "gained"):
+        for number in _changed(before, after, to_right=change == "gained"):
+            yield {
+                "kind": change,
+                "question": questions[number].text,
+                "before": _shown(old.chat, before[number].reply),
+                "after": _shown(new.chat, after[number].reply),
+            }
+
+
+def _changed(before: Sequence[_Result], after: Sequence[_Result], *, to_right: bool) -> list[int]:
+    """The numbers of the first few such questions, of those whose earlier reply is known."""
+    numbers = [
+        number
+        for number, (old, new) in enumerate(zip(before, after, strict=True))
+        if old.is_right != new.is_right == to_right and old.reply is not None
     ]
+    return numbers[:CHANGES_SHOWN]
 
 
-async def _drift(old: ChatModel, new: ChatModel, examples: Sequence[Example]) -> float | None:
-    """Estimates KL(old || new) per token, from replies that `old` samples to its own questions."""
-    written = await own_conversations(old, examples, DRIFT_CONVERSATIONS, "drift", temperature=1.0)
-    written = [each for each in written if old.can_read(each) and new.can_read(each)]
-    if not written:
-        return None
-
-    async def loss(model: ChatModel) -> float:
-        scores = await in_batches("measuring the drift", written, model.scores, at_once=1)
-        return math.fsum(value for each in scores for value in each[:, 0])
-
-    before, after = await all_of(map(loss, (old, new)))
-    return round(max(0.0, after - before) / sum(len(each.reply) for each in written), 3)
-
-
-async def _changes(
-    old: ChatModel, new: ChatModel, results: dict[str, _Results]
-) -> list[dict[str, str]]:
-    """Both models' replies to a few questions that only one has right."""
-    kinds = {
-        "learned": results["new"].changed(to_right=True),
-        "forgotten": results["earlier"].changed(to_right=False),
-        "lost": results["ordinary"].changed(to_right=False),
-        "gained": results["ordinary"].changed(to_right=True),
-    }
-
-    async def side_by_side(change: tuple[str, Example | Question]) -> dict[str, str]:
-        kind, item = change
-        question = item.question if isinstance(item, Example) else item.text
-        row = {"kind": kind, "question": question[:_QUESTION_CHARS_SHOWN]}
-        for side, model in (("before", old), ("after", new)):
-            prompt = item.prompt if isinstance(item, Example) else model.chat.prompt_for(question)
-            _, reply = await write_answer(model, prompt, _GREEDY)
-            is_cut_off = model.chat.tokenizer.ends.isdisjoint(reply)
-            row[side] = model.chat.text(reply).strip() + "..." * is_cut_off
-        return row
-
-    shown = [(kind, item) for kind, items in kinds.items() for item in items[:CHANGES_SHOWN]]
-    return await in_batches("writing the changed replies", shown, side_by_side)
+def _shown(chat: ChatFormat, reply: list[int] | None) -> str:
+    assert reply is not None
+    start = reply[: _GREEDY.tokens]
+    is_cut_off = chat.tokenizer.ends.isdisjoint(start)
+    return chat.text(start).strip() + "..." * is_cut_off
