@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from p2pnet.vnode.layers.components import InferenceComponent
 
 _GRAPHS_PER_STAGE = 8  # captured graphs; each batch size needs its own
+_PREFILL_GRAPHS_PER_STAGE = 16  # and so does each length of a chunk
+_CAPTURED_TOKENS_MAX = 24  # in a longer chunk, the arithmetic outweighs the dispatch
 _SCORED_AT_ONCE, _TIMED_TOKENS = 64, 8
 
 
@@ -73,6 +75,7 @@ class LanguageDecoder(Decoder):
         self._compiled_step: int | None = None  # whose adapter weights the kernels have copied
         # By query and input shapes: the captured graph, or else the bytes it needs (0: unknown).
         self._captured: dict[object, CapturedGraph | int] = {}
+        self._captured_prefills: dict[object, CapturedGraph | int] = {}
 
     def do_compile(self, vnode: str) -> None:
         self._compiled_step = None
@@ -117,7 +120,7 @@ class LanguageDecoder(Decoder):
         )
 
     def drop_captured(self) -> None:
-        self._captured, self.captured_bytes = {}, 0
+        self._captured, self._captured_prefills, self.captured_bytes = {}, {}, 0
 
     def do_new_caches(self, nodes: Sequence[str]) -> dict[str, KVCache]:
         """Empty caches for the nodes that need one."""
@@ -251,14 +254,16 @@ class LanguageDecoder(Decoder):
         with torch.no_grad(), np.errstate(all="ignore"), on_cores(self._runner.cores):
             self._compile_current_step()
             captures = self._runner.device == CPU and (self._compiles_late or not graph.trainable)
-            if caches is not None and captures and arrays[0].shape[1:2] == (1,):
+            if caches is not None and captures and _is_short(arrays[0], last=last):
                 return self._decode(query, arrays, caches)
             return self._forward(graph_capture.run_eagerly, query, arrays, caches or {})
 
     def _decode(self, query: _Query, inputs: Sequence[Array], caches: Caches) -> list[Array]:
-        """One decode step. The second step of the same shape is captured, later ones replayed."""
+        """A decode step or short prefill. The second of a shape is captured, the rest replayed."""
         key = query, tuple((array.shape, array.dtype) for array in inputs)
-        captured, room_bytes = self._captured, self.captured_bytes_max - self.captured_bytes
+        is_prefill = inputs[0].shape[1] > 1
+        captured = self._captured_prefills if is_prefill else self._captured
+        room_bytes = self.captured_bytes_max - self.captured_bytes
         known = captured.get(key)
         if isinstance(known, CapturedGraph):
             values = dict(zip(query.outputs, known.replay(inputs, caches), strict=True))
@@ -269,10 +274,16 @@ class LanguageDecoder(Decoder):
             outputs = self._forward(recorder, query, inputs, caches)
             graph = recorder.finish(outputs)
             known = graph if graph.size_bytes <= room_bytes else graph.size_bytes
+        elif is_prefill:
+            meter = graph_capture.OutputMeter()
+            outputs = self._forward(meter, query, inputs, caches)
+            known = max(known or 0, meter.size_bytes)
         else:
             outputs = self._forward(graph_capture.run_eagerly, query, inputs, caches)
-        keep_latest(captured, key, known or 0, _GRAPHS_PER_STAGE * len(self._runner.stages))
-        graphs = (graph for graph in self._captured.values() if isinstance(graph, CapturedGraph))
+        count_max = _PREFILL_GRAPHS_PER_STAGE if is_prefill else _GRAPHS_PER_STAGE
+        keep_latest(captured, key, known or 0, count_max * len(self._runner.stages))
+        entries = [*self._captured.values(), *self._captured_prefills.values()]
+        graphs = (graph for graph in entries if isinstance(graph, CapturedGraph))
         self.captured_bytes = sum(graph.size_bytes for graph in graphs)
         return outputs
 
@@ -314,6 +325,14 @@ class LanguageDecoder(Decoder):
         if caches is None:
             return do(partial(component.infer_arrays, op.entry), *inputs)
         return do(partial(_infer_cached, component), *inputs, caches=caches)
+
+
+def _is_short(chunk: Array, *, last: bool) -> bool:
+    """Whether it is a decode step, or a few tokens that need only the `last` one's output."""
+    if chunk.ndim < 2:
+        return False
+    samples, tokens = chunk.shape[:2]
+    return bool(tokens == 1 or (last and samples * tokens <= _CAPTURED_TOKENS_MAX))
 
 
 def _local_adapters(runner: InferenceRunner) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """Graph capture, like CUDA graphs: records the calls of one decode step and replays them.
 
 A token is only a few hundred numbers. Dispatch, validation and allocation take longer than most
-operations on it, and are the same in every step.
+operations on it, and are the same in every step. That also holds for a short prefill.
 """
 
 from __future__ import annotations
@@ -37,6 +37,17 @@ class Dispatch(Protocol):
 def run_eagerly(call: Call, /, *inputs: Array, caches: KVCacheBatch | None = None) -> Array:
     """The `Dispatch` that records nothing."""
     return call(*inputs) if caches is None else call(*inputs, caches=caches)
+
+
+class OutputMeter:
+    """The `Dispatch` that adds up the outputs, all of which a `GraphRecorder` would keep."""
+
+    size_bytes = 0
+
+    def __call__(self, call: Call, /, *inputs: Array, caches: KVCacheBatch | None = None) -> Array:
+        found = run_eagerly(call, *inputs, caches=caches)
+        self.size_bytes += found.nbytes
+        return found
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,6 +138,21 @@ def test_sequences_join_and_leave_a_batch(room: int, monkeypatch: pytest.MonkeyP
     assert sum(kept.values()) == sum(cache.size_bytes for cache in caches) > 0
 
 
+def test_a_prefill_is_captured_only_with_room_for_its_recording() -> None:
+    hosted, stage = host_all(language_graph(trainable=False, context=CONTEXT))
+
+    def captured_within(limit_bytes: int) -> int:
+        hosted.decoder.drop_captured()
+        hosted.decoder.captured_bytes_max = limit_bytes
+        for _ in range(2):
+            chunk = SessionChunk(part(stage, np.array([[7, 8, 9]])), Session(), 0)
+            hosted.decoder.do_continue(stage, ("out",), [chunk], last=True)
+        return hosted.decoder.captured_bytes
+
+    assert (graph_bytes := captured_within(1 << 20))
+    assert not captured_within(graph_bytes)
+
+
 def test_captured_graphs_stay_within_their_limit() -> None:
     hosted, stage = host_all(language_graph(trainable=False, context=CONTEXT))
 

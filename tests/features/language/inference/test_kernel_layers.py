@@ -139,7 +139,7 @@ def test_a_session_of_several_samples_gives_each_its_own(tmp_path: Path) -> None
 def test_captured_graph_replays_bit_identically(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two sequences alternate on one graph, then continue in a batch."""
+    """Two sequences alternate on the graphs of decode and prefill, then continue in a batch."""
     saved(tmp_path, *MODELS[name])
     lm, played, replay = runner(tmp_path, "int4"), [], CapturedGraph.replay
     monkeypatch.setattr(CapturedGraph, "replay", lambda *given: played.append(1) or replay(*given))
@@ -148,8 +148,8 @@ def test_captured_graph_replays_bit_identically(
     def read() -> list[Any]:
         sessions = [session(lm), session(lm)]
         found = [
-            outputs(lm, texts[row, None, at, None], together(sessions[row]), last=True)
-            for at in range(12)
+            outputs(lm, texts[row, None, at : at + size], together(sessions[row]), last=True)
+            for at, size in ((0, 3), (3, 1), (4, 1), (5, 3), (8, 1), (9, 3))
             for row in (0, 1)
         ]
         return found + [
@@ -157,7 +157,7 @@ def test_captured_graph_replays_bit_identically(
         ]
 
     taped = read()
-    assert len(played) > 18
+    assert len(played) == 4 + 4 + 10
     monkeypatch.setattr(lm.decoder, "_decode", partial(decoder_of(lm)._forward, run_eagerly))
     for found, wanted in zip(taped, read(), strict=True):
         np.testing.assert_array_equal(found, wanted)
