@@ -136,6 +136,7 @@ class AsyncClient(Governance, ModelImporter):
         self._session = Session(path, tickets.own_keys(self._data_dir), tuple(shown))
         self._session.token_cache = self._data_dir / "tokens"
         self._session.downloads = self._data_dir / "downloads"
+        self._session.reply_cache = self._data_dir / "replies"
         self._ticket_task = asyncio.create_task(self._reload_tickets(self._session, tuple(shown)))
 
     async def close(self) -> None:

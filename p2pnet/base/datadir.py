@@ -30,6 +30,7 @@ traffic        the bytes that the node has sent and received in this month
 runs/          the starting points of this user's unfinished training runs
 downloads/     large states that a command of this user has partly downloaded
 tokens/        the cache of this user's tokenized training data
+replies/       the cache of what releases have answered in this user's comparisons
 tickets/       temporary permissions that networks' owners granted to this user
 governor       the private key of a service's governor, mode 0600, if the user is one
 charter        the id of the default charter for commands; charter.ID in a community

@@ -35,7 +35,7 @@ _OURS = re.compile(
     rf"|examples/\.?{_ID}\.jsonl(\.\d+)?"
     r"|licenses/\.?[0-9a-f]{16}\.txt(\.\d+)?"
     r"|tokens/\.?[0-9a-f]{64}"
-    r"|guards/([0-9a-f]{64}|\.[0-9a-f]{64}\.\d+)"
+    r"|(guards|replies)/([0-9a-f]{64}|\.[0-9a-f]{64}\.\d+)"
     r"|tickets/([0-9a-f]{16}|\.[0-9a-f]{16}\.\d+)"
     rf"|(hosting|promised|services|runs)/({_ID}(\.\d)?|\.{_ID}(\.\d)?\.\d+)"
     rf"|datasets/({_ID}(\.dropped)?|\.{_ID}(\.dropped)?\.\d+)"
@@ -44,7 +44,7 @@ _OURS = re.compile(
 )
 _FOLDERS = (
     "tls", "blobs", "guards", "hosting", "datasets", "promised", "services", "tickets", "runs",
-    "keeper", "gateway", "tokens", "downloads", "chats", "examples", "licenses",
+    "keeper", "gateway", "tokens", "downloads", "chats", "examples", "licenses", "replies",
 )  # fmt: skip
 _KEYS, _KEY_BYTES = ("identity", "owner", "governor", "authority"), 32
 _IN_TEMPORARY = re.compile(r"p2pnet-\d+-[0-9a-f]{16}")

@@ -106,10 +106,12 @@ class Session(Transfers):
     Attributes:
         token_cache: the directory in which tokenized training data is kept, if there is one.
         downloads: likewise for the interrupted downloads of large states.
+        reply_cache: likewise for the replies of releases in comparisons.
     """
 
     token_cache: Path | None = None
     downloads: Path | None = None
+    reply_cache: Path | None = None
 
     def __init__(
         self, socket: Path, keys: Sequence[KeyPair] = (), tickets: Sequence[bytes] = ()

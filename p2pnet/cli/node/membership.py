@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 # `former_swarm` needs them to keep this community apart from the node's next swarm.
 _STORES = {
     "blobs", "blob_owners", "downloads", "guards", "release", "release_log", "datasets",
-    "dataset_statuses", "tokens", "runs", "records", "hosts", "standings",
+    "dataset_statuses", "tokens", "runs", "records", "hosts", "standings", "replies",
 }  # fmt: skip
 _LOGS = {"keeper", "hosting", "promised", "invitations"}
 _DELETING = f"{saved_flags.LEFT}.deleting"

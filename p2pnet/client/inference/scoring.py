@@ -27,11 +27,20 @@ _NO_LOGITS = TopLogits(best=1)  # the least that a host can be asked for
 
 
 class SampleScorer:
-    """Scores samples one at a time, with the weights after `step`."""
+    """Scores samples one at a time, with the weights after `step`.
 
-    def __init__(self, router: InferenceRouter, step: int) -> None:
+    Args:
+        reuses_prefix: keep the KV cache of the tokens with which the last sample began too. Where
+            torch computes, the last bits then depend on that sample.
+    """
+
+    def __init__(self, router: InferenceRouter, step: int, *, reuses_prefix: bool = False) -> None:
         self._router, self._step = router, step
         self._session = os.urandom(REQUEST_ID_BYTES)
+        graph = router.graph
+        # Recurrent state cannot be rewound.
+        self._reuses_prefix = reuses_prefix and not any(map(graph.fixed_bytes, graph.vnodes()))
+        self._cached: Array = np.empty(0, np.int64)
 
     async def score(self, tokens: Array, targets: Array) -> Array:
         """Returns `token_scores` for the tokens whose target is not ignored, of which one must be.
@@ -42,10 +51,12 @@ class SampleScorer:
         patience: RetryBudget | None = None  # from the first failure on, however long a sample is
         size = self._router.graph.part_tokens
         while True:
+            start = self._shared_prefix(tokens, targets)
+            self._cached = self._cached[:0]  # until the replies arrive
             try:
                 scores = [
                     await self._chunk(at, tokens[at : at + size], targets[at : at + size])
-                    for at in range(0, len(tokens), size)
+                    for at in range(start, len(tokens), size)
                 ]
             except TransientError as error:
                 self._session = os.urandom(REQUEST_ID_BYTES)  # which may choose other replicas
@@ -53,7 +64,15 @@ class SampleScorer:
                 patience = patience or RetryBudget(hosts, LIMIT_S)
                 await self._router.wait_to_retry(patience, error)
             else:
+                if self._reuses_prefix:
+                    self._cached = tokens
                 return np.concatenate(scores)
+
+    def _shared_prefix(self, tokens: Array, targets: Array) -> int:
+        """How many of the tokens before the first target the hosts have cached."""
+        size = min(len(self._cached), int(np.argmax(targets != IGNORED)))
+        differs = np.flatnonzero(self._cached[:size] != tokens[:size])
+        return int(differs[0]) if len(differs) else size
 
     async def _chunk(self, position: int, tokens: Array, targets: Array) -> Array:
         scored = targets != IGNORED

@@ -152,6 +152,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.features.language.quality.chat_format import ChatFormat
         from p2pnet.features.language.quality.chat_model import ChatModel
         from p2pnet.features.language.quality.job_examples import datasets_taught
+        from p2pnet.features.language.quality.reply_cache import ReplyCache
 
         if (chat := ChatFormat.of(await self.tokenizer())) is None:
             raise UsageError(
@@ -166,7 +167,9 @@ class LanguageModel(NetworkInference, NetworkWeights):
         release = self.info.release
         trained = (self.info.network_id, step) if release is None else (release.of, release.step)
         taught = await datasets_taught(self._network.session, *trained)
-        return ChatModel(await self._router(), chat, step), taught
+        folder = self._network.session.reply_cache
+        replies = await asyncio.to_thread(ReplyCache.of, folder, self.info)
+        return ChatModel(await self._router(), chat, step, replies), taught
 
     async def tokenizer(self) -> Tokenizer:
         """Returns the network's tokenizer; raises NotFoundError if no peer has its files."""

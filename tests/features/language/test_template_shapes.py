@@ -21,6 +21,7 @@ from p2pnet.features.language.quality.comparison import compare_replies
 from p2pnet.features.language.quality.comparison_text import comparison_lines
 from p2pnet.features.language.quality.ordinary_questions import ordinary_questions
 from p2pnet.features.language.quality.own_conversations import own_conversations
+from p2pnet.features.language.quality.reply_cache import ReplyCache
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -35,6 +36,7 @@ class Reasoner:
         self.chat = ChatFormat.of(PretrainedTokenizer(files_with(shape)))
         nodes = [SimpleNamespace(param_shapes={"weight": (8_000_000_000,)})]
         self.graph = SimpleNamespace(name="model", nodes=nodes)
+        self.replies = ReplyCache()
         self._shape, self._answer = shape, answer
 
     def examples(self, *conversations: Any) -> list[Example]:

@@ -16,6 +16,7 @@ from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.objectives.packs import inputs_and_targets
 from p2pnet.features.language.quality.chat_format import ChatFormat, Example
+from p2pnet.features.language.quality.reply_cache import ReplyCache
 from p2pnet.features.language.text import channels
 from p2pnet.hops.tensors import Array
 
@@ -27,13 +28,23 @@ class ChatModel:
     """A language model with a chat template, and its weights after `step`.
 
     Its methods raise RemoteError if the hosts do not answer.
+
+    Attributes:
+        replies: what it has answered in comparisons.
     """
 
-    def __init__(self, router: InferenceRouter, chat: ChatFormat, step: int) -> None:
+    def __init__(
+        self,
+        router: InferenceRouter,
+        chat: ChatFormat,
+        step: int,
+        replies: ReplyCache | None = None,
+    ) -> None:
         router.require_step(step)
         self.graph, self.chat = router.graph, chat
+        self.replies = replies or ReplyCache()
         self._generator = TextGenerator(router, chat.tokenizer, together=True, background=True)
-        self._scorer = SampleScorer(router, step)
+        self._scorer = SampleScorer(router, step, reuses_prefix=True)
 
     async def write(
         self,

@@ -5,9 +5,11 @@ The earlier model is asked everything first, so that their hosts need memory for
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from p2pnet.features.language.generation.sampling import Sampling
@@ -149,6 +151,7 @@ async def _ask(
     if any(answer.is_right for answer in answers):
         answers += await _answers(model, questions[len(answers) :])
     known = {kind: await _knows(model, examples[kind], kind) for kind in examples}
+    await asyncio.to_thread(model.replies.save)
     return {"ordinary": answers, **known}
 
 
@@ -156,11 +159,17 @@ async def _answers(model: ChatModel, questions: Sequence[Question]) -> list[_Res
     """Whether the start of each greedy reply is right."""
     chat = model.chat
 
-    async def answer(question: Question) -> _Result:
+    async def write(question: Question, prompt: list[int]) -> list[int]:
         def has_answer(written: list[int]) -> bool:
             return question.accepts(chat.text(written), is_complete=False)
 
-        _, reply = await write_answer(model, chat.prompt_for(question.text), _GREEDY, has_answer)
+        _, reply = await write_answer(model, prompt, _GREEDY, has_answer)
+        return reply
+
+    async def answer(question: Question) -> _Result:
+        prompt = chat.prompt_for(question.text)  # it may have today's date
+        request = "answer", question, prompt
+        reply = await model.replies.get(request, partial(write, question, prompt))
         return _Result(question.accepts(chat.text(reply)), reply)
 
     return await in_batches(f"asking {model.graph.name} ordinary questions", questions, answer)
@@ -169,8 +178,14 @@ async def _answers(model: ChatModel, questions: Sequence[Question]) -> list[_Res
 async def _knows(model: ChatModel, examples: Sequence[Example], kind: str) -> list[_Result]:
     """Whether the model would give each example's reply. Any one token may be the fact."""
 
+    async def mistakes(example: Example) -> list[int]:
+        """Positions rather than tokens, since the cache must not quote an example."""
+        predicted = (await model.scores(example))[:, 1].tolist()
+        return [at for at, token in enumerate(example.reply) if token != predicted[at]]
+
     async def knows(example: Example) -> _Result:
-        is_right = (await model.scores(example))[:, 1].tolist() == example.reply
+        request = "mistakes", example.prompt, example.reply
+        is_right = not await model.replies.get(request, partial(mistakes, example))
         return _Result(is_right, answer_in(model.chat, example) if is_right else None)
 
     what = f"asking {model.graph.name} the {kind} examples"

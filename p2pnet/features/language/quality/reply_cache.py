@@ -1,0 +1,83 @@
+"""Keeps what a release has answered, so that the next comparison need not ask it again.
+
+Each release has a JSON file in the user's data directory. Requests are in it only as digests, since
+a community's examples can be withdrawn.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+from collections.abc import Awaitable, Callable
+from functools import cache
+from pathlib import Path
+
+from p2pnet.base.core import keep_latest
+from p2pnet.base.datadir import write_private
+from p2pnet.base.source_code import installed_build
+from p2pnet.client.networks import NetworkInfo
+from p2pnet.client.release_checks import signed_digest
+from p2pnet.errors import ResourceError
+
+logger = logging.getLogger(__name__)
+
+CACHED_RELEASES_MAX = 16
+CACHED_REPLIES_MAX = 1024  # of each; a comparison needs about 300
+_FILE_PATTERN = "[0-9a-f]" * 64
+
+_build = cache(installed_build)  # a process keeps its code if p2pnet is upgraded
+
+
+class ReplyCache:
+    """One model's results by request, least recently used first. Only with a path is it saved."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        self._path = path
+        self._results = {} if path is None else _read(path)
+
+    @classmethod
+    def of(cls, folder: Path | None, network: NetworkInfo) -> ReplyCache:
+        """Reads a release's cache. Other networks have none, since their weights may change."""
+        if folder is None or not (model_digest := signed_digest(network)):
+            return cls()
+        # The id fixes the graph and the tokenizer. And any other network could claim the digest.
+        return cls(folder / _digest([_build(), model_digest, network.network_id]))
+
+    async def get(self, request: object, ask: Callable[[], Awaitable[list[int]]]) -> list[int]:
+        """Calls `ask` unless its result is kept. `request` is all that it depends on, as JSON."""
+        key = _digest(request)
+        result = self._results[key] if key in self._results else await ask()
+        keep_latest(self._results, key, result, CACHED_REPLIES_MAX)
+        return result
+
+    def save(self) -> None:
+        """Writes the file, and deletes the oldest others. A failure is only logged."""
+        if (path := self._path) is None:
+            return
+        content = {"results": self._results, "checksum": _digest(self._results)}
+        try:
+            write_private(path, json.dumps(content).encode())
+            others = [other for other in path.parent.glob(_FILE_PATTERN) if other != path]
+            others.sort(key=lambda other: other.stat().st_mtime_ns, reverse=True)
+            for other in others[CACHED_RELEASES_MAX - 1 :]:
+                other.unlink(missing_ok=True)
+        except (ResourceError, OSError) as error:
+            logger.warning("the next comparison may have to ask this model again: %s", error)
+
+
+def _read(path: Path) -> dict[str, list[int]]:
+    try:
+        content = json.loads(path.read_bytes())
+        if content["checksum"] != _digest(content["results"]):
+            raise ValueError("its checksum is wrong")
+        return dict(content["results"])
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        logger.warning("%s cannot be read, so its model is asked again: %s", path, error)
+        return {}
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()
