@@ -7,6 +7,7 @@ import math
 import random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -81,6 +82,14 @@ def test_the_first_distant_peer_is_probed_soon() -> None:
         *["far"] * AT_FIRST, "",
     ]  # fmt: skip
     assert choice.peer(near, is_due=True) in near
+
+
+@pytest.mark.parametrize(("limit", "largest"), [(2 * MBIT, SIZES[0]), (1000 * MBIT, SIZES[-1])])
+def test_a_probe_on_a_fast_link_respects_the_upload_limit(limit: int, largest: int) -> None:
+    node: Any = SimpleNamespace(config=SimpleNamespace(up_bytes_per_s=limit))
+    probe: Any = BandwidthProbe(node, lambda: False)
+    probe._took_s = AsyncMock(return_value=0.001)
+    assert asyncio.run(probe._measure("peer")).size_bytes == largest
 
 
 def test_the_heap_is_trimmed_once_after_a_series_of_echoes(monkeypatch: pytest.MonkeyPatch) -> None:
