@@ -98,7 +98,6 @@ class BlobService:
         server, downloads: send blobs to peers, and fetch them.
         reclaimer: once started, deletes the blobs of closed networks.
         last_trained: the network that has pinned blobs last; "" if none has since the start.
-        own_release: the release that this node keeps for its user, or "".
     """
 
     def __init__(
@@ -121,7 +120,7 @@ class BlobService:
         written_at = {bytes.fromhex(digest): at - ago_s for digest, at in found.items()}
         self._needs = BlobRetention(written_at, swarm.now())
         self._written_at, self._used_at = written_at, dict[str, float]()  # at startup; by owner
-        self.last_trained = self.own_release = ""
+        self.last_trained = ""
         self._guards = BlobAccess(swarm, guards, found)
         self.server = BlobServer(store, swarm, self._guards)
         self.downloads = BlobDownloads(swarm, self.server)
@@ -482,6 +481,15 @@ class BlobService:
 
     def _use(self, owner: str) -> None:
         keep_latest(self._used_at, owner, self._swarm.now(), USES_KEPT_MAX)
+
+    @property
+    def own_release(self) -> str:
+        """See `BlobRetention`."""
+        return self._needs.own_release
+
+    @own_release.setter
+    def own_release(self, network_id: str) -> None:
+        self._needs.own_release = network_id
 
     @property
     def bytes_max(self) -> int:

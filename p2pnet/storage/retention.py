@@ -68,10 +68,14 @@ class BlobRetention:
     Args:
         found: the digests of the blobs on disk at startup, with their write times.
         now: the time of startup.
+
+    Attributes:
+        own_release: the network that answers this node's user, or "". It is never evicted.
     """
 
     def __init__(self, found: Mapping[bytes, float], now: float) -> None:
         self._began = now
+        self.own_release = ""
         self._blobs = {digest: _Blob(since) for digest, since in found.items()}
         self._uploads: dict[str, tuple[str, float]] = {}  # by network: uploader, time of last blob
         self._pinned: dict[str, dict[bytes, None]] = {}  # by network
@@ -110,7 +114,8 @@ class BlobRetention:
         ]
 
     def _is_pinned(self, digest: bytes) -> bool:
-        return any(digest in digests for digests in self._pinned.values())
+        is_own = bool(self.own_release) and self.own_release in self._blobs[digest].networks
+        return is_own or any(digest in digests for digests in self._pinned.values())
 
     def adopt(self, network_id: str, digest: bytes, *, is_holder: bool = False) -> None:
         """Records that a network uses a stored blob; `is_holder`: it relies on this copy."""
