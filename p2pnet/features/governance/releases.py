@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from p2pnet.base.keys import KeyPair, sha256, short
+from p2pnet.base.tasks import cancel_all
 from p2pnet.client import names, submission
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.networks import access_of
@@ -94,14 +96,8 @@ async def release(
     if adapters_of(graph):
         await submission.check_fit(session, merged_graph(graph, name), {})  # merging takes minutes
         merge = Merge(session, network, graph, states)
+        known = await _submit_merged(merge, owner, name, access, allow)
         pin = await merge.pin()
-        files = await merge.files(name)
-        adapter, upload = await prepare_adapter(merge, owner)
-        if upload is not None:
-            await upload()
-        files = files if adapter is None else adapter.added_to(files)
-        terms = Terms(tuple(allow), pin=pin.nonce)
-        known = await merge.submit(owner, name, access, terms, files=files)
     else:
         guarded = access_of(status, graph).export != ANYONE
         new, kept = await frozen_states(session, network, graph, states, guarded=guarded)
@@ -120,6 +116,21 @@ async def release(
     if labels != NAMELESS:
         await names.keep(session, known.network_id, owner, labels)
     return made
+
+
+async def _submit_merged(
+    merge: Merge, owner: KeyPair, name: str, access: Mapping[str, object], allow: Sequence[str]
+) -> NetworkInfo:
+    """Uploads the adapter's copy for `export` while the processor merges."""
+    files = await merge.files(name)
+    adapter, upload = await prepare_adapter(merge, owner)
+    files = files if adapter is None else adapter.added_to(files)
+    uploads = [] if upload is None else [asyncio.ensure_future(upload())]
+    try:
+        terms = Terms(tuple(allow), pin=(await merge.pin()).nonce)
+        return await merge.submit(owner, name, access, terms, files=files, uploads=uploads)
+    finally:
+        await cancel_all(uploads)
 
 
 async def latest_step(session: Session, network: NetworkInfo) -> int:

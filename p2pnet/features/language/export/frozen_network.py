@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
@@ -137,10 +137,12 @@ class Merge:
         terms: Terms | None = None,
         progress: Callable[[int, int], object] = lambda done, total: None,
         files: Mapping[str, str] | None = None,
+        uploads: Sequence[Awaitable[None]] = (),
     ) -> NetworkInfo:
         """Submits the merged network, by default with `self.files`; see `submission.submit`.
 
         After `pin`, a community's trusted nodes get patches, and merge the states themselves.
+        `uploads` are in progress, and must succeed before the network exists.
         """
         session, network = self.session, self.network
         wanted, upload = with_access(merged_graph(self.graph, name, self.weights), access), None
@@ -156,10 +158,16 @@ class Merge:
         if self._pin and not self.weights and await self._stays_in_community():
             graph_json = self.graph.to_json()
             new = {vnode: self._lazy_state(vnode, graph_json) for vnode in changing}
+
+        async def finish_uploads() -> None:
+            if upload is not None:
+                await upload()
+            await asyncio.gather(*uploads)
+
         done = count(1)
         return await submission.submit(
             session, wanted, owner, new, terms=terms, kept=kept, kept_in=network.state_url,
-            state_url=network.state_url or None, after_upload=upload,
+            state_url=network.state_url or None, after_upload=finish_uploads,
             stored=lambda vnode: progress(next(done), len(new)),
         )  # fmt: skip
 
