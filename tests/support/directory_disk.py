@@ -24,7 +24,7 @@ class DirectoryDisk(Disk):
     def __init__(self, path: Path, state_url: str = "") -> None:
         self._path, self._state_url = path, state_url
         self.guards, self.hosts = path / "guards", path / "hosts"
-        self.blob_owners = path / "blob_owners"
+        self.blob_owners, self.release = path / "blob_owners", path / "release"
 
     def blobs(self) -> BlobStore:
         """See `Disk`."""

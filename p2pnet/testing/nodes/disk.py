@@ -31,6 +31,7 @@ class Disk:
 
     guards: Path | None = None
     hosts: Path | None = None
+    release: Path | None = None
     blob_owners: Path | None = None
 
     def __init__(self, files: dict[str, Any]) -> None:

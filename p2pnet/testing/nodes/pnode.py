@@ -295,6 +295,7 @@ class SimulatedPNode(Process):
             hosting=self._hosting,
             state_url=self._state_url,
             directory=disk.hosting,
+            release_file=disk.release,
             serves=self.serves,
             neighbours=self.neighbours,
         )
