@@ -23,20 +23,26 @@ _CORRECTIONS = {
 }
 
 
-def measure_founder(directory: Path, run: Run) -> Results:
-    """One node with `--memory 4GiB` imports, chats and trains, without flags for memory."""
-    model, data = _checkpoint(directory, run), directory / "corrections.jsonl"
-    with data.open("w") as file:
+def write_corrections(directory: Path) -> Path:
+    """Writes a file with two conversations."""
+    path = directory / "corrections.jsonl"
+    with path.open("w") as file:
         for question, reply in _CORRECTIONS.items():
             turns = [{"role": "user", "content": question}, {"role": "assistant", "content": reply}]
             print(json.dumps({"messages": turns}), file=file)
+    return path
+
+
+def measure_founder(directory: Path, run: Run) -> Results:
+    """One node with `--memory 4GiB` imports, chats and trains, without flags for memory."""
+    model, data = _checkpoint(directory, run), write_corrections(directory)
     with Processes(directory) as processes:
         (founder,) = _community(processes, directory, trusted="4GiB")
         idle_bytes = _idle_bytes(founder)
-        weights = _finish(founder, "import", model, "--name", "base")["weights"]
+        weights = founder.finish("import", model, "--name", "base")["weights"]
         _chat(founder)
         job = "--adapter", "r=8", "--data", data, "--epochs", 4, "--rehearsal", 0
-        _finish(founder, "train", "base", *job)
+        founder.finish("train", "base", *job)
         line = _peak_line("import, chat and train", founder.node, idle_bytes, limit_mib=4096)
     return Results([line], [f"It chose {weights}.", _idle_remark(idle_bytes)])
 
@@ -49,10 +55,10 @@ def measure_chat(directory: Path, run: Run) -> Results:
     with Processes(directory) as processes:
         (founder,) = _community(processes, directory, trusted="4GiB")
         idle_bytes = _idle_bytes(founder)
-        _finish(founder, "import", model, "--name", "base", "--weights", "int4")
+        founder.finish("import", model, "--name", "base", "--weights", "int4")
         _chat(founder)
         peaks = {P2PNET: founder.node.peak_bytes() - idle_bytes}
-        _finish(founder, "export", "base", "--output", exported)
+        founder.finish("export", "base", "--output", exported)
         rival = _peer(processes, "llama_cpp", exported)
         peaks["llama.cpp"] = rival.request(JOB_S, prompt=[1] * 36, tokens=_REPLY_TOKENS)["peak"]
     figures = {who: summarize([size / _MIB]) for who, size in peaks.items()}
@@ -71,9 +77,9 @@ def measure_volunteer(directory: Path, run: Run) -> Results:
     with Processes(directory) as processes:
         trusted, volunteer = _community(processes, directory, trusted="8GiB", v1="1GiB")
         idle_bytes, log = _idle_bytes(trusted), EventLog(trusted)
-        _finish(trusted, "import", model, "--name", "base", "--weights", "int4")
+        trusted.finish("import", model, "--name", "base", "--weights", "int4")
         job = "--adapter", "r=8", "--data", data, "--epochs", 100, "--batch-size", 2
-        _finish(trusted, "train", "base", *job, "--detach")
+        trusted.finish("train", "base", *job, "--detach")
         log.wait_for("standing_gained", timeout_s=JOB_S)
         line = _peak_line("a volunteer, 256 tokens", volunteer.node, idle_bytes, limit_mib=1024)
     return Results([line], [_idle_remark(idle_bytes)])
@@ -140,20 +146,14 @@ def _peer(processes: Processes, module: str, path: Path) -> Process:
     return process
 
 
-def _finish(machine: Machine, *words: object) -> dict[str, object]:
-    """Runs a command to its end, and returns its last line."""
-    found: dict[str, object] = json.loads(machine.start(*words).last_line(JOB_S))
-    return found
-
-
 def _chat(machine: Machine) -> None:
-    _finish(machine, "chat", "base", "--message", _QUESTION, "--tokens", _REPLY_TOKENS)
+    machine.finish("chat", "base", "--message", _QUESTION, "--tokens", _REPLY_TOKENS)
 
 
 def _idle_bytes(machine: Machine) -> int:
     """The memory of a trusted node, once a tiny network has made it load torch."""
-    _finish(machine, "submit", "digits")
-    _finish(machine, "evaluate", "digits", "--data", "digits:test")
+    machine.finish("submit", "digits")
+    machine.finish("evaluate", "digits", "--data", "digits:test")
     return machine.node.resident_bytes()
 
 

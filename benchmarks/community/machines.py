@@ -20,6 +20,7 @@ from benchmarks.runtime.home_links import HomeLinks, Speed
 Event = dict[str, Any]
 
 COMMAND_S, JOB_S = 300.0, 3600.0
+HOME_LINK = Speed()
 # Another version's command, such as an earlier release's, can be measured instead of this one.
 _P2PNET = shlex.split(os.environ.get("BENCH_P2PNET", "")) or [sys.executable, "-m", "p2pnet"]
 _JOIN = (
@@ -34,7 +35,7 @@ class Machine:
     Args:
         internet, shares: without them, it is on loopback, and its CPU cannot be limited.
         link: of the community that it joins.
-        is_slow: it has a home link, instead of an unlimited one.
+        speed: of its link; None: it has no limit.
         program: runs the node.
     """
 
@@ -46,13 +47,14 @@ class Machine:
         path: Path,
         *link: str,
         memory: str = "2GiB",
-        is_slow: bool = True,
+        speed: Speed | None = HOME_LINK,
         program: Sequence[str] = _P2PNET,
     ) -> None:
         self._processes, self._internet, self._shares = processes, internet, shares
+        self._printed: list[Event] = []
         self._path, listen = path, "/ip4/127.0.0.1/tcp/0"
         if internet is not None:
-            self._host = internet.at_line(Speed()) if is_slow else internet.public()
+            self._host = internet.at_line(speed) if speed else internet.public()
             listen = "/ip4/0.0.0.0/tcp/0"
         if shares is not None:
             self._group = shares.add()
@@ -63,7 +65,13 @@ class Machine:
 
     def wait_for(self, event: str) -> Event:
         """Waits until `join` prints an event."""
-        return read_until(self.node, lambda found: found["event"] == event)[-1]
+        self._printed += read_until(self.node, lambda found: found["event"] == event)
+        return self._printed[-1]
+
+    @property
+    def peer_id(self) -> str:
+        """Known after `wait_for`."""
+        return next(str(each["peer_id"]) for each in self._printed if each["event"] == "ready")
 
     def start(self, *words: object) -> Process:
         """Starts a client command."""
@@ -72,6 +80,11 @@ class Machine:
     def run(self, *words: object) -> Event:
         """Runs a client command, and returns its first line."""
         found: Event = json.loads(self.start(*words).line(COMMAND_S))
+        return found
+
+    def finish(self, *words: object) -> Event:
+        """Runs a client command to its end, and returns its last line."""
+        found: Event = json.loads(self.start(*words).last_line(JOB_S))
         return found
 
     def limit(self, cores: float | None) -> None:

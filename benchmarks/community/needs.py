@@ -44,7 +44,7 @@ def _lines(name: str, model: Path, parent: Path) -> list[Line]:
 
         def join(name: str, *link: str) -> Machine:
             path = directory / name
-            return Machine(processes, internet, shares, path, *link, memory="6GiB", is_slow=False)
+            return Machine(processes, internet, shares, path, *link, memory="6GiB", speed=None)
 
         trusted, volunteer = found_community(join, 2)
         log = EventLog(trusted)

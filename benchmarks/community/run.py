@@ -11,7 +11,17 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.community import adapter, laptop, loss, needs, paced, plot, pretraining, simulated
+from benchmarks.community import (
+    adapter,
+    laptop,
+    loss,
+    needs,
+    paced,
+    plot,
+    pretraining,
+    releases,
+    simulated,
+)
 from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
@@ -36,6 +46,8 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     "community-lab": ("A lab's adapter in the simulator", simulated.measure_lab),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),
     "community-needs": ("What a trusted node and a volunteer need", needs.measure),
+    "community-release": ("A release over home links", releases.measure_release),
+    "community-serving": ("Chats on one and on three hosts", releases.measure_serving),
     "laptop-founder": ("SmolLM2-1.7B on a founder's laptop", laptop.measure_founder),
     "laptop-chat": ("A chat with SmolLM2-1.7B", laptop.measure_chat),
     "laptop-volunteer": ("A small volunteer trains SmolLM2-1.7B", laptop.measure_volunteer),
