@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
+from p2pnet.base.command_advice import with_flags
 from p2pnet.errors import UsageError
 
 _MIB, _GIB = 1 << 20, 1 << 30
@@ -43,11 +44,4 @@ class FitsWithError(UsageError):
     def corrected(self, words: Sequence[str]) -> list[str]:
         """A command line with the settings as flags, instead of the values that it has for them."""
         flags = {"--" + key.replace("_", "-"): str(value) for key, value in self.settings.items()}
-        end = words.index("--") if "--" in words else len(words)
-        kept, given = [], iter(words[:end])
-        for word in given:
-            if word in flags:
-                next(given, None)  # its value
-            elif word.partition("=")[0] not in flags:
-                kept.append(word)
-        return [*kept, *(word for flag in flags.items() for word in flag), *words[end:]]
+        return with_flags(words, flags)

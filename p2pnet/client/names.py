@@ -109,6 +109,8 @@ def for_held_out(network: str, known: Names, names: Names) -> Names:
 
 
 def _merged(known: Names, more: Names) -> Names:
+    if known.reply or more.reply:
+        return known if known.reply else more
     return Names(known.classes or more.classes, known.columns or more.columns)
 
 

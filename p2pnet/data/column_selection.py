@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import logging
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from p2pnet.base.command_advice import columns_value
 from p2pnet.data.labels import normalize_name, places
 from p2pnet.errors import UsageError
 
@@ -73,9 +72,7 @@ def reject_text_columns(
 
 def columns_flag(names: Sequence[str]) -> str:
     """Returns the command-line option that selects these columns."""
-    line = io.StringIO()
-    csv.writer(line, lineterminator="").writerow(names)
-    value = line.getvalue()
+    value = columns_value(names)
     return f"--columns {shlex.quote(value) if len(value) < _FLAG_MAX else 'NAME,NAME…'}"
 
 

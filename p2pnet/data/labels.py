@@ -33,10 +33,16 @@ class Names(NamedTuple):
 
     `classes`: by label number; () if the labels are numbers. `columns`: a table's feature columns,
     without the label column.
+
+    A language model that was trained on a table also has the name of its `reply` column. Its
+    `classes` are then all replies, if they are a closed set. `is_task`: it has learned only labels,
+    numbers or fields, and no longer chats.
     """
 
     classes: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
+    reply: str = ""
+    is_task: bool = False
 
 
 NAMELESS = Names()

@@ -238,6 +238,11 @@ class Header(NamedTuple):
     names: list[str]
     is_spaced: bool
 
+    def check_unique(self, file: str) -> None:
+        """Raises UsageError if two columns have the same name."""
+        if len({name.lower() for name in self.names if name}) < sum(map(bool, self.names)):
+            raise UsageError(f"{file} has two columns of one name: rename one")
+
 
 def csv_header(
     path: Path, raw: IO[bytes], is_header: Callable[[list[str], list[str]], bool]
@@ -261,8 +266,7 @@ def csv_records(
     """Yields the rows below the header, with their lines. Raises UsageError or MalformedError."""
     csv.field_size_limit(max(csv.field_size_limit(), RECORD_CHARS_MAX))
     above, separator, names, is_spaced = header
-    if len({column.lower() for column in names if column}) < sum(map(bool, names)):
-        raise UsageError(f"{name} has two columns of one name: rename one")
+    header.check_unique(name)
     with open_decoded(path, raw) as file:
         below = islice((check_line(text, at) for at, text in lines_of(file)), above, None)
         to_parse, copies = tee(below)

@@ -44,7 +44,7 @@ def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> 
     x, y = _narrow(x), _narrow(y)
     # One metadata key: safetensors writes several in random order, and equal data needs equal
     # bytes.
-    about = None if names == NAMELESS else {"names": json.dumps(names._asdict())}
+    about = None if names == NAMELESS else {"names": _names_json(names)}
     if about and len(about["names"]) > NAMES_BYTES_MAX:
         raise UsageError(
             f"the labels are {len(names.classes)} different texts: is that the right column?"
@@ -52,6 +52,13 @@ def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> 
     for start in range(0, len(x), samples):
         part = {"x": x[start : start + samples], "y": y[start : start + samples]}
         yield save({name: np.ascontiguousarray(array) for name, array in part.items()}, about)
+
+
+def _names_json(names: Names) -> str:
+    """Without a reply column, these are the bytes that earlier releases write."""
+    if names.reply:
+        return json.dumps(names._asdict())
+    return json.dumps({"classes": names.classes, "columns": names.columns})
 
 
 def _narrow(array: Array) -> Array:
@@ -156,9 +163,10 @@ def _names_in(part: bytes) -> Names:
     header = json.loads(part[8 : 8 + int.from_bytes(part[:8], "little")])
     about = json.loads(header.get("__metadata__", {}).get("names", "{}"))
     found: list[Any] = [
-        about.get(key, []) if isinstance(about, dict) else None for key in Names._fields
+        about.get(key, []) if isinstance(about, dict) else None for key in ("classes", "columns")
     ]
     for names in found:
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             raise ValueError("its labels have no names")
-    return Names(*map(tuple, found))
+    classes, columns = map(tuple, found)
+    return Names(classes, columns, str(about.get("reply", "")), about.get("is_task") is True)

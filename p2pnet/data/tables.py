@@ -19,7 +19,6 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from p2pnet.base.installation import needs_package
 from p2pnet.data.column_selection import (
     LABELS,
     ColumnsError,
@@ -32,12 +31,12 @@ from p2pnet.data.column_selection import (
 from p2pnet.data.columns import Array, Column
 from p2pnet.data.files import read_text
 from p2pnet.data.labels import finite, normalize_name
+from p2pnet.data.sheets import SHEETS, sheet_rows
 from p2pnet.errors import UsageError
 
 Rows = list[tuple[int, list[str]]]
 """Each row's line number and cells."""
 
-SHEETS = (".xlsx", ".xlsm", ".xls", ".ods")
 TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", *SHEETS)
 TEXT_BYTES_MAX = 1 << 30
 _TITLE_LINES_MAX = 10
@@ -116,27 +115,11 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
 
 
 def _sheet(path: Path) -> str:
-    """Converts the first non-empty sheet to CSV, with numbers at full precision."""
-    with needs_package(path, "python-calamine", alternative="save it as .csv"):
-        import python_calamine as calamine
-    try:
-        with calamine.CalamineWorkbook.from_path(path) as book:
-            sheets = {name: book.get_sheet_by_name(name).to_python() for name in book.sheet_names}
-    except (calamine.CalamineError, OSError) as error:
-        raise UsageError(f"{path} cannot be read: {error}") from None
-    filled = [name for name, rows in sheets.items() if rows]
-    if len(filled) > 1:
-        log.warning("%s: using the first of the sheets %s", path, ", ".join(filled))
+    """Converts a workbook to CSV with one line for each row."""
     text = io.StringIO()
-    rows = sheets[filled[0]] if filled else []
-    csv.writer(text, lineterminator="\n").writerows([_shown(cell) for cell in row] for row in rows)
+    rows = ([" ".join(cell.split()) for cell in row] for row in sheet_rows(path) if row)
+    csv.writer(text, lineterminator="\n").writerows(rows)
     return text.getvalue()
-
-
-def _shown(cell: Any) -> str:
-    """Formats a sheet's cell on one line, so that line numbers equal row numbers."""
-    is_whole = isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**53
-    return " ".join(str(int(cell) if is_whole else cell).split())
 
 
 def _cells(path: Path, text: str, choice: Selection) -> tuple[list[str], Rows, list[str]]:

@@ -114,7 +114,7 @@ def _lines(text: Samples, rows: slice) -> tuple[int, list[Fields]]:
 
 def _fields(samples: Samples, at: int) -> Fields:
     x, y = (np.asarray(side[at : at + 1])[0] for side in samples[:2])
-    classes, columns = samples.names
+    classes, columns = samples.names.classes, samples.names.columns
     is_class = not y.ndim and y.dtype.kind in "iu" and 0 <= y < len(classes)
     label = ("label", classes[int(y)] if is_class else _numbers(y))
     if x.shape == (len(columns),):

@@ -465,7 +465,7 @@ class TrainingData:
             UsageError: the data has other classes; the message names them.
         """
         names = await self.find_names(session)
-        if all(given in ((), meant) for given, meant in zip(names, known, strict=True)):
+        if all(given in ((), meant) for given, meant in zip(names[:2], known[:2], strict=True)):
             return self
         if isinstance(self._raw, ImageFolder):
             self._raw.number_by(known.classes, whose)

@@ -1,4 +1,4 @@
-"""Streams the rows of JSONL, JSON, Parquet and CSV files, each as JSON text with its line."""
+"""Streams the rows of JSON, Parquet, CSV and Excel files, each as JSON text with its line."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ from p2pnet.data.record_files import (
     parquet_records,
     plain_suffix,
 )
+from p2pnet.data.sheets import SHEETS, sheet_rows
+from p2pnet.data.table_rows import CSV, PARQUET, json_values, sheet_header, sheet_records
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.features.language.data.messages import decoded
 from p2pnet.features.language.data.questions import PROMPT_KEYS
 from p2pnet.features.language.data.records import AMBIGUOUS_NUMBER, ANSWER_KEYS, TEXT, form_of
 from p2pnet.features.language.data.report import Place
 
-JSON, CSV, PARQUET = JSON_SUFFIXES, (".csv", ".tsv"), ".parquet"
-RECORD_SUFFIXES = (*JSON, *CSV, PARQUET)
+JSON = JSON_SUFFIXES
+RECORD_SUFFIXES = (*JSON, *CSV, PARQUET, *SHEETS)
 _ROWS_SAMPLED = 200  # of a CSV file, to find its decimal mark
 _AMBIGUOUS = re.compile(r"\D*[1-9]\d{0,2}[.,]\d{3}\D*")
 
@@ -48,6 +49,8 @@ def read_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Row]:
     """Yields the rows of the file `path`, which is open as `raw`. Raises UsageError."""
     suffix = plain_suffix(path)
     reader = _parquet_rows if suffix == PARQUET else _csv_rows if suffix in CSV else json_records
+    if suffix in SHEETS:
+        reader = _sheet_rows
     with read_errors(Path(name)):
         for unit, number, text in reader(path, raw, name):
             yield Row(
@@ -57,6 +60,9 @@ def read_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Row]:
 
 def has_records(path: Path) -> bool:
     """Whether a file holds conversations or texts rather than a numeric table."""
+    if plain_suffix(path) in SHEETS:
+        with suppress(UsageError):
+            return sheet_header(sheet_rows(path), _is_record_header) is not None
     if plain_suffix(path) not in (*CSV, PARQUET):
         return plain_suffix(path) in JSON
     with suppress(OSError), path.open("rb") as raw:  # the table reader reports any error
@@ -111,32 +117,15 @@ def _parquet_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Numbered]:
 
 def table_row_json(row: Mapping[str, Any], schema: Any = None) -> str:
     """Serializes a row of an Arrow table. With its schema, values of the JSON type are decoded."""
-    values = {key: _plain(value, _type_of(schema, key)) for key, value in row.items()}
-    return json.dumps(values, ensure_ascii=False)
+    return json.dumps(json_values(row, schema), ensure_ascii=False)
 
 
-def _type_of(fields: Any, name: str) -> Any:
-    """The type of a field of an Arrow schema or struct; None if it is unknown."""
-    at = fields.get_field_index(name) if hasattr(fields, "get_field_index") else -1
-    return fields.field(at).type if at >= 0 else None
-
-
-def _plain(value: Any, kind: Any) -> Any:
-    """Converts a value of the Arrow type `kind` to JSON's types, without nulls in its objects.
-
-    All objects of a column have the same fields there, so each tool and each call has gained the
-    parameters of all others, as nulls.
-    """
-    if getattr(kind, "extension_name", "") == "arrow.json":
-        return decoded(value)
-    if isinstance(value, dict):
-        items = ((key, item) for key, item in value.items() if item is not None)
-        return {key: _plain(item, _type_of(kind, key)) for key, item in items}
-    if isinstance(value, list | tuple):
-        return [_plain(item, getattr(kind, "value_type", None)) for item in value]
-    if isinstance(value, bytes):
-        return {"bytes": len(value)}
-    return value if value is None or isinstance(value, str | int | float) else str(value)
+def _sheet_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Numbered]:
+    rows = sheet_rows(path)
+    if (header := sheet_header(rows, _is_record_header)) is None:
+        raise UsageError(f"{name} needs a first row with names such as Question and Answer")
+    for unit, number, cells in sheet_records(rows, name, header):
+        yield unit, number, json.dumps(cells, ensure_ascii=False)
 
 
 def _csv_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Numbered]:

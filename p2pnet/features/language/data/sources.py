@@ -35,6 +35,7 @@ from p2pnet.data.downloads import URLS, RemoteFile, check_digest, downloaded, na
 from p2pnet.data.files import read_errors
 from p2pnet.data.record_files import COMPRESSED, LINE, RECORD_CHARS_MAX, ROW, plain_suffix
 from p2pnet.data.references import Reference, files_of, is_pattern
+from p2pnet.data.sheets import SHEETS
 from p2pnet.data.stored_records import SAMPLE_BYTES, records_info, records_source
 from p2pnet.data.token_cache import file_identity
 from p2pnet.errors import ForgedError, UsageError, file_errors
@@ -224,7 +225,7 @@ def _may_have_records(url: str) -> bool:
     name = name_in(url)
     if plain_suffix(name) not in RECORD_SUFFIXES:
         return False
-    if plain_suffix(name) in JSON or not (remote := RemoteFile(url)).has_parts:
+    if plain_suffix(name) in (*JSON, *SHEETS) or not (remote := RemoteFile(url)).has_parts:
         return True
     return is_table_of_records(name, io.BufferedReader(remote))
 

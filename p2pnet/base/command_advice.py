@@ -1,0 +1,50 @@
+"""Corrects the user's command line, so that an error can show one that works."""
+
+from __future__ import annotations
+
+import csv
+import io
+import shlex
+from collections.abc import Mapping, Sequence
+
+from p2pnet.errors import UsageError
+
+
+def with_flags(words: Sequence[str], flags: Mapping[str, str]) -> list[str]:
+    """A command line with these flags, instead of the values that it has for them."""
+    end = words.index("--") if "--" in words else len(words)
+    kept, given = [], iter(words[:end])
+    for word in given:
+        if word in flags:
+            next(given, None)  # its value
+        elif word.partition("=")[0] not in flags:
+            kept.append(word)
+    return [*kept, *(word for flag in flags.items() for word in flag), *words[end:]]
+
+
+def columns_value(names: Sequence[str]) -> str:
+    """The value of --columns that selects these."""
+    line = io.StringIO()
+    csv.writer(line, lineterminator="").writerow(names)
+    return line.getvalue()
+
+
+class UnclearColumnsError(UsageError):
+    """A table's input and reply are unknown. `inputs` and `reply` are a guess.
+
+    Args:
+        in_python: how a program makes that choice.
+    """
+
+    def __init__(self, problem: str, inputs: Sequence[str], reply: str, in_python: str) -> None:
+        super().__init__(problem, inputs, reply, in_python)
+        self._advice = f"{problem}: choose the input{' and the reply' if reply else ''}, as in"
+        self._in_python = in_python
+        self.flags = {"--columns": columns_value(inputs)} | ({"--label": reply} if reply else {})
+
+    def __str__(self) -> str:
+        return f"{self._advice} {shlex.join(with_flags([], self.flags))}, or {self._in_python}"
+
+    def for_command(self, command: str) -> str:
+        """The message, given a command that has the `flags`."""
+        return f"{self._advice} `{command}`"
