@@ -26,6 +26,7 @@ from p2pnet.client.local_node import control_socket
 from p2pnet.client.networks import NetworkRef, network_name
 from p2pnet.client.session import Session
 from p2pnet.client.training import jobs as training_jobs
+from p2pnet.client.training.chosen_columns import with_columns
 from p2pnet.client.training.community_data import mix_references
 from p2pnet.client.training.data_sources import Data, opened
 from p2pnet.client.training.language_data import DATA_PREVIEW, is_checkpoint
@@ -146,7 +147,12 @@ class AsyncClient(Governance, ModelImporter):
             self._ticket_task.cancel()
         if session is not None:
             await session.close()
-        await asyncio.to_thread(self._stack.close)
+        try:
+            closed = asyncio.get_running_loop().run_in_executor(None, self._stack.close)
+        except RuntimeError:  # in an `atexit` handler, executors take no more work
+            self._stack.close()
+        else:
+            await closed
 
     async def _reload_tickets(self, session: Session, shown: Sequence[bytes]) -> None:
         """Picks up tickets that the user installs later, since some programs run for weeks."""
@@ -301,7 +307,14 @@ class AsyncClient(Governance, ModelImporter):
         return network
 
     async def register_data(
-        self, name: str, data: Data, model: NetworkRef = "", *, license: str = ""
+        self,
+        name: str,
+        data: Data,
+        model: NetworkRef = "",
+        *,
+        license: str = "",
+        columns: str | Sequence[str] = (),
+        label: str = "",
     ) -> dict[str, Any]:
         """Stores a dataset on peers under a name. Returns it as `p2pnet data show --json` does.
 
@@ -310,6 +323,7 @@ class AsyncClient(Governance, ModelImporter):
             model: a language model's network. The data is stored as its tokens, for all networks
                 with the same vocabulary.
             license: the identifier of the data's licence, such as "cc-by-4.0", for model cards.
+            columns, label: those of a table, as for `p2pnet train`. Peers get no others.
 
         Raises:
             UsageError: the name is taken, or the data is invalid or over a community's limit.
@@ -318,6 +332,7 @@ class AsyncClient(Governance, ModelImporter):
         check_license(license)
         owner = self.owner()
         graph = await (await self.network(model)).graph() if model else None
+        data = await with_columns(data, columns, label)
         dataset = await (await opened(data)).register(self.session, owner, name, graph, license)
         return await row_of(self.session, dataset, await datasets.keepers(self.session, dataset))
 
@@ -343,11 +358,12 @@ class AsyncClient(Governance, ModelImporter):
             objective: as for `train`; by default `dpo` for rows that are only preference pairs.
         """
         model = network_name(model)
-        found = model if is_checkpoint(model) else await (await self.network(model)).graph()
-        preview = DATA_PREVIEW.load()
-        return await preview(
-            self.session, found, ref, max_length, samples, lines, reward, objective
-        )
+        preview, options = DATA_PREVIEW.load(), (max_length, samples, lines, reward, objective)
+        if is_checkpoint(model):
+            return await preview(self.session, model, ref, *options)
+        network = await self.network(model)
+        graph, remembered = await network.graph(), await network._data.names()
+        return await preview(self.session, graph, ref, *options, remembered)
 
     async def datasets(self) -> list[dict[str, Any]]:
         """Lists the datasets that members store, as `p2pnet data list --json` prints them."""

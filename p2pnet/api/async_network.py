@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -12,6 +12,7 @@ from p2pnet import wiring
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.inference.network_inference import NetworkInference
 from p2pnet.client.session import Session
+from p2pnet.client.training.chosen_columns import with_columns
 from p2pnet.client.training.community_data import mix_references
 from p2pnet.client.training.data_sources import Data, opened
 from p2pnet.client.training.epochs import from_hugging_face, is_data
@@ -51,6 +52,8 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         name: str = "",
         adapter: str | None = None,
         max_length: int | None = None,
+        columns: str | Sequence[str] = (),
+        label: str = "",
         detach: bool = False,
         **options: Any,
     ) -> Self:
@@ -67,6 +70,9 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             adapter: as for `--adapter`, such as "r=16,lr=0.0005"; "" trains this network itself.
                 The default is "r=8", unless this network is trainable and no `name` is given.
             max_length: the most tokens in a sample.
+            columns, label: the columns of a table that are the input and the reply. The adapter
+                remembers them. If the replies are labels, numbers or fields, it learns a task:
+                without rehearsal, so that it no longer chats.
             detach: return once the job has begun. It continues without this program; see `job`.
             options: those of `train`, or with `detach` those of `begin_job`. `epochs` and
                 `rehearsal` are "auto" by default.
@@ -76,8 +82,9 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             RemoteError: the job has failed.
         """
         tuned, data, options = await self._prepare_fine_tuning(
-            data, name=name, adapter=adapter, max_length=max_length, detach=detach, **options
-        )
+            data, name=name, adapter=adapter, max_length=max_length, columns=columns, label=label,
+            detach=detach, **options,
+        )  # fmt: skip
         await (tuned.begin_job if detach else tuned.train)(data, **options)
         return tuned
 
@@ -88,6 +95,8 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         name: str = "",
         adapter: str | None = None,
         max_length: int | None = None,
+        columns: str | Sequence[str] = (),
+        label: str = "",
         detach: bool = False,
         **options: Any,
     ) -> tuple[Self, Data, dict[str, Any]]:
@@ -97,7 +106,10 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         for key in _DETACHED_OPTIONS if detach else _ATTACHED_OPTIONS:
             if key in options:
                 how[key] = options.pop(key)
-        if is_data(validation := options.get("validation", options.pop("validate", None))):
+        data = await with_columns(data, columns, label, max_length)
+        if (validation := options.get("validation", options.pop("validate", None))) is not None:
+            validation = await with_columns(validation, columns, label, max_length)
+        if is_data(validation):
             validation = await opened(validation, held_out=True, max_length=max_length)
         if adapter is None:
             adapter = "" if (await self.graph()).trainable and not name else USUAL_ADAPTER

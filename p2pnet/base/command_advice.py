@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 
@@ -40,11 +41,22 @@ class UnclearColumnsError(UsageError):
         super().__init__(problem, inputs, reply, in_python)
         self._advice = f"{problem}: choose the input{' and the reply' if reply else ''}, as in"
         self._in_python = in_python
+        is_one = reply and len(inputs) == 1
+        self._otherwise = "; without --label, that column is plain text" if is_one else ""
         self.flags = {"--columns": columns_value(inputs)} | ({"--label": reply} if reply else {})
 
     def __str__(self) -> str:
-        return f"{self._advice} {shlex.join(with_flags([], self.flags))}, or {self._in_python}"
+        flags = shlex.join(with_flags([], self.flags))
+        return f"{self._advice} {flags}, or {self._in_python}{self._otherwise}"
+
+    def corrected(self, words: Sequence[str]) -> list[str] | None:
+        """A command line with the `flags`; None if it has several datasets, or cannot take them."""
+        names = [word.partition("=")[0] for word in words]
+        has_choice = any(re.search("[#&](label|columns)=", word) for word in words)
+        if has_choice or names.count("--data") > 1 or {"propose", "sign", "--replaced"} & {*names}:
+            return None
+        return with_flags(words, self.flags)
 
     def for_command(self, command: str) -> str:
         """The message, given a command that has the `flags`."""
-        return f"{self._advice} `{command}`"
+        return f"{self._advice} `{command}`{self._otherwise}"

@@ -133,8 +133,11 @@ def main() -> None:
 
 
 def _message(error: Exception) -> str:
+    from p2pnet.base.command_advice import UnclearColumnsError
     from p2pnet.base.memory_advice import FitsWithError  # an idle node does not load it
 
+    if isinstance(error, UnclearColumnsError) and (words := error.corrected(sys.argv[1:])):
+        return error.for_command(command_line("p2pnet", *words))
     if isinstance(error, FitsWithError):
         return error.beginning_with(command_line("p2pnet", *error.corrected(sys.argv[1:])))
     if isinstance(error, P2PNetError):

@@ -13,6 +13,7 @@ import click
 
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
+from p2pnet.cli.input_options import apply_table_options, table_options
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled, date_text
 
@@ -63,6 +64,7 @@ def data() -> None:
     "--license", metavar="ID", default="",
     help="The data's licence, such as cc-by-4.0, for the cards of models that are trained on it.",
 )  # fmt: skip
+@table_options
 @client_options
 def register(
     name: str,
@@ -77,7 +79,8 @@ def register(
 
     The limit is 16 GiB, or 8 billion tokens. Your machine reads the files and URLs, and sends their
     contents to peers. In a community the data is public, a member's limit is lower, and a governor
-    decides whether the model is trained on it. JSON: the dataset.
+    decides whether the model is trained on it. Columns that are not read stay on your machine.
+    JSON: the dataset.
     """
     from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
 
@@ -85,7 +88,8 @@ def register(
         raise click.UsageError("give the data and one name for it: NAME REF, or REF --name NAME")
     if ref is None:
         name, ref = named or "", name
-    found = TrainingData(ref, max_length=max_length)  # reports an invalid file before connecting
+    chosen = apply_table_options(click.get_current_context(), None, ref)
+    found = TrainingData(chosen, max_length=max_length)  # reports an invalid file before connecting
     with common.connect() as client:
         row = client.register_data(name, found, model, license=license)
     # A file or folder of that name would take precedence.
@@ -122,7 +126,8 @@ def list_(common: CommonOptions) -> None:
 
 
 @data.command()
-@click.argument("name")
+@click.argument("name", callback=apply_table_options)
+@table_options
 @client_options
 def show(name: str, common: CommonOptions) -> None:
     """Show a stored dataset and its holders, or local data named as for `train --data`."""
@@ -182,7 +187,7 @@ def _sample_lines(found: dict[str, Any]) -> Iterator[str]:
 
 @data.command()
 @click.argument("model")
-@click.argument("ref", nargs=-1)
+@click.argument("ref", nargs=-1, callback=apply_table_options)
 @click.option(
     "--samples", type=Integer(0), show_default="3", metavar="N",
     help="Show the first N samples.",
@@ -206,6 +211,7 @@ def _sample_lines(found: dict[str, Any]) -> Iterator[str]:
     help="Instead of samples, list the replies that newer ones replace in a job on all REFs. "
     "Without a REF: on the community's training mix.",
 )  # fmt: skip
+@table_options
 @client_options
 def preview(
     model: str,

@@ -24,19 +24,22 @@ def table_options(command: F) -> F:
     hidden: dict[str, Any] = {"callback": keep, "expose_value": False, "is_eager": True}
     command = click.option(
         "--label", default="", metavar="COLUMN", **hidden,
-        help="The table column to predict. Default: the one named y or label.",
+        help="The table column to predict; for a language model, the reply. Default: the one "
+        "that the model remembers, or for numbers the one named y or label.",
     )(command)  # fmt: skip
     return click.option(
         "--columns", default="", metavar="A,B,...", **hidden,
-        help="The table columns to use as features, or the one with texts. Default: all others.",
+        help="The table columns that are the input; one without --label is plain text. Default: "
+        "those that the model remembers, or for numbers all others.",
     )(command)  # fmt: skip
 
 
-def apply_table_options(context: click.Context, _: click.Parameter, given: Any) -> Any:
+def apply_table_options(context: click.Context, _: click.Parameter | None, given: Any) -> Any:
     """A click callback that adds --columns and --label to one or several data references."""
+    if not (found := context.meta.get(_CHOICE)):
+        return given
     from p2pnet.data.references import with_choice
 
-    found = context.meta.get(_CHOICE, {})
     # A quoted column name may contain a comma.
     columns = next(csv.reader([found.get("columns", "")], skipinitialspace=True), [])
     names = [name.strip() for name in columns if name.strip()]

@@ -10,6 +10,7 @@ import click
 
 from p2pnet.base.memory_advice import FitsWithError, refusal_text
 from p2pnet.base.text import counted
+from p2pnet.cli.input_options import apply_table_options, table_options
 from p2pnet.cli.options import WEIGHT_FORMAT, AnyPath, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled
 from p2pnet.errors import UsageError
@@ -33,7 +34,7 @@ _HELPS_MIN = 0.9  # a speed-up below this is more than the estimate's error
     help="Batch size for the predicted step time.",
 )  # fmt: skip
 @click.option(
-    "--data", "datasets", multiple=True, metavar="REF",
+    "--data", "datasets", multiple=True, metavar="REF", callback=apply_table_options,
     help="Show a dataset's holders, and how long an epoch takes in rounds or with --adapter.",
 )  # fmt: skip
 @click.option(
@@ -56,6 +57,7 @@ _HELPS_MIN = 0.9  # a speed-up below this is more than the estimate's error
     "--context", type=Integer(1), metavar="TOKENS",
     help="The context length to import the model with.",
 )  # fmt: skip
+@table_options
 @client_options
 def plan(
     spec: Path,

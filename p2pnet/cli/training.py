@@ -39,11 +39,11 @@ if TYPE_CHECKING:
 
 _BASE_NAME_CHARS_MAX = 56  # leaves room for "-adapter"
 _DATA_HELP = (
-    "The training data: a file (.jsonl, .json, .parquet, .csv, .npz, .safetensors), its URL, or a "
-    "'pattern*' of files; text:FILE for plain text; a folder with one folder of images per class; "
-    "OWNER/NAME or 'OWNER/NAME#config=C&split=S' on the Hugging Face hub; a registered dataset; or "
-    "the built-in digits:train or python-reference:train. 'REF[:1000]' takes a slice. For a "
-    "language model, repeat the flag to mix data, with weights such as 'REF#weight=2'."
+    "The training data: a file (.jsonl, .json, .parquet, .csv, .xlsx, .npz, .safetensors), its "
+    "URL, or a 'pattern*' of files; text:FILE for plain text; a folder with one folder of images "
+    "per class; OWNER/NAME or 'OWNER/NAME#config=C&split=S' on the Hugging Face hub; a registered "
+    "dataset; or the built-in digits:train or python-reference:train. 'REF[:1000]' takes a slice. "
+    "For a language model, repeat the flag to mix data, with weights such as 'REF#weight=2'."
 )
 
 
@@ -70,7 +70,7 @@ def training_options(
         ),
         click.option(
             "--epochs", type=Integer(1), default=1,
-            show_default="1; for an adapter's conversations, enough to learn them",
+            show_default="1; for an adapter's conversations or task, enough to learn them",
             help="The number of passes over the data.",
         ),
         click.option(
@@ -257,6 +257,8 @@ def train(
             _print_detached(client, network, common, after)
             return
         with Progress(not common.as_json, "training", stays=True) as progress:
+            if network.graph.tokenizer and not options.get("objective"):
+                progress.accuracy_name = "token accuracy"
             network = network.fine_tune(
                 data,
                 on_notice=progress.notice,
@@ -356,6 +358,7 @@ class Progress(ProgressBar, Callback):
     def __init__(self, shown: bool, what: str = "", *, stays: bool = False) -> None:
         super().__init__(shown, what, stays=stays, note=self._speed)
         self._pace = Pace(None, 0, 0.0)
+        self.accuracy_name = "accuracy"
         self._reward = ""
         self._done = 0
         self._total: int | None = None
@@ -387,10 +390,10 @@ class Progress(ProgressBar, Callback):
         self.update(completed=self._done)
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
-        self._print({"event": "validated", **score}, score_line(score))
+        self._print({"event": "validated", **score}, score_line(score, self.accuracy_name))
 
     def on_epoch(self, row: dict[str, Any]) -> None:
-        self._print(row, epoch_line(row))
+        self._print(row, epoch_line(row, self.accuracy_name))
 
     def notice(self, text: str) -> None:
         """Prints a message for the user."""

@@ -222,14 +222,14 @@ def all_callbacks(
     return found
 
 
-def epoch_line(row: Mapping[str, Any]) -> str:
+def epoch_line(row: Mapping[str, Any], accuracy_name: str = "accuracy") -> str:
     """Formats an epoch's metrics as one line."""
     # A job's first step is not timed, and may be a whole epoch.
     rate = row["samples_per_s"]
     speed = "" if rate is None else f", {rate:.{2 * (rate < 1)}f} samples/s"
     if row.get("tokens_per_s"):
         speed = f", {format_rate(row['tokens_per_s'])} tokens/s"
-    return f"epoch {row['epoch']}: {_figures(row)}{speed}"
+    return f"epoch {row['epoch']}: {_figures(row, accuracy_name)}{speed}"
 
 
 def format_rate(rate: float) -> str:
@@ -237,14 +237,14 @@ def format_rate(rate: float) -> str:
     return f"{rate:,.{int(rate < 10)}f}"
 
 
-def score_line(score: Mapping[str, Any]) -> str:
+def score_line(score: Mapping[str, Any], accuracy_name: str = "accuracy") -> str:
     """Formats a validation score as one line."""
-    return f"validation after step {score['step']}: {_figures(score)}"
+    return f"validation after step {score['step']}: {_figures(score, accuracy_name)}"
 
 
-def _figures(row: Mapping[str, Any]) -> str:
+def _figures(row: Mapping[str, Any], accuracy_name: str) -> str:
     name = "reward" if "reward" in row else "loss"
-    accuracy = "" if row["accuracy"] is None else f", accuracy {row['accuracy']:.4f}"
+    accuracy = "" if row["accuracy"] is None else f", {accuracy_name} {row['accuracy']:.4f}"
     return f"{name} {row[name]:.4f}{accuracy}"
 
 

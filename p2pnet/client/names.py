@@ -89,6 +89,20 @@ async def settle(
     return wanted
 
 
+async def remember_table(
+    session: Session, network: NetworkInfo, key: KeyPair, known: Names, table: Names
+) -> None:
+    """Stores a language model's latest columns. It keeps the labels that it has been trained on."""
+    is_same_task = known.classes and table.classes and known.reply.lower() == table.reply.lower()
+    if is_same_task and (await session.status(network)).step:
+        table = table._replace(classes=tuple(sorted({*known.classes, *table.classes})))
+    if table != known:
+        try:
+            await keep(session, network.network_id, key, table)
+        except UnreachableError as error:
+            logger.warning("later commands need --columns and --label again: %s", error)
+
+
 def for_held_out(network: str, known: Names, names: Names) -> Names:
     """Returns the names to use for validation or test data. This never changes the network.
 

@@ -17,6 +17,7 @@ from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
 from p2pnet.data.columns import Array as Array
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import Names, read_labels
+from p2pnet.data.sorted_slices import warn_if_sorted
 from p2pnet.errors import UsageError, reraised
 
 ARRAY_SUFFIXES = (".npz", ".npy", ".safetensors", *tables.TABLE_SUFFIXES)
@@ -81,6 +82,7 @@ def read_samples(
         # Class numbers depend on all labels, not only on these rows.
         with reraised(UsageError, as_=UsageError, prefix=f"{y} in {path}"):
             labels, classes = read_labels(columns[y].read(0, samples))
+        warn_if_sorted(path, labels, slice(start, stop))
         return Samples(
             inputs, as_numbers(path, y, labels[start:stop]), Names(classes, names.columns)
         )

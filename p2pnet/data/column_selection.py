@@ -24,18 +24,20 @@ class Selection:
 
     `label`: the label column; "" for the one named like `LABELS`. `columns`: the feature columns,
     in order; () for all others. `needs_labels`: if False, the table may lack a label column.
+    `is_task`: whether a language model learns it as a task; None if its replies decide that.
     """
 
     label: str = ""
     columns: tuple[str, ...] = ()
     needs_labels: bool = True
+    is_task: bool | None = None
 
 
 ALL_COLUMNS = Selection()
 
 
 class ColumnsError(UsageError):
-    """Some columns of a table are not numeric. Selecting other columns may succeed."""
+    """A table cannot be read as it is. Other columns, or a language model, may succeed."""
 
 
 def chosen_columns(path: object, names: Sequence[str], choice: Selection) -> tuple[list[int], int]:
@@ -95,10 +97,8 @@ def _label_column(path: object, names: Sequence[str], choice: Selection) -> int:
         several = " and ".join(names[at] for at in found)
         raise UsageError(f"{path} has the columns {several}: choose one with --label")
     if choice.needs_labels and not found:
-        raise UsageError(
-            f"{path} has the columns {_shown(names)}: choose the one to predict with --label. For "
-            "a language model, name two columns Question and Answer, or choose the one with texts "
-            "with --columns"
+        raise ColumnsError(
+            f"{path} has the columns {_shown(names)}: choose the one to predict with --label"
         )
     return found[0] if found else -1
 

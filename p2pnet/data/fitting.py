@@ -263,6 +263,11 @@ def reads_tokens(graph: CompiledGraph) -> bool:
     return len(specs) == 1 and specs[0].dtype == "int64" and len(specs[0].shape) == 1
 
 
+def predicts_tokens(graph: CompiledGraph) -> bool:
+    """Whether a network that `reads_tokens` writes text, unlike a classifier of sequences."""
+    return reads_tokens(graph) and bool(graph.tokenizer or graph.target.shape)
+
+
 def holds_text(dtype: str, shape: tuple[int, ...]) -> bool:
     """Whether samples are the bytes of a text. No other data has one byte per sample."""
     return dtype == "uint8" and not shape

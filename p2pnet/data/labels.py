@@ -48,6 +48,17 @@ class Names(NamedTuple):
 NAMELESS = Names()
 
 
+def joined_tables(tables: Sequence[Names]) -> Names:
+    """What a language model remembers of several datasets: the first task's columns, if any."""
+    tasks = [each for each in tables if each.is_task or each.classes]
+    first = next((each for each in (*tasks, *tables) if each.reply), NAMELESS)
+    classes = sorted({label for each in tasks for label in each.classes})
+    return first._replace(
+        classes=tuple(classes) if all(each.classes for each in tasks) else (),
+        is_task=all(each.is_task for each in tables),
+    )
+
+
 def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
     """Converts text labels to numbers. Returns them and the class names; () if they are numeric.
 

@@ -5,7 +5,7 @@
     hf://datasets/owner/name#config=en&split=test
 
 After `#` come the label column, the feature or text columns, the file's SHA-256, and a dataset's
-config and split.
+config and split. `task=yes` or `task=no` says whether a language model learns a table as a task.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from p2pnet.net.object_store import open_bucket
 FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
-_KEYS = "sha256|label|columns|config|split"
+_KEYS = "sha256|label|columns|config|split|task"
 _WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*[#&]?)+)", re.DOTALL)
 # A dataset's `source`: its stored format, and "text:"; a place; and a selection.
 _SOURCE = re.compile(
@@ -67,7 +67,10 @@ def parse_reference(ref: str) -> Reference:
         return Reference(ref, rows)
     wanted = dict(part.split("=", 1) for part in re.split("[#&]", match[2]) if part)
     columns = tuple(unquote(name) for name in wanted.get("columns", "").split(",") if name)
-    choice = Selection(unquote(wanted.get("label", "")), columns)
+    if (task := wanted.get("task")) not in (None, "yes", "no"):
+        raise UsageError(f"{public_source(ref)}: write task=yes or task=no")
+    is_task = None if task is None else task == "yes"
+    choice = Selection(unquote(wanted.get("label", "")), columns, is_task=is_task)
     config, split = (unquote(wanted.get(key, "")) for key in ("config", "split"))
     return Reference(match[1], rows, wanted.get("sha256", ""), choice, config, split)
 

@@ -5,7 +5,8 @@ describes rows of bytes, and the format and the number of records precede the or
 
 The rows of `x`, joined, are JSON lines, padded with newlines: `{"file", "unit"}` names an origin,
 and `[LINE, RECORD]` is a record from it. An origin's optional `date_ms` says when its records were
-first registered; earlier releases ignore it.
+first registered. Its optional `columns`, `{"inputs", "reply", "is_task"}`, names the columns of the
+table that they were made of. Earlier releases ignore both.
 """
 
 from __future__ import annotations

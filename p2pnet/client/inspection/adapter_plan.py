@@ -20,7 +20,12 @@ from p2pnet.client.training.epoch_size import EpochSize, loaded_size
 from p2pnet.client.training.expected_time import planned_s, recipe_json
 from p2pnet.client.training.fine_tuning import BaseModel, FineTuning, resolve
 from p2pnet.client.training.jobs import terms_of
-from p2pnet.client.training.small_jobs import apply_recipe, automatic_options, check_rehearsal
+from p2pnet.client.training.small_jobs import (
+    apply_recipe,
+    automatic_options,
+    check_rehearsal,
+    usual_batch_size,
+)
 from p2pnet.client.training_version import with_usual_version
 from p2pnet.client.weight_format import bytes_to_train, choose_format, free_bytes, hosts_of
 from p2pnet.errors import NotFoundError, UsageError
@@ -29,7 +34,6 @@ from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed
 from p2pnet.graph.draft import PLANNED, WEIGHTS, Settings
-from p2pnet.graph.training_mode import mode_of
 from p2pnet.platforms.paths import has_separator
 
 _SHORTEST = 128  # tokens; no shorter max_length is suggested
@@ -83,7 +87,8 @@ async def plan_adapter(
     rounds = PLANNED if graph.plans_steps else adaptation.rounds
     adaptation = replace(adaptation, rounds=rounds, training_version=graph.training_version)
     epoch = None if data is None else await _count(session, graph, data)
-    batch_size = request.options.get("batch_size") or mode_of(graph).default_batch_size
+    usual = await usual_batch_size(session, graph, terms_of(**request.options), data)
+    batch_size = request.options.get("batch_size") or usual
 
     async def plan(model: BaseModel, max_length: int) -> dict[str, Any]:
         settings = replace(adaptation, max_length=max_length)
@@ -128,7 +133,7 @@ async def _job(
     graph, terms = with_adapters(model.graph, adaptation), terms_of(**options)
     check_rehearsal(graph, terms)
     if automatic_options(options):
-        data = await apply_recipe(session, graph, terms, data, options)
+        data = (await apply_recipe(session, graph, terms, data, options)).epoch
     size = await _count(session, graph, data)
     job = recipe_json(graph, terms, size.samples)
     samples = job["steps"] * job["batch_size"]

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
@@ -15,20 +14,19 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
-from p2pnet.client.training.batches import as_array, table_of
 from p2pnet.client.training.language_data import (
     LANGUAGE_DATA,
     MixedPart,
     Records,
     records_in,
 )
+from p2pnet.client.training.local_data import is_text_table, open_files, program_samples
 from p2pnet.data import corpora, hub
-from p2pnet.data.arrays import Samples, as_numbers
+from p2pnet.data.arrays import Samples
 from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
 from p2pnet.data.corpora import TEXT_PREFIX, is_text
-from p2pnet.data.corpus_files import Corpus, TextInMemory, corpus_of, names_text_column, open_corpus
-from p2pnet.data.datasets import JSON_SUFFIXES, is_local, read_reference
-from p2pnet.data.downloads import URLS
+from p2pnet.data.corpus_files import Corpus, TextInMemory, open_corpus
+from p2pnet.data.datasets import is_local
 from p2pnet.data.fitting import (
     check_learnable,
     check_max_length,
@@ -36,23 +34,23 @@ from p2pnet.data.fitting import (
     for_evaluation,
     holds_text,
     longest_sample,
+    predicts_tokens,
     reads_tokens,
     sample_limit,
     sequence_length,
     sequences,
 )
-from p2pnet.data.images import ImageFolder, has_images
+from p2pnet.data.images import ImageFolder
 from p2pnet.data.labels import (
     NAMELESS,
     Names,
-    labels_as_text,
-    read_labels,
+    joined_tables,
     remap_labels,
     reorder_columns,
 )
 from p2pnet.data.mixtures import NoSamplesError, mix, split_weight
-from p2pnet.data.record_files import plain_suffix
 from p2pnet.data.references import Reference, parse_reference, rows_of, share_of, with_choice
+from p2pnet.data.sorted_slices import warn_if_sorted_by_reply
 from p2pnet.data.split_files import with_files
 from p2pnet.data.stored_documents import StoredDocuments, documents_info, stored_corpus
 from p2pnet.data.stored_records import holds_records
@@ -78,6 +76,7 @@ class TokenizedPart(NamedTuple):
     weight: float
     samples: TokenSamples
     are_corrections: bool
+    is_task: bool = False
 
 
 class TrainingData:
@@ -129,6 +128,9 @@ class TrainingData:
         self._held_out, self._may_be_on_hub = held_out, False
         self._raw: Records | _Mixture | ImageFolder | Corpus | None = None
         self._whole: dict[tuple[str, int, bool], tuple[Array, Array]] = {}  # see `samples`
+        self._named: Reference | None = None  # if it is in files
+        self._remembered: Names | None = None  # see `as_records`
+        self._table: Names | None = None  # see `table_names`
         if isinstance(samples, Records):
             self._raw = samples
         elif samples is not None:
@@ -154,17 +156,20 @@ class TrainingData:
 
     def _open(self, ref: str) -> None:
         """Opens files, on this machine or elsewhere."""
-        named = with_files(parse_reference(ref), held_out=self._held_out)
-        self._raw = raw = _raw(named, needs_labels=self._needs_labels)
-        if isinstance(raw, ImageFolder):
-            self.names = Names(raw.classes)
-            self.files = tuple(map(str, raw.files[self._rows or slice(None)]))
-        elif raw is None:
-            self._rows = None  # `read_reference` selects them
-            try:
-                self._use(read_reference(named, needs_labels=self._needs_labels))
-            except ColumnsError as error:
-                self.unread = error
+        self._named = with_files(parse_reference(ref), held_out=self._held_out)
+        try:
+            found = open_files(self._named, needs_labels=self._needs_labels)
+        except ColumnsError as error:
+            self.unread = error
+            return
+        if isinstance(found, Samples):
+            self._rows = None
+            self._use(found)
+        else:
+            self._raw = found
+        if isinstance(found, ImageFolder):
+            self.names = Names(found.classes)
+            self.files = tuple(map(str, found.files[self._rows or slice(None)]))
 
     async def locate(self, session: Session) -> None:
         """Downloads `owner/name` from the hub, unless peers store a dataset of that name."""
@@ -220,12 +225,80 @@ class TrainingData:
         ref = with_choice(self._given, columns=columns)
         return TrainingData(ref, needs_labels=self._needs_labels, held_out=self._held_out)
 
+    def may_use_remembered(self) -> bool:
+        """Whether `as_records` still needs the columns that a language model remembers."""
+        return self._remembered is None and any(
+            part._raw.has_columns() if isinstance(part._raw, Records) else part._is_table()
+            for part, _ in self.parts
+        )
+
+    def _is_table(self) -> bool:
+        if self._named is None or isinstance(self._raw, Records):
+            return False
+        if self.arrays is not None and self.arrays[1].ndim > 1:  # lists of tokens
+            return False
+        return bool(self.unread or self.names.columns or self._named.choice != ALL_COLUMNS)
+
+    def as_records(self, remembered: Names | None = None) -> None:
+        """Reads its tables as a language model's conversations, by chosen or remembered columns.
+
+        Raises:
+            UsageError: the columns are unclear; the message suggests some.
+        """
+        known = remembered if remembered and remembered.reply else NAMELESS
+        for part, _ in self.parts:
+            if (records := part._records_by(known)) not in (None, part._raw):
+                part._raw, part.arrays, part.unread, part.names = records, None, None, NAMELESS
+                part._rows = part._named.rows if part._named else None
+                part._table, part._whole, self._whole = None, {}, {}
+            if known.reply and known != self._remembered:
+                part._table = None
+        self._remembered = remembered or self._remembered
+
+    def _records_by(self, known: Names) -> Records | None:
+        if isinstance(self._raw, Records):
+            return self._raw.with_remembered(known) if known.reply else None
+        if isinstance(self._raw, Corpus) and not known.reply:
+            return None
+        if self._named and self._is_table() and LANGUAGE_DATA.is_installed:
+            return LANGUAGE_DATA.load().open_table(self._named, known)
+        return None
+
+    def _read_text_table(self) -> None:
+        """Without a network, a table becomes records only if nothing else could read it."""
+        if self.unread and self._named and is_text_table(self._named):
+            self.as_records()
+
+    async def table_names(self, session: Session) -> Names:
+        """The columns and labels that a language model learns, and whether it is all tasks."""
+        parts = [part for part, _ in self.parts]
+        if any(part._table is None for part in parts):
+            await self._locate_records(session)
+            for part in parts:
+                await part._fetch_records(session, documents=False)
+            records = {part: part._raw for part in parts if isinstance(part._raw, Records)}
+            count, known = LANGUAGE_DATA.load().table_names, self._remembered or NAMELESS
+            found = iter(await cancellable(count, list(records.values()), known))
+            for part in parts:
+                part._table = next(found) if part in records else NAMELESS
+        return joined_tables([part._table or NAMELESS for part in parts])
+
+    @property
+    def _is_task(self) -> bool:
+        return self._table is not None and self._table.is_task
+
+    async def _locate_records(self, session: Session) -> None:
+        await self.locate(session)
+        if any(part._is_table() for part, _ in self.parts):
+            await cancellable(self.as_records)
+
     async def inputs(self, session: Session, graph: CompiledGraph) -> Array:
         """Returns only the samples, before `fit_input`. Raises the same errors as `samples`."""
         return (await self._rows_for(session, graph))[0]
 
     def about(self) -> dict[str, Any] | None:
         """Returns the summary for `p2pnet data show`; None for a dataset stored on peers."""
+        self._read_text_table()
         self.with_columns(())
         self._check_no_share()
         if isinstance(self._raw, ImageFolder):
@@ -254,10 +327,15 @@ class TrainingData:
             UsageError: they do not fit the network.
             NotFoundError: no peer stores a dataset of that name.
         """
+        if graph is not None and can_rehearse(graph):
+            await self.table_names(session)  # a task's replies are not replaced
+        elif graph is not None and predicts_tokens(graph):
+            await self._locate_records(session)
         return await self._samples(session, graph, takes_newest=not self._held_out)
 
     async def tokenized_parts(self, session: Session, graph: CompiledGraph) -> list[TokenizedPart]:
         """The datasets that `samples` consists of; none if it has arrays. Raises like that."""
+        await self.table_names(session)
         whole = await self.samples(session, graph)
         loaded = self._raw.loaded if isinstance(self._raw, _Mixture) else {self: whole}
         found = []
@@ -265,7 +343,9 @@ class TrainingData:
             if part in loaded and (samples := samples_of(*loaded[part])):
                 raw = part._raw
                 are_saved = isinstance(raw, Records) and await cancellable(raw.are_corrections)
-                found.append(TokenizedPart(part._title or "the data", weight, samples, are_saved))
+                name = part._title.partition("#")[0] if part._is_task else part._title
+                name = name or "the data"
+                found.append(TokenizedPart(name, weight, samples, are_saved, part._is_task))
         return found
 
     async def _samples(
@@ -292,10 +372,7 @@ class TrainingData:
     ) -> tuple[Array, Array]:
         """Returns the selected samples of up to `length` tokens."""
         if self.unread is not None:
-            raise UsageError(
-                f"{self.ref} is a table, but {graph.name} is a language model: name the column "
-                "with the texts, as in --columns text"
-            )
+            raise self.unread
         await self._fetch_records(session)
         source: Any = self._raw or self.arrays
         if isinstance(source, ImageFolder):
@@ -320,19 +397,24 @@ class TrainingData:
             source = await source.samples(session, graph, length, self.objective)
         x, y = source[:2]
         by_share = self._share and slice(*(int(share * len(y)) for share in self._share))
-        x, y = self._select(x, y, by_share or self._rows or slice(None))
+        rows = by_share or self._rows
+        if rows and isinstance(self._raw, Records) and (whole := samples_of(x, y)):
+            await asyncio.to_thread(
+                warn_if_sorted_by_reply, self.ref.partition("#")[0], whole, rows
+            )
+        x, y = self._select(x, y, rows or slice(None))
         if self.max_length and y.ndim == 2:
             check_max_length(self.ref, longest_sample(y), self.max_length)
         return x, y
 
-    async def _fetch_records(self, session: Session) -> None:
+    async def _fetch_records(self, session: Session, *, documents: bool = True) -> None:
         """Downloads the dataset, if the reference names stored conversations or documents."""
         if self.arrays is None and self._raw is None and self.unread is None:
             dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
             self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
             if holds_records(dataset.about):
                 self._raw = await LANGUAGE_DATA.load().fetch_records(session, dataset, holders)
-            elif documents_info(dataset.about):
+            elif documents and documents_info(dataset.about):
                 text = await datasets.download(session, dataset, holders)
                 self._raw = StoredDocuments(dataset.about.name or self.ref, text)
 
@@ -497,6 +579,8 @@ class TrainingData:
             sequence_length(graph)  # raises unless it is a language model
             await datasets.check_name_free(session, owner, name)  # before hours of tokenization
             x, y = await self.samples(session, graph)
+            if name and graph.tokenizer and (await self.table_names(session)).reply:
+                log.warning("tokens have no columns for a model to remember: leave out --model")
             tokenizer = ""
             if samples_of(x, y) is not None:
                 tokenizer = await LANGUAGE_DATA.load().vocabulary_id(session, graph)
@@ -504,6 +588,8 @@ class TrainingData:
             return await store(x, y, self.ref, tokenizer=tokenizer)
         if self.max_length:
             raise UsageError("--max-length counts the tokens of a model: name it with --model")
+        if self.unread:
+            await cancellable(self._read_text_table)
         if isinstance(self._raw, Records | Corpus):
             self._check_no_share()
             self._check_whole()
@@ -611,7 +697,7 @@ async def _with_newest_replies(
     for data, pair in loaded.items():
         if data._held_out or data.objective.kind or not isinstance(data._raw, Records):
             continue
-        if samples := samples_of(*pair):
+        if not data._is_task and (samples := samples_of(*pair)):
             parts[data] = MixedPart(data._title, data._raw, samples)
     if not parts:
         return loaded
@@ -640,38 +726,8 @@ async def opened(
     if records := await records_in(data):
         return TrainingData("the data", records, max_length=max_length)
     if isinstance(data, tuple | list):
-        if isinstance(data[0], Mapping):
-            raise UsageError(
-                "a stored dataset has one input: train a network with several inputs by `train`, "
-                "while this program runs"
-            )
-        if samples_of(data[0], data[1]) is not None:
-            return TrainingData("", Samples(data[0], data[1]))
-        (x, columns), y = table_of(data[0]), as_array(data[1])
-        if x.shape[:1] != y.shape[:1]:
-            raise UsageError(f"there are {len(x)} samples, but {len(y)} targets")
-        classes: tuple[str, ...] = ()
-        if y.dtype.kind in "OUS":
-            y, classes = read_labels(labels_as_text(y))
-        x, y = (
-            as_numbers("the data", key, array) if array.dtype.kind == "f" else array
-            for key, array in (("x", x), ("y", y))
-        )
-        return TrainingData("", Samples(x, y, Names(classes, columns)))
+        return TrainingData("", program_samples(data[0], data[1]))
     return data
-
-
-def _raw(named: Reference, *, needs_labels: bool) -> Records | ImageFolder | Corpus | None:
-    """Opens the data whose samples depend on the network; None for arrays and tables."""
-    if not named.files and not named.place.startswith(URLS) and has_images(named.place):
-        return ImageFolder(named.place, needs_labels=needs_labels)
-    if names_text_column(named):
-        return corpus_of(named)
-    if named.choice != ALL_COLUMNS and plain_suffix(Path(named.place)) in JSON_SUFFIXES:
-        raise UsageError(f"{named.place} is not a table: leave out --label and --columns")
-    if named.choice != ALL_COLUMNS or not LANGUAGE_DATA.is_installed:
-        return None
-    return LANGUAGE_DATA.load().open_records(named)
 
 
 def _network_needed_error(ref: str) -> UsageError:

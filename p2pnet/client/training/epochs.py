@@ -12,6 +12,7 @@ from typing import Any, TypeGuard
 import numpy as np
 
 from p2pnet.client.training.batches import joined
+from p2pnet.client.training.chosen_columns import with_columns
 from p2pnet.client.training.data_sources import Data, TrainingData, is_references
 from p2pnet.client.training.jobs import steps_in_epoch
 from p2pnet.client.training.language_data import is_hugging_face, is_records, records_in
@@ -131,6 +132,8 @@ async def from_hugging_face(data: NetworkData, given: Any) -> Any:
         return given
     if reads_tokens(await data.network.graph()) and (records := await records_in(given)):
         return TrainingData("the data", records)
+    if (await data.network.graph()).tokenizer and (known := await data.names()).reply:
+        return await with_columns(given, known.columns, known.reply)
     if not hasattr(given, "to_parquet"):
         return given
     table = io.BytesIO()

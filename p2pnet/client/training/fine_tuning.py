@@ -25,13 +25,16 @@ from p2pnet.client.training.small_jobs import (
     has_recipe,
     recipe_for,
 )
+from p2pnet.client.training.task_recipe import SMALL_TASK_EPOCHS, TASK_BATCH_SIZE, TASK_LR_FACTOR
 from p2pnet.client.training_version import outdated_peers
 from p2pnet.data.mixtures import NoSamplesError
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import (
     Adaptation,
     adapter_name,
+    can_rehearse,
     parse_adaptation,
+    usual_lr,
     with_adapters,
 )
 from p2pnet.graph.community_presets import preset_adaptation
@@ -129,7 +132,22 @@ async def resolve(
             settings = replace(settings, rounds=PLANNED)
     elif any(request.options.get(name, AUTOMATIC) == AUTOMATIC for name in RECIPE_OPTIONS):
         settings = await _with_rounds_for_recipe(session, model, settings, data)
+    if settings.lr is None and not terms.HasField("objective"):
+        settings = await _with_task_lr(session, model.graph, settings, data)
     return settings
+
+
+async def _with_task_lr(
+    session: Session, base: CompiledGraph, given: Adaptation, data: TrainingData
+) -> Adaptation:
+    if not base.tokenizer or not (await data.table_names(session)).is_task:
+        return given
+    if await outdated_peers(session, TRAINING_VERSION):
+        return given
+    preset = preset_adaptation(await session.policy(), base, given)
+    version = given.training_version or TRAINING_VERSION
+    graph = with_adapters(base, replace(preset, training_version=version))
+    return replace(given, lr=TASK_LR_FACTOR * usual_lr(graph)) if can_rehearse(graph) else given
 
 
 async def _room_for_pairs(session: Session, base: CompiledGraph, data: TrainingData) -> int | None:
@@ -159,7 +177,8 @@ async def _with_rounds_for_recipe(
     is_outdated = bool(await outdated_peers(session, TRAINING_VERSION))
     if not (graph.is_packed and graph.tokenizer) or (graph.rounds and not is_outdated):
         return given
-    batch_size = mode_of(graph).default_batch_size
+    is_task = (await data.table_names(session)).is_task
+    batch_size = TASK_BATCH_SIZE if is_task else mode_of(graph).default_batch_size
     for part, _ in data.parts:  # mixing depends on the result
         with suppress(NoSamplesError):
             if await recipe_for(session, graph, part, batch_size) is not None:
@@ -175,6 +194,12 @@ async def _with_rounds_for_recipe(
         if "error" not in await model.plan(session, in_rounds, batch_size):
             return in_rounds
         why = "no machine has room to train it in rounds"
+    if is_task:
+        logger.warning(
+            "%s learns a task, and will no longer chat. It does not get a task's defaults, since "
+            "%s: give --epochs, such as %.0f", graph.name, why, SMALL_TASK_EPOCHS,
+        )  # fmt: skip
+        return given
     logger.warning(
         "%s cannot rehearse, since %s. Repeating conversations makes a model forget: check the "
         "result with `p2pnet evaluate %s --against %s`",

@@ -12,7 +12,9 @@ from p2pnet import wiring
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
+from p2pnet.data.column_selection import Selection
 from p2pnet.data.corpus_files import Corpus
+from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.references import Reference
 from p2pnet.data.token_samples import TokenSamples
 from p2pnet.data.token_shards import TokenInfo
@@ -44,6 +46,14 @@ class Records(ABC):
         """Whether they were saved in chats."""
 
     @abstractmethod
+    def has_columns(self) -> bool:
+        """Whether `with_remembered` could read them differently."""
+
+    @abstractmethod
+    def with_remembered(self, remembered: Names) -> Records:
+        """Reads them by the columns that a model was trained on, if they have those."""
+
+    @abstractmethod
     def stored(self) -> tuple[Samples, str]:
         """Validates all records. Returns them as peers store them, and the dataset's `source`."""
 
@@ -68,6 +78,14 @@ class LanguageData(Protocol):
     """The language feature's module `training_data`, which documents these functions."""
 
     def open_records(self, named: Reference) -> Records | None: ...
+
+    def open_table(self, named: Reference, remembered: Names) -> Records | None: ...
+
+    def has_text_inputs(self, named: Reference) -> bool: ...
+
+    def table_names(self, records: Sequence[Records], remembered: Names) -> list[Names]: ...
+
+    def program_table(self, rows: Iterable[Any], choice: Selection) -> Records: ...
 
     def program_records(self, records: Iterable[Any]) -> Records | None: ...
 
@@ -119,6 +137,7 @@ class _Preview(Protocol):
         lines: Sequence[int],
         reward: str | Sequence[str] | None,
         objective: str | None,
+        remembered: Names = NAMELESS,
     ) -> dict[str, Any]:
         """The result of `p2pnet data preview --json`."""
 

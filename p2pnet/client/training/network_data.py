@@ -7,13 +7,14 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.base.tasks import cancellable
 from p2pnet.client import names
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.batches import inputs_by_name, table_of
 from p2pnet.client.training.community_data import check_sources, mixed_tables
 from p2pnet.client.training.data_sources import Data, TrainingData, is_references, opened
-from p2pnet.data.fitting import fit_input, for_training, reads_tokens
+from p2pnet.data.fitting import fit_input, for_training, predicts_tokens, reads_tokens
 from p2pnet.data.labels import NAMELESS, Names, quoted, reorder_columns
 from p2pnet.errors import UsageError
 from p2pnet.hops.tensors import Array
@@ -52,7 +53,9 @@ class NetworkData:
 
     async def inputs(self, data: str | TrainingData, name: str = "") -> Array:
         """Returns only the samples, for the input `name` if there are several. See `samples`."""
-        graph, source = await self.network.graph(), await self.open(data)
+        graph, source = await self.network.graph(), await opened(data)
+        await source.locate(self.network.session)
+        source = await self._with_own_columns(source)
         x = await source.inputs(self.network.session, graph)
         if source.names.columns:
             wanted = (await self.names()).columns
@@ -94,14 +97,34 @@ class NetworkData:
         """Opens data. Of a table with text columns, it selects the columns that the network has."""
         source = await opened(data, held_out=held_out)
         await source.locate(self.network.session)
+        graph = await self.network.graph()
+        if predicts_tokens(graph) and await cancellable(source.may_use_remembered):
+            await cancellable(source.as_records, await self.names())
+        return await self._with_own_columns(source)
+
+    async def _with_own_columns(self, source: TrainingData) -> TrainingData:
         if source.unread is None:
             return source
         return await asyncio.to_thread(source.with_columns, (await self.names()).columns)
+
+    async def _remember_table(self, source: TrainingData) -> None:
+        network, session = self.network, self.network.session
+        if not (await source.table_names(session)).reply:
+            return
+        await cancellable(source.as_records, known := await self.names())
+        table = await source.table_names(session)
+        if source.objective.kind:  # a reward accepts other replies than the table's
+            table = table._replace(classes=(), is_task=False)
+        await with_timeout(
+            names.remember_table(session, network.info, network.owner(), known, table)
+        )
 
     async def _aligned(self, data: Data, held_out: bool) -> TrainingData:
         """Opens data, and numbers its classes and columns as the network does."""
         network, session = self.network, self.network.session
         graph, source = await network.graph(), await self.open(data, held_out=held_out)
+        if graph.tokenizer and graph.trainable and not held_out:
+            await self._remember_table(source)
         if (given := await source.find_names(session)) == NAMELESS:
             return source
         if given.classes and graph.target.dtype != "int64":

@@ -16,7 +16,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pnet.client.training.task_recipe import task_epochs
+
 REPLY_REPETITIONS = 16
+WORDING_REPETITIONS_MIN = 4  # which question has which reply must be learned too
 RECIPE_STEPS_MIN = 60
 # Short jobs need more repetitions: of 30 facts, SmolLM2-135M learns 25 in 60 steps, all in 90.
 _SHORT_JOB_STEPS, _SHORT_JOB_FACTOR = 90, 1.5
@@ -39,6 +42,7 @@ class DatasetSize(NamedTuple):
         tokens: see `unshared_tokens`.
         weight: the user's, which multiplies its repetitions.
         are_corrections: they were saved in chats, and each is repeated however many there are.
+        is_task: see `task_recipe`.
     """
 
     samples: int
@@ -46,6 +50,7 @@ class DatasetSize(NamedTuple):
     tokens: int = 0
     weight: float = 1.0
     are_corrections: bool = False
+    is_task: bool = False
 
     @property
     def repetitions_max(self) -> float:
@@ -58,8 +63,11 @@ class DatasetSize(NamedTuple):
     @property
     def repetitions(self) -> float:
         """How often each sample is trained. Several wordings of a question share their reply's."""
+        if self.is_task:
+            return task_epochs(self.samples)
         distinct = 1.0 if self.are_corrections else self.replies / self.samples
-        return max(1.0, min(self.repetitions_max, REPLY_REPETITIONS * distinct))
+        wanted = max(WORDING_REPETITIONS_MIN, REPLY_REPETITIONS * distinct)
+        return min(self.repetitions_max, wanted)
 
 
 class Recipe(NamedTuple):
@@ -77,7 +85,7 @@ class Recipe(NamedTuple):
 
 
 def choose_recipe(sizes: Sequence[DatasetSize], batch_size: int) -> Recipe:
-    """The recipe for some datasets, of which at least one has conversations."""
+    """The recipe for some datasets, of which at least one has conversations or is a task."""
     counts = [max(1, round(each.samples * each.weight)) for each in sizes]  # as they are mixed
     samples, most = sum(counts), max(each.repetitions for each in sizes)
     needed = sum(count * each.repetitions for count, each in zip(counts, sizes, strict=True))
@@ -89,6 +97,8 @@ def choose_recipe(sizes: Sequence[DatasetSize], batch_size: int) -> Recipe:
     repeated = max(steps / in_epoch, *(each.repetitions_max for each in sizes))
     share = min(1.0, (repeated - 1) / (_FULL_REHEARSAL_FROM - 1))
     rehearsal = math.ceil(share * max(REHEARSED_PER_STEP, batch // 2))
+    if all(each.is_task for each in sizes):
+        rehearsal = 0
 
     if needed == samples and epochs == 1:
         return Recipe(rehearsal=rehearsal)

@@ -24,12 +24,14 @@ from p2pnet.client.training.recipe import (
     choose_recipe,
     unshared_tokens,
 )
-from p2pnet.client.training.repeated_data import as_one_epoch
+from p2pnet.client.training.repeated_data import JobData, data_by_recipe
+from p2pnet.client.training.task_recipe import TASK_BATCH_SIZE
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens, token_info
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.training_mode import mode_of
 from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
@@ -54,7 +56,7 @@ async def recipe_for(
     data: TrainingData | TokenSamples,
     batch_size: int,
 ) -> Recipe | None:
-    """The defaults for an adapter's data; None if it has no conversations."""
+    """The defaults for an adapter's data; None if it has neither conversations nor a task."""
     if isinstance(data, TokenSamples):
         parts = [TokenizedPart("", 1.0, data, are_corrections=False)]
     elif (size := await _size_of_large_stored(session, graph, data)) is not None:
@@ -62,11 +64,14 @@ async def recipe_for(
     else:
         parts = await data.tokenized_parts(session, graph)
     sizes = [await _size_of(session, graph, part) for part in parts]
-    return choose_recipe(sizes, batch_size) if any(each.replies for each in sizes) else None
+    applies = any(each.replies or each.is_task for each in sizes)
+    return choose_recipe(sizes, batch_size) if applies else None
 
 
 async def _size_of(session: Session, graph: CompiledGraph, part: TokenizedPart) -> DatasetSize:
     samples, count, tokens = part.samples, len(part.samples), 0
+    if part.is_task:
+        return DatasetSize(count, weight=part.weight, is_task=True)
     if count >= UNREPEATED_SAMPLES:
         samples = samples[:: count // _PROBED_SAMPLES]
     if replies := await LANGUAGE_DATA.load().distinct_replies(session, graph, samples):
@@ -140,24 +145,53 @@ async def apply_recipe(
     terms: log_pb2.JobBegin,
     data: TrainingData,
     options: Mapping[str, Any],
-) -> TrainingData:
-    """Sets the terms that `options` leave `AUTOMATIC`. Returns the data of the job's epoch."""
+) -> JobData:
+    """Sets the terms that `options` leave `AUTOMATIC`, and returns the job's data.
+
+    A community's release needs a score, so there a task without validation data holds out rows.
+    """
     if (recipe := await recipe_for(session, graph, data, terms.batch_size)) is None:
-        return data
+        return JobData(data, terms.epochs)
     if options.get("rehearsal") == AUTOMATIC and recipe.rehearsal:
         terms.rehearsal.per_step = recipe.rehearsal
-    if options.get("epochs") != AUTOMATIC or not recipe.weights:
-        return data
+    has_table = bool((await data.table_names(session)).reply)
+    if options.get("epochs") != AUTOMATIC or not (recipe.weights or has_table):
+        return JobData(data, terms.epochs)
     samples = len((await data.samples(session, graph))[1])
-    if any(options.get(name) is not None for name in ("validation", "validate")):
+    if is_validated := any(options.get(name) is not None for name in ("validation", "validate")):
         in_pass = math.ceil(samples / terms.batch_size)
         passes_between = math.ceil(_VALIDATED_EVERY_MIN / in_pass)
         terms.validate_every = terms.validate_every or passes_between * in_pass
-    if (repeated := await as_one_epoch(session, graph, data, recipe)) is None:
-        terms.epochs = recipe.epochs or 1
-        return data
-    terms.batch_size = min(terms.batch_size, samples)
-    return repeated
+    holds_out = has_table and not is_validated and bool((await session.policy()).community_id)
+    job = await data_by_recipe(session, graph, data, recipe, holds_out=holds_out)
+    terms.epochs = job.epochs
+    if job.epoch is not data:
+        terms.batch_size = min(terms.batch_size, samples)
+    return job
+
+
+async def usual_batch_size(
+    session: Session, graph: CompiledGraph, terms: log_pb2.JobBegin, data: TrainingData | None
+) -> int:
+    """The batch size of a job that names none."""
+    if data and has_recipe(graph, terms) and (await data.table_names(session)).is_task:
+        return TASK_BATCH_SIZE
+    return mode_of(graph).default_batch_size
+
+
+async def state_task(
+    session: Session, graph: CompiledGraph, terms: log_pb2.JobBegin, data: TrainingData
+) -> None:
+    """Tells the user if a job makes a model that only does a task."""
+    if not graph.tokenizer or terms.HasField("objective") or terms.HasField("rehearsal"):
+        return
+    if (table := await data.table_names(session)).is_task:
+        labels = f" as one of {counted(len(table.classes), 'label')}" if table.classes else ""
+        logger.warning(
+            "%s learns a task, to give %r%s, and will no longer chat: to teach these rows as "
+            "conversations instead, add #task=no to their file's name",
+            graph.name, table.reply, labels,
+        )  # fmt: skip
 
 
 def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bool) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar, Unpack, cast
 
 from p2pnet import wiring
 from p2pnet.base.tasks import cancel_all
+from p2pnet.base.text import counted
 from p2pnet.client.callbacks import Callback, FunctionCallback, all_callbacks, run_callbacks
 from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, with_timeout
 from p2pnet.client.datasets import tokens_per_sample
@@ -25,7 +26,7 @@ from p2pnet.client.training import jobs
 from p2pnet.client.training.audits import Audit, AuditedRun
 from p2pnet.client.training.batches import as_array
 from p2pnet.client.training.community_data import mix_references
-from p2pnet.client.training.data_sources import Data
+from p2pnet.client.training.data_sources import Data, TrainingData
 from p2pnet.client.training.epoch_size import loaded_size, stored_size
 from p2pnet.client.training.epochs import (
     Batches,
@@ -57,6 +58,8 @@ from p2pnet.client.training.small_jobs import (
     check_rehearsal,
     has_recipe,
     may_add_data,
+    state_task,
+    usual_batch_size,
     warn_of_unused_auto,
 )
 from p2pnet.client.training.step_queue import QueuedBatch
@@ -290,10 +293,16 @@ class NetworkTrainer(NetworkBase):
         data = await self._data.open(data)
         data.read_for(terms.objective)
         network, epoch = self._network, await self._data.for_job(data)
+        if options.get("batch_size") is None and has_recipe(graph, terms):
+            terms.batch_size = await usual_batch_size(network.session, graph, terms, epoch)
+        set_aside = None
         if automatic_options(options) and has_recipe(graph, terms) and await may_add_data(network):
-            epoch = await apply_recipe(network.session, graph, terms, epoch, options)
+            epoch, _, set_aside = await apply_recipe(network.session, graph, terms, epoch, options)
+        await state_task(network.session, graph, terms, data)
         terms.dataset, samples = await epoch.upload(network.session, network.owner(), graph)
         jobs.preset_schedule(graph, terms, samples, options)
+        if set_aside is not None:
+            await self._hold_out(terms, set_aside, samples)
         if validation is not None:
             validation = await self._data.open(validation, held_out=True)
             validation.read_for(terms.objective)
@@ -304,6 +313,16 @@ class NetworkTrainer(NetworkBase):
                 held_out = await self._data.samples(validation, held_out=True)
                 await self._warn_of_overlap(await self._data.samples(data), held_out)
         return samples
+
+    async def _hold_out(self, terms: log_pb2.JobBegin, rows: TrainingData, samples: int) -> None:
+        """Validates only at the end: a task's loss often rises while its replies still improve."""
+        network, graph = self._network, await self.graph()
+        terms.validation, count = await rows.upload(network.session, network.owner(), graph)
+        terms.validate_every = terms.epochs * jobs.steps_in_epoch(graph, samples, terms.batch_size)
+        logger.warning(
+            "the job holds out %s to score its release: with --validate FILE, it trains on all",
+            counted(count, "row"),
+        )
 
     async def _state_recipe(self, terms: log_pb2.JobBegin) -> None:
         if (await self.graph()).tokenizer:

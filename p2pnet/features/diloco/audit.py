@@ -18,7 +18,7 @@ from p2pnet.client.inspection.explain import entries_of
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epoch_size import stored_size
 from p2pnet.client.training.epochs import job_data
-from p2pnet.client.training.repeated_data import as_one_epoch
+from p2pnet.client.training.repeated_data import data_by_recipe
 from p2pnet.client.training.small_jobs import has_recipe, recipe_for
 from p2pnet.data.arrays import Samples
 from p2pnet.errors import ForgedError, NotFoundError
@@ -196,17 +196,23 @@ class RoundReplayer(Replayer):
         return [list(signed) for _, signed in groupby(units, _stated_base)]
 
     async def _samples_of(self, job: log_pb2.JobBegin) -> Data:
-        """The user's data, repeated within the epoch if the job's recipe has done that."""
+        """The user's data, with the rows that the job's recipe has repeated or held out."""
         session, graph, source = self.session, self.graph, self._source
         source.read_for(job.objective)
         x, y = await self.run.data.samples(source)
-        if job.epochs > 1 or not has_recipe(graph, job):
+        if not has_recipe(graph, job):
             return x, y
-        if (await stored_size(session, job.dataset)).samples == len(y):
+        may_hold_out = bool(job.validation and (await source.table_names(session)).reply)
+        if job.epochs > 1 and not may_hold_out:
             return x, y
-        if (recipe := await recipe_for(session, graph, source, job.batch_size)) and recipe.weights:
-            source = await as_one_epoch(session, graph, source, recipe) or source
-        return await self.run.data.samples(source)
+        stored = (await stored_size(session, job.dataset)).samples
+        for holds_out in (True, False) if may_hold_out else (False,):
+            if stored == len(y):
+                break
+            if recipe := await recipe_for(session, graph, source, job.batch_size):
+                made = await data_by_recipe(session, graph, source, recipe, holds_out=holds_out)
+                x, y = await self.run.data.samples(made.epoch)
+        return x, y
 
     async def _data_of(self, job: log_pb2.JobBegin, peer: str, assignment: Assignment) -> Data:
         """Returns the part of the data that a peer trained on."""

@@ -17,14 +17,16 @@ from p2pnet.base.waits import waiting
 from p2pnet.client.session import Session
 from p2pnet.client.training.language_data import Fields, MixedPart, Records
 from p2pnet.data.arrays import Samples
+from p2pnet.data.column_selection import Selection
 from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.fitting import check_tokens, sequence_length
+from p2pnet.data.labels import Names
 from p2pnet.data.mixtures import NoSamplesError
 from p2pnet.data.references import Reference
 from p2pnet.data.token_samples import TokenSamples
 from p2pnet.data.token_shards import TokenInfo
 from p2pnet.errors import UsageError
-from p2pnet.features.language.data import preview, row_dates, samples, sources
+from p2pnet.features.language.data import preview, row_dates, samples, sources, table_records
 from p2pnet.features.language.data.records import fields_of
 from p2pnet.features.language.data.samples import Rules, check_not_empty, window_arrays
 from p2pnet.features.language.feedback.contributing import are_saved
@@ -66,6 +68,13 @@ class _Records(Records):
     def are_corrections(self) -> bool:
         return are_saved(self.source)
 
+    def has_columns(self) -> bool:
+        return table_records.has_columns(self.source)
+
+    def with_remembered(self, remembered: Names) -> Records:
+        source = table_records.with_remembered(self.source, remembered)
+        return self if source is self.source else _Records(source)
+
     def stored(self) -> tuple[Samples, str]:
         return self.source.stored()
 
@@ -84,6 +93,28 @@ def open_records(named: Reference) -> Records | None:
     """Opens the records in a file, folder, pattern, URL or split; None if it has other data."""
     source = sources.open_records(named)
     return None if source is None else _Records(source)
+
+
+def open_table(named: Reference, remembered: Names) -> Records | None:
+    """Opens the chosen or remembered columns of some files; None if they are not tables."""
+    source = table_records.open_table(named, remembered)
+    return None if source is None else _Records(source)
+
+
+def has_text_inputs(named: Reference) -> bool:
+    """See `table_records.has_text_inputs`."""
+    return table_records.has_text_inputs(named)
+
+
+def table_names(records: Sequence[Records], remembered: Names) -> list[Names]:
+    """See `table_records.table_names`."""
+    opened = [cast("_Records", each).source for each in records]
+    return table_records.table_names(opened, remembered)
+
+
+def program_table(rows: Iterable[Any], choice: Selection) -> Records:
+    """Opens some columns of a list of dicts, or of a Hugging Face dataset."""
+    return _Records(table_records.TableRecords(sources.program_rows(rows), choice))
 
 
 def program_records(records: Iterable[Any]) -> Records | None:
@@ -171,6 +202,8 @@ async def replaced_replies(
         if selected := await preview.selected_records(session, ref, rules):
             source, tokens = selected
             parts.append(newest_replies.Part(source.name, source, tokens))
+    tables = await cancellable(table_records.table_names, [part.source for part in parts])
+    parts = [part for part, names in zip(parts, tables, strict=True) if not names.is_task]
     _, replaced = await cancellable(newest_replies.replace_older, parts, rules)
     return replaced
 

@@ -17,6 +17,7 @@ from p2pnet.client.training.recipe import (
     choose_recipe,
     unshared_tokens,
 )
+from p2pnet.client.training.task_recipe import task_epochs
 from p2pnet.data.mixtures import weighted_count
 from p2pnet.data.token_samples import Sample
 
@@ -97,6 +98,25 @@ def test_the_table_of_the_manual() -> None:
     }.items():  # fmt: skip
         sizes = [DatasetSize(rows, rows, 30 * rows)]
         assert (fewest_steps(sizes, 8), choose_recipe(sizes, 8).rehearsal) == expected
+
+
+def test_a_task_has_no_rehearsal_and_no_cliffs() -> None:
+    before = 0
+    for rows in (*range(1, 3000), *range(3000, 100_000, 97)):
+        sizes = [DatasetSize(rows, is_task=True)]
+        assert choose_recipe(sizes, 16).rehearsal == 0
+        steps = steps_of(sizes, 16)
+        assert steps >= 0.9 * before
+        before = steps
+
+
+def test_a_task_keeps_its_epochs_beside_conversations() -> None:
+    recipe = choose_recipe([DatasetSize(2000, is_task=True), DatasetSize(20, 20, 600)], 8)
+    assert (recipe.weights, recipe.rehearsal) == (pytest.approx((task_epochs(2000), 16)), 4)
+
+
+def test_a_faq_with_few_different_replies_is_repeated() -> None:
+    assert choose_recipe([DatasetSize(1000, 10, 20_000)], 8) == Recipe((4,), 4, 4)
 
 
 def test_weights_keep_their_meaning_and_texts_are_trained_once() -> None:

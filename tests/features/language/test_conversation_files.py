@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from click.testing import CliRunner
@@ -24,6 +25,7 @@ from p2pnet.client.training import jobs
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.client.training.epochs import all_samples, is_data
 from p2pnet.client.training.network_data import NetworkData
+from p2pnet.data.labels import NAMELESS
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import UsageError
 from p2pnet.features.language.data.whole_samples import RecordEncoder
@@ -97,7 +99,9 @@ def data_of(session: Any, graph: CompiledGraph) -> NetworkData:
         return graph
 
     network: Any = SimpleNamespace(session=session, graph=get_graph, owner=lambda: OWNER)
-    return NetworkData(network)
+    data: Any = NetworkData(network)
+    data.names = AsyncMock(return_value=NAMELESS)
+    return data
 
 
 def test_a_jobs_validation_data_is_in_windows_without_max_length(session: Any, chats: str) -> None:

@@ -84,7 +84,7 @@ def test_a_text_column_may_begin_with_a_number(session: Any) -> None:
 
 def test_a_table_needs_its_text_column_named(session: Any) -> None:
     Path("a.csv").write_text("text,label\nfine,1\n")
-    with pytest.raises(UsageError, match="name the column with the texts"):
+    with pytest.raises(UsageError, match=r"--columns text --label label.*plain text"):
         targets(session, "a.csv")
     with pytest.raises(UsageError, match="plain text has no columns"):
         targets(session, "text:corpus#columns=content")

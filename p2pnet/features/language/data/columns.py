@@ -21,7 +21,7 @@ Cells = Mapping[str, Any]
 
 PROGRAM_DATA = "the data"  # the name of rows that are in no file
 _COLUMNS_SHOWN = 20
-_REPLY_NAMES = (*ANSWER_KEYS, *LABELS, "reply", "category", "intent")
+REPLY_NAMES = (*ANSWER_KEYS, *LABELS, "reply", "category", "intent")
 _ID_NAME = re.compile(r"(.*[\W_])?(id|idx|index|nr|no)|unnamed: \d+|__index_level_\d+__")
 _ADDRESS_OR_DATE = re.compile(r"[^@\s]+@[^@\s]+|\d{1,4}[-./]\d\d?[-./]\d{1,4}([ T]\d\d?:\d.*)?")
 
@@ -137,7 +137,7 @@ def guess_columns(rows: Sequence[Cells], known: Selection | None = None) -> Colu
 
 
 def _reply_rank(name: str, cells: Sequence[str]) -> tuple[bool, ...]:
-    return column_key(name) in _REPLY_NAMES, all(map(has_fields, cells)), _repeats(cells)
+    return column_key(name) in REPLY_NAMES, all(map(has_fields, cells)), _repeats(cells)
 
 
 def _repeats(cells: Sequence[str]) -> bool:

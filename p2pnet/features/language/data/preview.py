@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby, islice
 from pathlib import Path
@@ -17,16 +18,20 @@ from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
 from p2pnet.data import hub as dataset_hub
 from p2pnet.data.arrays import Array
-from p2pnet.data.column_selection import ALL_COLUMNS
+from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
 from p2pnet.data.corpora import TEXT_PREFIX, is_text
 from p2pnet.data.corpus_files import Corpus, TextInMemory, corpus_of, names_text_column, open_corpus
 from p2pnet.data.datasets import is_local
 from p2pnet.data.fitting import holds_text, sample_limit, sequence_length
+from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.mixtures import split_weight
+from p2pnet.data.record_files import plain_suffix
 from p2pnet.data.references import parse_reference, rows_of, share_of
+from p2pnet.data.sorted_slices import warn_if_sorted_by_reply
 from p2pnet.data.split_files import with_files
 from p2pnet.data.stored_documents import StoredDocuments, documents_info
 from p2pnet.data.stored_records import holds_records
+from p2pnet.data.table_rows import PARQUET
 from p2pnet.data.token_samples import IGNORED, TokenSamples, samples_of, write_samples
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import UsageError
@@ -45,6 +50,7 @@ from p2pnet.features.language.data.samples import (
     tokenize_corpus,
 )
 from p2pnet.features.language.data.sources import RecordSource, fetch_records, open_records
+from p2pnet.features.language.data.table_records import has_text_inputs, open_table, with_remembered
 from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.features.language.models.families import design
@@ -66,6 +72,7 @@ async def preview(
     lines: Sequence[int],
     reward: str | Sequence[str] | None = None,
     objective: str | None = None,
+    remembered: Names = NAMELESS,
 ) -> dict[str, Any]:
     """Does `AsyncClient.preview_data`. A checkpoint and local data need no `session`."""
     objective = _objective_of(objective, reward)
@@ -74,7 +81,7 @@ async def preview(
     graph, rules = await model_rules(session, model, max_length)
     if reward:
         rules = rules._replace(windows=False, objective=GRPO, reward=reward_text(reward))
-    opened = await _open(session, share_of(ref)[0])
+    opened = await _open(session, share_of(ref)[0], remembered)
     source = opened if isinstance(opened, RecordSource) else None
     if source is not None:
         if not objective and await asyncio.to_thread(has_preferences, source.rows()):
@@ -103,7 +110,11 @@ async def preview(
             f"with {NEEDED_KEYS}; or text:FILE; or name a column of texts by #columns=NAME. "
             "Other data needs a network as MODEL"
         )
-    return await _describe(found, rules, source, _selected(ref, len(found.samples)), count, lines)
+    rows = _selected(ref, len(found.samples))
+    if source is not None:
+        chosen = slice(rows.start, rows.stop)
+        await asyncio.to_thread(warn_if_sorted_by_reply, source.name, found.samples, chosen)
+    return await _describe(found, rules, source, rows, count, lines)
 
 
 async def model_rules(
@@ -159,13 +170,15 @@ def _pair_limit(graph: CompiledGraph, usual: int) -> int:
     return min(2 * usual, graph.context_tokens)
 
 
-async def _open(session: Session | None, ref: str) -> RecordSource | Corpus | None:
+async def _open(
+    session: Session | None, ref: str, remembered: Names = NAMELESS
+) -> RecordSource | Corpus | None:
     """The records or documents that a reference names; None for other data."""
     name = parse_reference(ref).place.removeprefix(MEM_SCHEME)
     if is_text(ref) or is_local(ref) or session is None:
-        return await cancellable(_open_files, ref)
+        return await cancellable(_open_files, ref, remembered)
     if dataset_hub.is_name(rows_of(ref)[0]) and not (await datasets.look_up(session, name))[0]:
-        return await cancellable(_open_files, ref)
+        return await cancellable(_open_files, ref, remembered)
     dataset, holders = await datasets.existing(session, name)
     about, column = dataset.about, dataset.about.columns[0]
     if holds_records(about):
@@ -178,7 +191,7 @@ async def _open(session: Session | None, ref: str) -> RecordSource | Corpus | No
     return TextInMemory(name, text.x, text.y[-1:])
 
 
-def _open_files(ref: str) -> RecordSource | Corpus | None:
+def _open_files(ref: str, remembered: Names) -> RecordSource | Corpus | None:
     if is_text(ref):
         return (
             open_corpus(rows_of(ref)[0].removeprefix(TEXT_PREFIX))
@@ -186,11 +199,15 @@ def _open_files(ref: str) -> RecordSource | Corpus | None:
             else None
         )
     named = with_files(parse_reference(ref))
-    if names_text_column(named):
+    if not remembered.reply and names_text_column(named):
         return corpus_of(named)
-    if named.choice != ALL_COLUMNS:
-        raise UsageError(f"{ref}: choose one column, which has texts; for conversations, none")
-    return open_records(named)
+    with suppress(ColumnsError):
+        if named.choice == ALL_COLUMNS and (source := open_records(named)):
+            return with_remembered(source, remembered) if remembered.reply else source
+    is_chosen = named.choice != ALL_COLUMNS or remembered.reply
+    if is_chosen or plain_suffix(Path(named.place)) != PARQUET or has_text_inputs(named):
+        return open_table(named, remembered)
+    return None  # it may have lists of tokens
 
 
 def _plain(samples: TokenSamples) -> Tokenized:

@@ -27,7 +27,7 @@ from p2pnet.features.language.data.report import SKIPPED, Remark
 
 CONVERSATION_KEYS = ("messages", "conversations", "conversation")
 _QUESTION_KEYS = ("prompt", "question", "problem", "instruction", "query")
-_DETAIL_KEYS = ("input", "context", "passage", "article")  # paragraphs after the question
+DETAIL_KEYS = ("input", "context", "passage", "article")  # paragraphs after the question
 PROMPT_KEYS = (*CONVERSATION_KEYS, *_QUESTION_KEYS, "input")  # the first that a row has counts
 NO_QUESTION = Remark(SKIPPED, "the question is empty")
 _QUOTE_CHARS_MIN = 20  # a shorter text may occur in another one by chance
@@ -66,7 +66,7 @@ def take_question(row: dict[str, Any], key: str) -> Question:
         row[key] = messages_in(key, row[key], is_reply=False)
     if isinstance(row[key], list):
         turns = row.pop(key)
-        others = (*_QUESTION_KEYS, *_DETAIL_KEYS)
+        others = (*_QUESTION_KEYS, *DETAIL_KEYS)
         return Question(turns, None, check_messages(row, turns, others))
     text = _with_details(row, key, _with_instruction(row, key))
     options = take_options(row)
@@ -113,7 +113,7 @@ def _with_instruction(row: dict[str, Any], key: str) -> str:
         if not _is_text(row.get(other)):
             continue
         # Datasets often have a question both with and without a template around it.
-        if _contains(text, row[other]) or _contains(row[other], text):
+        if _either_contains(text, row[other]):
             continue
         if "prompt" in (key, other) or "instruction" not in (key, other):
             raise lost(other)
@@ -124,7 +124,11 @@ def _with_instruction(row: dict[str, Any], key: str) -> str:
 
 def _with_details(row: dict[str, Any], key: str, text: str) -> str:
     paragraphs = [text]
-    for name in _DETAIL_KEYS:
+    # Alpaca's `text` is the whole record in a template. Any other is what the instruction is about.
+    has_text = key == "instruction" and _is_text(row.get("text"))
+    if has_text and not _either_contains(row["text"], text):
+        paragraphs.append(row.pop("text"))
+    for name in DETAIL_KEYS:
         given = row.get(name)
         if name in ("passage", "article") and str(given).isdecimal():
             continue  # it only says where the question comes from
@@ -135,6 +139,10 @@ def _with_details(row: dict[str, Any], key: str, text: str) -> str:
         if detail and detail != text and not is_in_prompt:
             paragraphs.append(detail)
     return "\n\n".join(paragraphs)
+
+
+def _either_contains(one: str, other: str) -> bool:
+    return _contains(one, other) or _contains(other, one)
 
 
 def _options_as_text(row: dict[str, Any], question: str) -> list[str]:

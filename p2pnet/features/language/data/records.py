@@ -27,9 +27,10 @@ from p2pnet.features.language.data.messages import (
     read_tools,
     role_of,
 )
-from p2pnet.features.language.data.multiple_choice import Options
+from p2pnet.features.language.data.multiple_choice import OPTION_KEYS, Options
 from p2pnet.features.language.data.questions import (
     CONVERSATION_KEYS,
+    DETAIL_KEYS,
     NO_QUESTION,
     PROMPT_KEYS,
     check_messages,
@@ -66,7 +67,12 @@ _FORMS = (*_CONVERSATIONS, COMPLETION, *_INSTRUCTIONS, _PREFERENCE, TEXT, *_EXER
 _WINDOW_KEYS = ("tools", "functions", "chat_template_kwargs")  # read besides those of the form
 _OPENING_CHARS = 60  # two different answers rarely begin with more of the same text
 _MEDIA = ("image", "images", "video", "videos", "audio", "audios")
-_LABELS = ("label", "kto_tag", "weight")
+FLAG_KEYS = ("label", "kto_tag", "weight")
+# Only these, flags and the columns of a question's options are stored on peers.
+READ_KEYS = frozenset((
+    *PROMPT_KEYS, *DETAIL_KEYS, *OPTION_KEYS, *ANSWER_KEYS, *_PREFERENCE, *TEXT, *_WINDOW_KEYS,
+    *_MEDIA, "system", "system_prompt", "history", "documents", AMBIGUOUS_NUMBER,
+))  # fmt: skip
 _CORRECTION_KEY = re.compile(
     "correction|corrected|"
     "(better|improved|revised|rewritten|edited|fixed|ideal).?(answer|response|reply|output|text)"
@@ -222,7 +228,7 @@ def _check_trainable(row: dict[str, Any], *, is_text: bool = False) -> None:
         raise SkippedError(_SINGLE_MESSAGE)
     if any(map(_is_correction, row, row.values())):
         raise SkippedError(_CORRECTED)
-    for key in _LABELS:
+    for key in FLAG_KEYS:
         # A text's label of 0 or 1 is its class.
         is_class = is_text and key == "label" and not isinstance(row.get(key), bool)
         if (flag := None if is_class else flag_of(row.get(key))) is not None:

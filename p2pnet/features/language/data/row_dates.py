@@ -15,16 +15,23 @@ from p2pnet.base.tasks import cancellable, check_cancelled
 from p2pnet.client.dataset_withdrawal import stored_datasets
 from p2pnet.client.session import Session
 from p2pnet.data.references import public_source
-from p2pnet.data.stored_records import holds_chat_examples, holds_records, records_info
+from p2pnet.data.stored_records import (
+    CHAT_EXAMPLES_ORIGIN,
+    holds_chat_examples,
+    holds_records,
+    records_info,
+)
 from p2pnet.errors import NewerError, RemoteError, UsageError
+from p2pnet.features.language.data.columns import PROGRAM_DATA, Columns
 from p2pnet.features.language.data.reply_keys import ReplyKey, conversation_in, reply_keys
 from p2pnet.features.language.data.rows import Row
-from p2pnet.features.language.data.sources import ProgramRecords, RecordSource, fetch_records
+from p2pnet.features.language.data.sources import RecordSource, fetch_records
 from p2pnet.records.dataset_sources import split_license
 from p2pnet.records.datasets import OpenDataset
 
 logger = logging.getLogger(__name__)
 
+_NO_FILE_NAMES = PROGRAM_DATA, CHAT_EXAMPLES_ORIGIN
 VERSIONS_READ_MAX = 16
 RENAMED_BYTES_MAX = 32 << 20  # a larger dataset is downloaded only if it has the file's name
 
@@ -46,8 +53,11 @@ class _Contents:
 
 class _DatedRecords(RecordSource):
     def __init__(self, source: RecordSource, dates: dict[bytes, datetime]) -> None:
-        self.name, self.date = source.name, source.date
+        self.name, self.date, self.left_out = source.name, source.date, source.left_out
         self._source, self._dates = source, dates
+
+    def columns(self) -> Columns | None:
+        return self._source.columns()
 
     def identity(self) -> Any:
         return self._source.identity()
@@ -112,7 +122,7 @@ async def _candidates(
 
 def _has_same_name(dataset: OpenDataset, source: RecordSource) -> bool:
     origin, _ = split_license(records_info(dataset.about)[1])
-    return origin == public_source(source.name) and not isinstance(source, ProgramRecords)
+    return origin == public_source(source.name) and source.name not in _NO_FILE_NAMES
 
 
 def _may_be_renamed(dataset: OpenDataset, records: int) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from itertools import chain, islice
@@ -13,6 +13,7 @@ from typing import IO, Any, NamedTuple
 
 from p2pnet.data.datasets import JSON_SUFFIXES
 from p2pnet.data.files import read_errors
+from p2pnet.data.labels import finite
 from p2pnet.data.record_files import (
     LINE,
     ROW,
@@ -27,6 +28,7 @@ from p2pnet.data.record_files import (
 from p2pnet.data.sheets import SHEETS, sheet_rows
 from p2pnet.data.table_rows import CSV, PARQUET, json_values, sheet_header, sheet_records
 from p2pnet.errors import MalformedError, UsageError
+from p2pnet.features.language.data.messages import decoded
 from p2pnet.features.language.data.questions import PROMPT_KEYS
 from p2pnet.features.language.data.records import AMBIGUOUS_NUMBER, ANSWER_KEYS, TEXT, form_of
 from p2pnet.features.language.data.report import Place
@@ -34,6 +36,7 @@ from p2pnet.features.language.data.report import Place
 JSON = JSON_SUFFIXES
 RECORD_SUFFIXES = (*JSON, *CSV, PARQUET, *SHEETS)
 _ROWS_SAMPLED = 200  # of a CSV file, to find its decimal mark
+_ZERO_LABEL = re.compile(r'"(?:label|Label|LABEL)": ?"?0')
 _AMBIGUOUS = re.compile(r"\D*[1-9]\d{0,2}[.,]\d{3}\D*")
 
 
@@ -100,6 +103,32 @@ def are_record_columns(names: Collection[str], numeric: Collection[str]) -> bool
         return form[0] not in numeric
     # Some rewards need no answer.
     return "prompt" in prompts or (bool(prompts) and {*names} <= {*prompts, "system", "id", ""})
+
+
+def without_class_labels(read: Callable[[], Iterator[Row]]) -> Iterator[Row]:
+    """Yields the rows of `read`. A `label` of 0 marks a bad example, unless others have classes."""
+    has_classes = None
+    for row in read():
+        if not _ZERO_LABEL.search(row.text):
+            yield row
+            continue
+        if has_classes is None:
+            has_classes = any(_is_class(_split_label(each)[1]) for each in read())
+        yield _split_label(row)[0] if has_classes else row
+
+
+def _split_label(row: Row) -> tuple[Row, Any]:
+    """A row without its label, and that label. A plain text keeps it, since it is no flag there."""
+    record = decoded(row.text)
+    keys = {key.strip().lower(): key for key in record} if isinstance(record, dict) else {}
+    if "label" not in keys or form_of(keys) == TEXT:
+        return row, None
+    label = record.pop(keys["label"])
+    return row._replace(text=json.dumps(record, ensure_ascii=False)), label
+
+
+def _is_class(label: Any) -> bool:
+    return (finite(str(label)) or 0) > 1
 
 
 # Tables

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 from bisect import bisect_left
 from dataclasses import replace
 from datetime import datetime
 
 from p2pnet.errors import TooLongError, UsageError
+from p2pnet.features.language.data.columns import REPLY_NAMES
 from p2pnet.features.language.data.messages import SkippedError
 from p2pnet.features.language.data.questions import NO_QUESTION
 from p2pnet.features.language.data.records import (
@@ -107,6 +109,9 @@ class RecordEncoder:
                 "completion to train on the chosen answers alone"
             )
         if isinstance(record, str):
+            if label := next((key for key in unused if key in REPLY_NAMES), None):
+                why = f"only the text is learned: for its {label}, add --columns text --label "
+                self._remarks[Remark(CHANGED, why + shlex.quote(label))] = None
             return self._text(record)
         if not isinstance(record, Pair):
             return self._conversation(record)

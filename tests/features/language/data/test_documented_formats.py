@@ -30,6 +30,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.language.data.records import fields_of
 from p2pnet.features.language.data.samples import Rules, encode
 from p2pnet.features.language.data.sources import ProgramRecords, open_records
+from p2pnet.features.language.data.unread_keys import without_unread
 from p2pnet.features.language.feedback.review import turns_of
 from p2pnet.features.language.objectives.rewards import reward_text
 from p2pnet.features.verification import audit
@@ -179,6 +180,11 @@ def test_every_key_is_read_and_only_the_reply_is_learned(case):
     assert (marks(given), marks(learned)) == (marks(case.row) - case.targets, case.targets)
     if not case.objective and "text" not in case.row:  # so short a text fills no window
         assert marks(read(source, "", windows=True)[1]) == case.targets
+
+
+@each_format
+def test_peers_get_every_key_that_is_read_and_no_other(case):
+    assert without_unread(json.dumps(case.row | {"mail": "a@b"})) == (case.row, ["mail"])
 
 
 @pytest.mark.medium

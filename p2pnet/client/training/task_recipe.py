@@ -1,0 +1,50 @@
+"""The defaults for a task: a table whose replies are labels, numbers or fields. Sans-I/O.
+
+Such a model must generalize to new rows, and need not chat. So its rows are trained as they are,
+without rehearsal, with the usual warm-up and decay.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from p2pnet.base.keys import sha256
+from p2pnet.data.token_samples import Array, TokenSamples
+
+# The epochs for two sizes of table. Those of other sizes follow the power law through these.
+SMALL_TASK_ROWS, SMALL_TASK_EPOCHS = 2_000, 4.0
+LARGE_TASK_ROWS, LARGE_TASK_EPOCHS = 10_000, 2.0
+TASK_EPOCHS_MAX = 16.0
+TASK_BATCH_SIZE = 16
+TASK_LR_FACTOR = 1.0  # of a new adapter's `usual_lr`
+
+HELD_OUT_SHARE, HELD_OUT_ROWS_MAX = 0.05, 200
+SMALL_TABLE_ROWS = 200  # it holds out none, since a score on so few would say nothing
+
+
+def task_epochs(rows: int) -> float:
+    """How often each row is trained. More rows never make a job shorter."""
+    exponent = math.log(LARGE_TASK_EPOCHS / SMALL_TASK_EPOCHS, LARGE_TASK_ROWS / SMALL_TASK_ROWS)
+    epochs = SMALL_TASK_EPOCHS * math.pow(rows / SMALL_TASK_ROWS, exponent)
+    return min(TASK_EPOCHS_MAX, max(1.0, round(epochs, 9)))
+
+
+def held_out_rows(tables: Sequence[TokenSamples]) -> list[Array]:
+    """For each table, a mask of the rows on which a release is scored instead of trained.
+
+    They are those whose prompts have the lowest hashes. So equal prompts stay together, and a
+    table that grows holds out no row that it has left for training before, unless it was small.
+    """
+    hashes = [np.array([_prompt_hash(*sample) for sample in table]) for table in tables]
+    ordered, limit = np.sort(np.concatenate(hashes)), 0.0
+    if len(ordered) > max(SMALL_TABLE_ROWS, HELD_OUT_ROWS_MAX):
+        limit = min(HELD_OUT_SHARE, ordered[HELD_OUT_ROWS_MAX])
+    return [each < limit for each in hashes]
+
+
+def _prompt_hash(tokens: Array, mask: Array) -> float:
+    digest = sha256(tokens[: mask.argmax()].astype("<u4").tobytes())
+    return int.from_bytes(digest[:6]) / (1 << 48)
