@@ -43,6 +43,7 @@ from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits, log_softmax
 if TYPE_CHECKING:
     from p2pnet.features.language.generation.constrained_decoding import GrammarMatcher, Vocabulary
     from p2pnet.features.language.generation.draft_model import DraftModel
+    from p2pnet.features.language.generation.label_decoding import LabelTrie
 
 IDLE_MAX = 16  # idle sessions kept for prefix caching
 BATCHED_TOP_K = 1024  # the top-k that limits sampling under continuous batching
@@ -244,6 +245,28 @@ class TextGenerator:
                 window = np.append(window, token)
         finally:
             self._keep(session)
+
+    async def choose(self, prompt: Sequence[int], labels: LabelTrie) -> tuple[str, float]:
+        """The greedy reply among some labels, and its probability if only they can be sampled.
+
+        Raises like `score`.
+        """
+        self._check_generates()
+        session, probability = self._session_for(np.array(prompt, np.int64)), 1.0
+        try:
+            while labels.branches:
+                self.check_length(text := [*prompt, *labels.prefix])
+                window = np.array(text, np.int64)
+                await self._budget.reserve(session, self._fixed + len(window))
+                logits = await session.read(window, TopLogits(best=BATCHED_TOP_K), ahead=False)
+                if not labels.is_decided_by(logits):
+                    session.end()
+                    logits = await session.read(window, ALL_LOGITS, ahead=False)
+                labels, share = labels.follow(logits)
+                probability *= share
+        finally:
+            self._keep(session)
+        return labels.label, probability
 
     async def score(self, text: Sequence[int], count: int) -> list[TokenLogprob]:
         """The logprob of each token of a text, with the top `count` logprobs at its position.
