@@ -453,6 +453,8 @@ class Network:
     __call__ = blocking(AsyncNetwork.__call__)
     infer = streaming(AsyncNetwork.infer)
     generate = streaming(LanguageModel.generate)
+    replies = streaming(LanguageModel.replies)
+    infer_table = blocking(LanguageModel.infer_table)
     compare = blocking(LanguageModel.compare)
     tokenizer = blocking(LanguageModel.tokenizer)
 

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from p2pnet import wiring
+from p2pnet.base.text import counted, printable
 from p2pnet.cli.input_options import apply_table_options, release_option, table_options
 from p2pnet.cli.options import CommonOptions, Integer, client_options
 from p2pnet.cli.progress_bar import ProgressBar
@@ -16,6 +17,7 @@ from p2pnet.errors import UsageError
 
 WIDE = 12  # the most classes whose confusion matrix fits a terminal
 PAIRS_SHOWN = 20
+MISTAKE_CHARS_SHOWN = 80
 
 COMPARISON_TEXT: wiring.Hook[Callable[[Mapping[str, Any]], Iterator[str]]] = wiring.Hook(
     "comparison text"
@@ -60,15 +62,21 @@ def evaluate(
 ) -> None:
     """Evaluate a network's last commit on held-out data, or against another model.
 
-    The network's hosts compute the outputs; for a language model also the loss of each token.
+    The network's hosts compute the outputs; for a language model also the loss of each token. On
+    a table or on conversations, it also gives the share of whole replies that are right.
 
     \b
     JSON: {"step", "samples", "loss", "accuracy", "perplexity", "mean_absolute_error",
-        "answers", "classes", "confusion"}; null where it does not apply
+        "answers", "classes", "confusion", "replies"}; null where it does not apply
+    accuracy: for a language model, per token, given the right tokens before it
     step: for a charter, the step of its release
     answers: the number of predictions, one per sample or token
     classes: the class names; empty if labels are numbers
     confusion: with --confusion, a row per true class and a column per predicted class
+    replies: {"rows", "right", "share", "low", "high", "wrong", "unknown_labels", "examined",
+        "mistakes"}, on each sample's last reply. `low` and `high` are the share's 95%
+        confidence interval, and `wrong` has the samples' indexes from 0. `mistakes` lists the
+        commonest {"expected", "reply", "count"} in the `examined` wrong replies
     With --reward also "reward" and "reply_length", both means, and "cut_off", a share;
         accuracy is the share of replies with reward 1, and loss is 1 - reward
     terms: with --reward, for each of them the share of replies that it accepts
@@ -107,14 +115,17 @@ def evaluate(
             f"{name} is not a classifier of up to 1,000 classes: leave out --confusion"
         )
     figures = ("reward" if reward else "loss", "accuracy", "perplexity", "mean_absolute_error")
-    metrics = [
-        f"{key.replace('_', ' ')} {found[key]:.4f}" for key in figures if found[key] is not None
-    ]
+    titles = {key: key.replace("_", " ") for key in figures}
+    if found["perplexity"] is not None:
+        titles["accuracy"] = "token accuracy"
+    metrics = [f"{titles[key]} {found[key]:.4f}" for key in figures if found[key] is not None]
     if reward:
         metrics += [f"{found['reply_length']:.1f} tokens a reply, {found['cut_off']:.0%} cut off"]
     step = f"after step {found['step']}, " if found["step"] else ""  # an imported model has none
     where = f"{step}on {found['samples']} samples"
     lines = [f"{name} {where}: {', '.join(metrics)}"]
+    if replies := found.get("replies"):
+        lines += _reply_lines(replies)
     if len(terms := found.get("terms", {})) > 1:
         lines += [f"  {share:4.0%} of the replies pass {term}" for term, share in terms.items()]
     if confusion:
@@ -123,6 +134,26 @@ def evaluate(
         shown = _table if count <= WIDE else _mistakes
         lines += shown(found["confusion"], names)
     common.print(found if confusion else found | {"confusion": None}, lines)
+
+
+def _reply_lines(replies: Mapping[str, Any]) -> Iterator[str]:
+    yield (
+        f"Whole replies: {replies['share']:.1%} right, {replies['right']:,} of {replies['rows']:,} "
+        f"(95% confidence interval: {replies['low']:.1%} to {replies['high']:.1%})"
+    )
+    if unknown := replies["unknown_labels"]:
+        yield f"In {counted(unknown, 'row')}, the right label is one that it was not trained on."
+    if replies["mistakes"]:
+        is_sample = replies["examined"] < len(replies["wrong"])
+        scope = f" in {replies['examined']} of the wrong replies" if is_sample else ""
+        yield f"The commonest mistakes{scope} (expected -> reply):"
+    for each in replies["mistakes"]:
+        yield f"{each['count']:6}  {_excerpt(each['expected'])} -> {_excerpt(each['reply'])}"
+
+
+def _excerpt(text: str) -> str:
+    more = "..." if len(text) > MISTAKE_CHARS_SHOWN else ""
+    return printable(text[:MISTAKE_CHARS_SHOWN]) + more if text else "(nothing)"
 
 
 def _table(counts: Sequence[Sequence[int]], names: Sequence[str]) -> Iterator[str]:

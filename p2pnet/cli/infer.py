@@ -7,16 +7,16 @@ import io
 import os
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.base.text import cell
+from p2pnet.base.text import cell, counted, listed
 from p2pnet.cli.input_options import apply_table_options, release_option, table_options
-from p2pnet.cli.options import CommonOptions, NewFile, client_options, traced
+from p2pnet.cli.options import CommonOptions, Integer, NewFile, client_options, traced
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import UnreachableError, UsageError
 
@@ -38,30 +38,130 @@ _NAMED = re.compile(r"\w+=")
     callback=apply_table_options,
     help="The samples: a .npy file or URL with samples along the first axis, or a table, image "
     "folder or dataset, whose labels are ignored. For several inputs, repeat it with each input's "
-    "name.",
+    "name. For a language model, a table of texts.",
 )  # fmt: skip
 @click.option(
     "--output", required=True, type=NewFile(),
-    help="The file to write: .npy (float32), or .csv or .parquet with one row per sample.",
+    help="The file to write: .npy (float32), or .csv or .parquet with one row per sample. For a "
+    "language model's replies also .xlsx, .tsv or .jsonl.",
+)  # fmt: skip
+@click.option(
+    "--reply-length", type=Integer(1), metavar="TOKENS", show_default="256",
+    help="The most tokens in a language model's reply, unless that is a label.",
+)  # fmt: skip
+@click.option(
+    "--local", is_flag=True,
+    help="Never send the inputs to another machine: fail if your own node cannot run the model.",
 )  # fmt: skip
 @table_options
 @traced
 @release_option
 @client_options
-def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptions) -> None:
-    """Run a network on a file of samples.
+def infer(
+    name: str,
+    sources: tuple[str, ...],
+    output: Path,
+    reply_length: int | None,
+    local: bool,
+    common: CommonOptions,
+) -> None:
+    """Run a network on a file of samples, or a language model on a table.
 
-    A .csv or .parquet output has one row per sample, with the most likely class (its name, or its
-    index if the labels were numbers) and its probability. For a network that is not a classifier,
-    the columns are the outputs: y, or y0, y1, ... For images, the last column is the file name.
+    A language model's output has the input's columns and each row's greedy reply. A model that was
+    trained on a closed set of labels gives only those, with a probability. Only the input columns
+    are sent, and only where `chat` would send them. The same command resumes an interrupted run,
+    from OUTPUT.progress. If a row is too long, it gets no reply, and the exit code is 1.
+
+    For other networks, a .csv or .parquet output has one row per sample, with the most likely class
+    (its name, or its index if the labels were numbers) and its probability. For a network that is
+    not a classifier, the columns are the outputs: y, or y0, y1, ... For images, the last column is
+    the file name.
 
     If some samples fail, the rest are still written: the missing rows are NaN and are listed, and
     the exit code is 1. After a minute without any response, pending requests are abandoned and the
     remaining samples are tried once.
 
     JSON: {"shape", "seconds", "missing"}. `missing` lists {"first", "last", "reason", "vnode",
-    "host"}, with inclusive indexes from 0; `vnode` and `host` may be null.
+    "host"}, with inclusive indexes from 0; `vnode` and `host` may be null. A language model adds
+    `added`, the new columns, and these numbers of rows: {"rows", "resumed", "empty", "too_long",
+    "cut_off"}.
     """
+    from p2pnet.data.table_writers import WRITTEN_SUFFIXES
+
+    as_table = output.suffix.lower() in WRITTEN_SUFFIXES
+    if not as_table and output.suffix.lower() not in ("", ".npy"):
+        raise _suffix_error(output)
+    x = None if as_table else _read(sources)  # how a table is read depends on the network
+    with common.connect() as client:
+        network = client.network(name)
+        if has_replies := as_table and bool(network.graph.tokenizer):
+            network = client.chat_model(name, local=local)
+        elif reply_length:
+            raise UsageError("--reply-length is for a table of a language model's replies: omit it")
+        elif local:
+            network = network.local()
+        if where := network.who_answers():
+            click.echo(where, err=True)
+        if has_replies:
+            _write_replies(network, sources, output, reply_length, common)
+        else:
+            _write_outputs(network, _read(sources) if x is None else x, output, common)
+
+
+def _suffix_error(output: Path) -> UsageError:
+    return UsageError(
+        f"{output} must end in .npy, for numpy.load, or for a table in .csv or .parquet; a "
+        "language model also writes .xlsx, .tsv and .jsonl"
+    )
+
+
+def _write_replies(
+    network: Network,
+    sources: Sequence[str],
+    output: Path,
+    reply_length: int | None,
+    common: CommonOptions,
+) -> None:
+    if len(sources) > 1:
+        raise UsageError("give a language model one --input, or a pattern such as 'new/*.csv'")
+    options: dict[str, Any] = {"reply_length": reply_length} if reply_length else {}
+    done = 0
+
+    def show(rows: int, total: int) -> None:
+        nonlocal done
+        done = rows
+        bar.show(rows, total)
+
+    try:
+        with ProgressBar(not common.as_json, "rows") as bar:
+            found = network.infer_table(sources[0], output, progress=show, **options)
+    except BaseException:
+        if done:
+            kept = counted(done, "finished row")
+            click.echo(f"{output} has {kept}; the same command continues.", err=True)
+        raise
+    common.print(found, _reply_lines(found, output))
+    if found["too_long"]:
+        rows = listed([str(each["first"] + 1) for each in found["missing"]], MISSING_SHOWN)
+        raise UsageError(
+            f"{output} lacks a reply in {counted(found['too_long'], 'row')} too long for "
+            f"{network.name} or its host's memory: shorten row {rows}, not counting the header"
+        )
+
+
+def _reply_lines(found: Mapping[str, Any], output: Path) -> Iterator[str]:
+    resumed = f" ({found['resumed']:,} from an earlier run)" if found["resumed"] else ""
+    yield (
+        f"{counted(found['rows'], 'row')}{resumed} in {found['seconds']:.2f} s, written to "
+        f"{output} with {' and '.join(map(repr, found['added']))}."
+    )
+    if found["empty"]:
+        yield f"{counted(found['empty'], 'row')} had no input, and got no reply."
+    if found["cut_off"]:
+        yield f"The reply is cut off in {counted(found['cut_off'], 'row')}: raise --reply-length."
+
+
+def _write_outputs(network: Network, x: Any, output: Path, common: CommonOptions) -> None:
     import numpy as np
 
     from p2pnet.client.inference.batched import Missing
@@ -71,44 +171,35 @@ def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptio
 
     as_table = output.suffix.lower() in TABLES
     if not as_table and output.suffix.lower() not in ("", ".npy"):
-        raise UsageError(
-            f"{output} must end in .npy, for numpy.load, or for a table in .csv or .parquet"
-        )
-    x = _read(sources)
+        raise _suffix_error(output)
     files = getattr(x, "files", ())
     missing: list[Missing] = []
-    with common.connect() as client:
-        network = client.network(name)
-        if where := network.who_answers():
-            click.echo(where, err=True)
-        graph = network.graph
-        x = _fetch(x, network)
-        if as_table:
-            _check_table(graph, output)
-        given = {
-            ref: fit_input(graph, ref, array) for ref, array in inputs_by_name(graph, x).items()
-        }
-        samples = len(next(iter(given.values())))
-        spec = graph.tensor(graph.output)
-        result = np.full((samples, *spec.shape), np.nan, spec.dtype)
-        started = time.monotonic()
-        with ProgressBar(not common.as_json, "samples", samples) as bar:
-            for item in network.infer(given):
-                if isinstance(item, Missing):
-                    missing.append(item)
-                    bar.update(advance=item.last - item.first + 1)
-                else:
-                    result[item.first : item.first + len(item.output)] = item.output
-                    bar.update(advance=len(item.output))
-        seconds = time.monotonic() - started
-        if as_table:
-            classifies = graph.loss.type in CLASS_LOSSES
-            columns = table_of(result, network.classes(), classifies=classifies)
-            if files:
-                columns["file"] = list(files)
-            write_table(output, columns)
-        else:
-            write_npy(output, result)
+    graph = network.graph
+    x = _fetch(x, network)
+    if as_table:
+        _check_table(graph, output)
+    given = {ref: fit_input(graph, ref, array) for ref, array in inputs_by_name(graph, x).items()}
+    samples = len(next(iter(given.values())))
+    spec = graph.tensor(graph.output)
+    result = np.full((samples, *spec.shape), np.nan, spec.dtype)
+    started = time.monotonic()
+    with ProgressBar(not common.as_json, "samples", samples) as bar:
+        for item in network.infer(given):
+            if isinstance(item, Missing):
+                missing.append(item)
+                bar.update(advance=item.last - item.first + 1)
+            else:
+                result[item.first : item.first + len(item.output)] = item.output
+                bar.update(advance=len(item.output))
+    seconds = time.monotonic() - started
+    if as_table:
+        classifies = graph.loss.type in CLASS_LOSSES
+        columns = table_of(result, network.classes(), classifies=classifies)
+        if files:
+            columns["file"] = list(files)
+        write_table(output, columns)
+    else:
+        write_npy(output, result)
     lost = sum(item.last - item.first + 1 for item in missing)
     rows = [
         {"first": item.first, "last": item.last, "reason": item.reason}

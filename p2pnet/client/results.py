@@ -121,3 +121,29 @@ class Proposal(TypedDict, total=False):
     accumulates_for: list[str]
     migrates: bool
     migrated: list[dict[str, Any]]
+
+
+class Reply(TypedDict):
+    """A language model's reply to one row.
+
+    Only a label has a `probability`. The `problem` is "empty" or "too_long" for an input that got
+    no reply, and "cut_off" for a reply that has not ended.
+    """
+
+    text: str
+    probability: float | None
+    problem: str | None
+
+
+class InferredTable(TypedDict):
+    """The result of `p2pnet infer` with a language model."""
+
+    shape: list[int]
+    seconds: float
+    missing: list[dict[str, Any]]
+    rows: int
+    added: list[str]
+    resumed: int
+    empty: int
+    too_long: int
+    cut_off: int

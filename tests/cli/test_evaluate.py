@@ -72,3 +72,20 @@ def test_jobs_prints_the_best_score_and_its_export_command() -> None:
         "  best, validation after step 9: loss 0.2500, accuracy 0.5000",
         "  the best weights: p2pnet export pets --step 9 --output FILE",
     ]
+
+
+def test_whole_replies_are_told_from_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    replies = {
+        "rows": 10, "right": 8, "share": 0.8, "low": 0.49, "high": 0.943, "wrong": [1, 2],
+        "unknown_labels": 0, "examined": 2,
+        "mistakes": [{"expected": "a\nb", "reply": "", "count": 2}],
+    }  # fmt: skip
+    monkeypatch.setitem(FOUND, "replies", replies)
+    monkeypatch.setitem(FOUND, "perplexity", 1.5)
+    first, *others = run("evaluate", "pets", "--data", "digits:test").output.splitlines()
+    assert "token accuracy 0.8000" in first
+    assert others == [
+        "Whole replies: 80.0% right, 8 of 10 (95% confidence interval: 49.0% to 94.3%)",
+        "The commonest mistakes (expected -> reply):",
+        "     2  a b -> (nothing)",
+    ]

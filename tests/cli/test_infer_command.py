@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import numpy as np
 import pyarrow as pa
@@ -30,7 +31,12 @@ class FakeNetwork:
         spec = SimpleNamespace(shape=(2,), dtype="float32")
         loss = SimpleNamespace(type="CrossEntropyLoss")
         self.graph = SimpleNamespace(
-            output="out", inputs={"x": spec}, tensor=lambda ref: spec, loss=loss, name="net"
+            output="out",
+            inputs={"x": spec},
+            tensor=lambda ref: spec,
+            loss=loss,
+            name="net",
+            tokenizer="",
         )
         self.names = ("cat", "=dog")
         self.lose = True
@@ -180,3 +186,22 @@ def test_several_inputs_need_their_names(network: FakeNetwork, tmp_path: Path) -
     done = run(infer, "net", "--input", file, "--input", file, "--output", f"{tmp_path}/y.npy")
     assert isinstance(done.exception, UsageError)
     assert "NAME=FILE.npy" in str(done.exception)
+
+
+def test_a_table_goes_to_the_model_that_chat_would_use(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    client = MagicMock()
+    client.__enter__.return_value = client
+    monkeypatch.setattr(options.CommonOptions, "connect", lambda _: client)
+    model = client.chat_model.return_value
+    model.who_answers.return_value = "It runs here."
+    model.infer_table.return_value = {
+        "rows": 3, "seconds": 1.0, "added": ["reply"], "resumed": 0, "empty": 0, "cut_off": 1,
+        "too_long": 1, "missing": [{"first": 1}],
+    }  # fmt: skip
+    done = run(infer, "club", "--input", "a.csv", "--output", str(tmp_path / "b.xlsx"), "--local")
+    client.chat_model.assert_called_once_with("club", local=True)
+    assert "It runs here." in done.stderr
+    assert "cut off in 1 row: raise --reply-length" in done.stdout
+    assert "shorten row 2" in str(done.exception)

@@ -20,6 +20,8 @@ from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.client.training.epochs import all_samples, from_hugging_face, is_data
 from p2pnet.client.training.evaluation import ErrorMetrics, evaluate, score_json
 from p2pnet.client.training.jobs import reward_terms
+from p2pnet.data.labels import Names
+from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import scores_whole_samples
@@ -122,6 +124,7 @@ class NetworkInference(NetworkBase):
         *,
         reward: str | Sequence[str] | None = None,
         reply_length: int | None = None,
+        mistakes: int = 10,
         progress: Callable[[int, int], object] = lambda done, total: None,
     ) -> dict[str, Any]:
         """Evaluates the network on data. Returns the dict that `p2pnet evaluate --json` prints.
@@ -129,6 +132,7 @@ class NetworkInference(NetworkBase):
         Args:
             data: samples and targets, in any form that `train` accepts.
             reward, reply_length: as for `train`: score greedy replies to the data's prompts.
+            mistakes: how many of a language model's commonest mistakes to list.
             progress: called with the number of samples done, and their total.
 
         Raises:
@@ -142,7 +146,8 @@ class NetworkInference(NetworkBase):
         step = await self._steps.finish() or int((await self.status()).committed_step)
         graph = await self.graph()
         x, y = await self._held_out(data, terms)
-        figures = dict.fromkeys(("perplexity", "mean_absolute_error", "confusion"))
+        names = await self._data.names()
+        figures = dict.fromkeys(("perplexity", "mean_absolute_error", "confusion", "replies"))
         if terms.reference_log_odds:
             validate = OBJECTIVE_VALIDATION.load()
             score = await validate(self._network.session, terms, router, x, y, step)
@@ -154,12 +159,29 @@ class NetworkInference(NetworkBase):
             figures |= zip(("reward", "reply_length", "cut_off", "terms"), means, strict=True)
         else:
             errors = ErrorMetrics(graph)
-            score = await evaluate(router, x, y, step, errors, progress)
-            figures = errors.figures(score)
+            score = await evaluate(
+                router, x, y, step, errors, progress, reuses_prefix=names.is_task
+            )
+            figures |= errors.figures(score)
+            if errors.verbatim and graph.tokenizer and (samples := samples_of(x, y)):
+                figures |= await self._judge_replies(
+                    names, step, samples, errors.verbatim, mistakes
+                )
         if (release := self.info.release) is not None:
             score.step = release.step  # the release's own network is always at step 0
         more = {"samples": len(y), "answers": int(score.answers), **figures}
-        return score_json(score, graph) | more | {"classes": list(await self.classes())}
+        return score_json(score, graph) | more | {"classes": list(names.classes)}
+
+    async def _judge_replies(
+        self,
+        names: Names,
+        step: int,
+        samples: TokenSamples,
+        verbatim: Mapping[int, bool],
+        mistakes: int,
+    ) -> dict[str, Any]:
+        """Returns more keys for `evaluate`. The language feature implements it."""
+        return {}
 
     async def _held_out(self, data: Any, terms: log_pb2.Objective) -> tuple[Any, Array]:
         if terms.kind:

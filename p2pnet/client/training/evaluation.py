@@ -39,6 +39,8 @@ async def evaluate(
     step: int,
     errors: ErrorMetrics | None = None,
     progress: Callable[[int, int], object] = lambda done, total: None,
+    *,
+    reuses_prefix: bool = False,
 ) -> log_pb2.JobScore:
     """Returns the mean loss and the number of correct predictions, with the weights after `step`.
 
@@ -46,6 +48,7 @@ async def evaluate(
         x: an array, or a dict of arrays by name if there are several inputs.
         errors: collects further metrics.
         progress: called with the number of samples done, and their total.
+        reuses_prefix: see `SampleScorer`.
 
     Raises:
         UsageError: the data does not fit.
@@ -53,10 +56,14 @@ async def evaluate(
     """
     if not len(y):
         raise UsageError("there is no data to evaluate on")
-    measure = _score_samples if scores_whole_samples(router.graph) else _score_batches
+    if scores_whole_samples(router.graph):
+        scorer = SampleScorer(router, step, reuses_prefix=reuses_prefix)
+        parts = _score_samples(router.graph, scorer, x, y, errors)
+    else:
+        parts = _score_batches(router, x, y, step, errors)
     found, total = log_pb2.JobScore(step=step), 0.0
     progress(0, len(y))
-    async with aclosing(measure(router, x, y, step, errors)) as parts:
+    async with aclosing(parts):
         async for done, metrics in parts:
             total += metrics.loss * metrics.samples
             found.correct += metrics.correct
@@ -70,10 +77,9 @@ async def evaluate(
 
 
 async def _score_samples(
-    router: InferenceRouter, x: Any, y: Array, step: int, errors: ErrorMetrics | None
+    graph: CompiledGraph, scorer: SampleScorer, x: Any, y: Array, errors: ErrorMetrics | None
 ) -> AsyncGenerator[tuple[int, Metrics], None]:
     """Yields the number of samples done and the last one's metrics, which the hosts compute."""
-    graph, scorer = router.graph, SampleScorer(router, step)
     tokens = next(iter(x.values())) if isinstance(x, Mapping) else x
     for row in range(len(y)):
         targets = y[row : row + 1]
@@ -88,6 +94,7 @@ async def _score_samples(
         predicted, actual = scores[:, 1].astype(np.int64), targets[targets != IGNORED]
         if errors is not None:
             errors.add_classes(predicted, actual)
+            errors.add_reply(row, predicted, targets[0, :length])
         loss = float(scores[:, 0].mean(dtype=np.float64))
         yield row + 1, Metrics(loss, int((predicted == actual).sum()), len(actual))
 
@@ -131,9 +138,14 @@ def accuracy_of(graph: CompiledGraph, correct: int, predictions: int) -> float |
 
 
 class ErrorMetrics:
-    """Metrics besides the loss: confusion matrix and perplexity, or mean absolute error."""
+    """Metrics besides the loss: confusion matrix and perplexity, or mean absolute error.
+
+    Attributes:
+        verbatim: for each sample with a prompt, whether all tokens of its last reply are predicted.
+    """
 
     def __init__(self, graph: CompiledGraph) -> None:
+        self.verbatim: dict[int, bool] = {}
         self._classes = self._values = 0
         self._absolute_error = 0.0
         self._axis: int | None = None
@@ -160,6 +172,12 @@ class ErrorMetrics:
             known = (actual >= 0) & (actual < self._classes)  # the loss ignores others, too
             known &= (predicted >= 0) & (predicted < self._classes)
             np.add.at(self._confusion, (actual[known], predicted[known]), 1)
+
+    def add_reply(self, row: int, predicted: Array, targets: Array) -> None:
+        """Adds a sample's predicted tokens. Its `targets` include the ignored ones of prompts."""
+        if len(prompt := np.flatnonzero(targets == IGNORED)):
+            reply = targets[prompt[-1] + 1 :]
+            self.verbatim[row] = np.array_equal(predicted[-len(reply) :], reply)
 
     def figures(self, score: log_pb2.JobScore) -> dict[str, Any]:
         """Returns the metrics by name; None for those that do not apply to this network."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -16,22 +16,28 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.inference.network_inference import NetworkInference
+from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo, NetworkRef
 from p2pnet.client.release_checks import check_digest, signed_digest
-from p2pnet.client.results import Comparison
+from p2pnet.client.results import Comparison, InferredTable, Reply
 from p2pnet.client.weights import GGUF, Exported, NetworkWeights
 from p2pnet.errors import NotFoundError, RemoteError, UsageError
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 
 if TYPE_CHECKING:
+    from p2pnet.data.labels import Names
+    from p2pnet.data.token_samples import TokenSamples
     from p2pnet.features.language.generation.draft_model import DraftModel
     from p2pnet.features.language.generation.generator import TextGenerator
     from p2pnet.features.language.quality.chat_model import ChatModel
+    from p2pnet.features.language.tasks.task_model import TaskModel
     from p2pnet.features.language.text.tokenizer import Tokenizer
 
 logger = logging.getLogger(__name__)
+
+ROW_REPLY_TOKENS = 256
 
 
 class LanguageModel(NetworkInference, NetworkWeights):
@@ -126,6 +132,100 @@ class LanguageModel(NetworkInference, NetworkWeights):
                 if piece.end and on_finish is not None:
                     on_finish(piece.end)
 
+    async def replies(
+        self,
+        rows: Iterable[Any],
+        *,
+        columns: str | Sequence[str] = (),
+        reply_length: int = ROW_REPLY_TOKENS,
+    ) -> AsyncGenerator[Reply, None]:
+        """Yields the greedy reply to each row, in order: {"text", "probability", "problem"}.
+
+        A model that was trained on a closed set of labels gives only those.
+
+        Args:
+            rows: texts, dicts, a DataFrame or a Hugging Face dataset.
+            columns: the inputs; by default those that the model was trained on.
+            reply_length: the most tokens in a reply that is not a label.
+
+        Raises:
+            UsageError: the rows lack those columns.
+            RemoteError: the hosts do not answer.
+        """
+        from p2pnet.features.language.tasks.input_rows import questions_in
+
+        model = await self._task_model(reply_length)
+        wanted = [columns] if isinstance(columns, str) else columns
+        questions = questions_in(rows, wanted, model.names)
+        async with aclosing(model.replies(questions, reply_length)) as replies:
+            async for reply in replies:
+                yield reply
+
+    async def infer_table(
+        self,
+        source: str | Path,
+        output: str | Path,
+        *,
+        columns: str | Sequence[str] = (),
+        reply_length: int = ROW_REPLY_TOKENS,
+        progress: Callable[[int, int], object] = lambda done, total: None,
+    ) -> InferredTable:
+        """Writes a table's rows with their `replies`. Returns what `p2pnet infer --json` prints.
+
+        The same call resumes an interrupted run.
+
+        Args:
+            source: a file, pattern or URL, or a dataset on the hub as `hf://datasets/OWNER/NAME`.
+            output: a .csv, .tsv, .xlsx, .jsonl or .parquet file, which is replaced.
+            progress: called with the number of rows done, and their total.
+
+        Raises:
+            UsageError: the table cannot be read, or the output was begun with other settings.
+            ResourceError: the output cannot be written.
+            RemoteError: the hosts do not answer.
+        """
+        from p2pnet.data.references import with_choice
+        from p2pnet.features.language.tasks.table_inference import infer_table
+
+        ref = with_choice(str(source), columns=[columns] if isinstance(columns, str) else columns)
+        model, network_id = await self._task_model(reply_length), self.info.network_id
+        return await infer_table(model, network_id, ref, Path(output), reply_length, progress)
+
+    async def _task_model(self, reply_length: int) -> TaskModel:
+        from p2pnet.features.language.tasks.task_model import TaskModel
+
+        if not (graph := await self.graph()).tokenizer:
+            raise UsageError(f"{self.name} is not an imported language model: call infer instead")
+        # Even a member's own copy needs a trusted node, which has the columns and the labels.
+        await with_timeout(Recipients(self._network.session, self.info.manifest).check_any_is_up())
+        router, names = await self._router(), await self._data.names()
+        step = await self._last_step() if graph.trainable else 0
+        model = TaskModel(router, await self.tokenizer(), names, step)
+        await model.check(reply_length)
+        return model
+
+    async def _judge_replies(
+        self,
+        names: Names,
+        step: int,
+        samples: TokenSamples,
+        verbatim: Mapping[int, bool],
+        mistakes: int,
+    ) -> dict[str, Any]:
+        from p2pnet.features.language.tasks.reply_evaluation import judge_replies
+        from p2pnet.features.language.tasks.task_model import TaskModel
+
+        model = TaskModel(await self._router(), await self.tokenizer(), names, step)
+        return await judge_replies(model, samples, verbatim, mistakes)
+
+    async def _last_step(self) -> int:
+        """Returns the step of the last commit, and warns if more may follow."""
+        await self._steps.finish()
+        status = await self.status()
+        if status.state == "training":
+            logger.warning("%s is in training, so its weights may change meanwhile", self.name)
+        return int(status.committed_step)
+
     async def compare(self, against: NetworkRef) -> Comparison:
         """Compares this model's replies with another's, as `p2pnet evaluate --against --json`.
 
@@ -159,11 +259,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
                 f"{self.name} has no chat template that marks turns, so its replies cannot be "
                 "compared: evaluate it on held-out data"
             )
-        await self._steps.finish()
-        status = await self.status()
-        if status.state == "training":
-            logger.warning("%s is in training, so its weights may change meanwhile", self.name)
-        step = int(status.committed_step)
+        step = await self._last_step()
         release = self.info.release
         trained = (self.info.network_id, step) if release is None else (release.of, release.step)
         taught = await datasets_taught(self._network.session, *trained)

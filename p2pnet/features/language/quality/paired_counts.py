@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 SIGNIFICANCE = 0.05
 LOST_SHARE_MAX = 0.1  # of the right answers; any training changes a few
+EXACT_TEST_CHANGES_MAX = 2000
 
 
 class PairedCounts(NamedTuple):
@@ -33,6 +34,8 @@ class PairedCounts(NamedTuple):
     def p_value(self) -> float:
         """How likely equally good models differ as much: McNemar's exact test, two-sided."""
         changed, fewer = self.gained + self.lost, min(self.gained, self.lost)
+        if changed > EXACT_TEST_CHANGES_MAX:  # the normal approximation, with continuity correction
+            return min(1.0, math.erfc((changed - 2 * fewer - 1) / math.sqrt(2 * changed)))
         tail = sum(math.comb(changed, count) for count in range(fewer + 1))
         return min(1.0, 2 * tail / (1 << changed))
 

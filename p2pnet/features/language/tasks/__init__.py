@@ -1,0 +1,1 @@
+"""Applies a language model to the rows of a table, and scores its whole replies."""
