@@ -20,8 +20,9 @@ from p2pnet.client.training.jobs import with_reward
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.community_logs import networks_of
-from p2pnet.features.language.quality.comparison_text import reply_warnings
+from p2pnet.features.language.quality.comparison_text import HELD_OUT, reply_warnings
 from p2pnet.features.language.quality.job_examples import JOBS_READ_MAX, datasets_taught
+from p2pnet.features.language.tasks.held_out_comparison import compare_held_out
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.frozen import frozen_states
@@ -53,6 +54,7 @@ async def compare(
     release's. A failure is only reported then, since a broken release must stay replaceable.
     If that job had a reward, both are scored by it; after DPO, both against its reference.
     Chat models are also compared by their replies, with the examples of the `earlier` releases.
+    A task is compared by its whole replies on that data instead.
 
     Raises:
         UsageError, RemoteError: the candidate cannot be evaluated on `refs`.
@@ -72,13 +74,28 @@ async def compare(
         row |= await _evaluated(client, state, candidate, base, refs)
     if other := state.release or base:
         try:
-            _add_replies(row, state, await _replies(client, state, candidate, other, earlier))
+            if not await _is_only_task(client, state, candidate):
+                _add_replies(row, state, await _replies(client, state, candidate, other, earlier))
+            elif not row["samples"]:
+                row["problem"] = row["problem"] or NO_DATA
         except (UsageError, RemoteError) as error:
             if row["problem"] in (None, NO_DATA):
                 row["problem"] = str(error)
     if log is not None:
         _add_best(row, log, candidate, is_on_its_data=not refs)
     return row if row["candidate"] or row["replies"] or row["problem"] else None
+
+
+async def _is_only_task(client: Connected, state: Governed, candidate: Release) -> bool:
+    """Whether chatting does not matter. It does if a task's model would replace a chat model."""
+    for release in filter(None, (candidate, state.release)):
+        if not await _is_task(client, await _network_of(client, state, release)):
+            return False
+    return True
+
+
+async def _is_task(client: Connected, info: NetworkInfo) -> bool:
+    return (await AsyncNetwork(client, info)._data.names()).is_task
 
 
 async def _replies(
@@ -104,6 +121,8 @@ async def _replies(
 def _add_replies(row: dict[str, Any], state: Governed, replies: dict[str, Any] | None) -> None:
     if replies is None:
         return
+    if task := row["replies"]:
+        replies |= {HELD_OUT: task[HELD_OUT], "worse": task["worse"] + replies["worse"]}
     row["replies"] = replies
     if row["problem"] == NO_DATA:
         row["problem"] = None
@@ -124,13 +143,17 @@ async def _evaluated(
     current = state.release
     row: dict[str, Any] = {}
     try:
+        proposed = await _network_of(client, state, candidate)
         if refs:
             data, row["data"] = await opened(list(refs), held_out=True), " + ".join(refs)
+            if await _is_task(client, proposed):  # both models get the columns that it remembers
+                data = await AsyncNetwork(client, proposed)._data.open(data, held_out=True)
             terms = await _objective(client.session, candidate)
         else:
             releases = [candidate] if current is None else [candidate, current]
             data, row["data"], terms = await _validation_data(client.session, releases)
-        new = await _evaluate(client, await _network_of(client, state, candidate), data, terms)
+        new = await _evaluate(client, proposed, data, terms)
+        is_task = bool(new["replies"]) and await _is_task(client, proposed)
     except (UsageError, RemoteError) as error:
         if refs or isinstance(error, ForgedError):
             raise
@@ -145,9 +168,16 @@ async def _evaluated(
     except (UsageError, RemoteError) as error:
         return row | {"problem": f"{other.name} cannot be evaluated: {error}"}
     row[role] = _score(other.name, old)
-    if old["answers"] != new["answers"]:
+    if is_task and old["replies"] and old["replies"]["rows"] == new["replies"]["rows"]:
+        row["replies"] = compare_held_out(
+            candidate.name, new["replies"], other.name, old["replies"]
+        )
+    if "replies" in row and new["replies"]["right"] != old["replies"]["right"]:
+        is_worse = bool(row["replies"]["worse"])
+    elif old["answers"] != new["answers"]:
         return row | {"problem": "they divide the data into different tokens"}
-    is_worse = not new["loss"] <= old["loss"]  # also if it is NaN
+    else:
+        is_worse = not new["loss"] <= old["loss"]  # also if it is NaN
     row["worse_than"] = [role] if is_worse else []
     return row if current is None else row | {"worse": is_worse}
 
@@ -257,7 +287,7 @@ async def _evaluate(
     with waiting(f"the score of {info.name} on held-out data"):
         network = AsyncNetwork(client, info)
         if terms.kind != GRPO:
-            return await network.evaluate(data)
+            return await network.evaluate(data, mistakes=0)
         from p2pnet.features.language.objectives.rewards import parse_reward
 
         parse_reward(terms.reward)  # a job's reward must not name a file of this machine

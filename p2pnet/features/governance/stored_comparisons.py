@@ -19,7 +19,12 @@ from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.features.language.quality.comparison_text import QUESTION_KINDS, summary_text
+from p2pnet.features.language.quality.comparison_text import (
+    HELD_OUT,
+    QUESTION_KINDS,
+    is_only_held_out,
+    summary_text,
+)
 from p2pnet.features.language.quality.paired_counts import PairedCounts
 from p2pnet.records.datasets import COMPARISON_PREFIX
 from p2pnet.records.service import Service
@@ -28,13 +33,15 @@ logger = logging.getLogger(__name__)
 
 _SOURCE_START = "comparison:1 "
 _DIGEST_CHARS_NAMED = 32
-_STORED_COUNT_MAX = 1000
+_STORED_COUNT_MAX = 10**7
 
 
 async def store(session: Session, governor: KeyPair, digest: str, row: Mapping[str, Any]) -> None:
     """Stores a result of `compare_replies`. A failure is only logged: the release comes first."""
     fields = {key: row[key] for key in ("against", "drift", "worse")}
-    for kind in QUESTION_KINDS:
+    # Earlier versions skip a comparison that lacks their kinds, which they would show as empty.
+    kinds = [HELD_OUT] if is_only_held_out(row) else [*QUESTION_KINDS, HELD_OUT]
+    for kind in filter(row.__contains__, kinds):
         fields[kind] = [row[kind][count] for count in PairedCounts._fields]
     nothing = Samples(np.zeros(1, np.int64), np.zeros(1, np.int64))
     try:
@@ -66,7 +73,14 @@ def _parse(source: str) -> dict[str, Any]:
     fields = json.loads(source.removeprefix(_SOURCE_START))
     row = {key: fields[key] for key in ("against", "drift", "worse")}
     json.dumps(row, allow_nan=False)  # browsers could not read it
-    for kind in QUESTION_KINDS:
+    kinds = list(QUESTION_KINDS)
+    if HELD_OUT in fields:
+        counts = PairedCounts(*fields[HELD_OUT])
+        if not (counts.asked and 0 <= counts.after <= counts.asked):
+            raise ValueError("the counts are no share")
+        fields = dict.fromkeys(kinds, (0, 0, 0, 0)) | fields
+        kinds.append(HELD_OUT)
+    for kind in kinds:
         if not all(0 <= count <= _STORED_COUNT_MAX for count in fields[kind]):
             raise ValueError("a count is out of range")
         row[kind] = PairedCounts(*fields[kind]).to_json()

@@ -9,7 +9,7 @@ from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import score_text
 from p2pnet.features.governance.release_comparison import warnings_of
 from p2pnet.features.language.quality.comparison_text import (
-    QUESTION_KINDS,
+    kinds_asked,
     may_be_chance,
     remarks,
     reply_warnings,
@@ -31,8 +31,7 @@ def comparison_of(compared: Mapping[str, Any]) -> dict[str, Any]:
         shown["counts"] = [
             pick(replies[kind], "asked before after gained lost")
             | {"title": title, "may_be_chance": may_be_chance(kind, replies[kind])}
-            for kind, title in QUESTION_KINDS.items()
-            if replies[kind]["asked"]
+            for kind, title in kinds_asked(replies).items()
         ]
         notes += remarks(replies)
         warnings += reply_warnings(replies)

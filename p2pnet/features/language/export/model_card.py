@@ -18,6 +18,7 @@ from p2pnet.base.text import counted, printable
 from p2pnet.features.language.export.base_model import is_hub_id
 from p2pnet.features.language.export.licenses import HUB_LICENSES
 from p2pnet.features.language.export.provenance import Provenance
+from p2pnet.features.language.quality.comparison_text import share_text
 
 CARD_CONTRIBUTORS_MAX = 200
 _HUB_DATASET = re.compile(r"hf://datasets/([\w.-]+/[\w.-]+)", re.ASCII)
@@ -36,6 +37,7 @@ class TrainingSummary:
         scores: on the validation data, by metric.
         verification: in full sentences.
         comparison: of a release's replies with its predecessor's; may be empty.
+        held_out: for a task, that comparison's counts of right whole replies.
     """
 
     step: int
@@ -47,6 +49,7 @@ class TrainingSummary:
     contributors: Sequence[Row]
     verification: str
     comparison: str = ""
+    held_out: Row | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,13 +100,14 @@ class ModelCard:
         matches = (_HUB_DATASET.match(row["source"] or "") for row in self.training.data)
         if on_hub := sorted({match[1] for match in matches if match}):
             metadata["datasets"] = on_hub
+        results = []
+        if counts := self.training.held_out:
+            share = {"exact_match": counts["after"] / counts["asked"]}
+            results.append(_result(task, "Held-out rows of the release's comparison", share))
         if scores := self.training.scores:
-            result = {
-                "task": {"type": task},
-                "dataset": {"type": "validation", "name": "Validation data of the training job"},
-                "metrics": [{"type": name, "value": value} for name, value in scores.items()],
-            }
-            metadata["model-index"] = [{"name": self.name, "results": [result]}]
+            results.append(_result(task, "Validation data of the training job", scores))
+        if results:
+            metadata["model-index"] = [{"name": self.name, "results": results}]
         return metadata
 
     def _introduction(self) -> Iterator[str]:
@@ -137,6 +141,14 @@ class ModelCard:
             )
 
 
+def _result(task: str, data: str, scores: Mapping[str, float]) -> dict[str, Any]:
+    return {
+        "task": {"type": task},
+        "dataset": {"type": "validation", "name": data},
+        "metrics": [{"type": name, "value": value} for name, value in scores.items()],
+    }
+
+
 def _license_metadata(provenance: Provenance) -> dict[str, str]:
     """The Hub refuses a card whose licence is not in its list, or whose name has another form."""
     identifier, name = provenance.license.lower() or "unknown", provenance.license_name
@@ -163,9 +175,10 @@ def _training_sections(training: TrainingSummary) -> Iterator[str]:
     yield "\n".join([f"- Network: {_settings_line(training.settings)}", *jobs])
 
     yield "## Scores"
-    scores = (f"- Validation {name}: {value:.4f}" for name, value in training.scores.items())
-    yield "\n".join(scores) or "These weights were not validated."
-    if training.comparison:
+    yield "\n".join(_score_lines(training)) or "These weights were not validated."
+    if training.held_out:
+        yield f"Before the release, a governor compared its replies: {_code(training.comparison)}"
+    elif training.comparison:
         yield (
             "Before the release, a governor compared its replies on training examples and on "
             f"model-labelled ordinary questions: {_code(training.comparison)}"
@@ -179,6 +192,16 @@ def _training_sections(training: TrainingSummary) -> Iterator[str]:
 
     yield "## Verification"
     yield training.verification
+
+
+def _score_lines(training: TrainingSummary) -> Iterator[str]:
+    if counts := training.held_out:
+        rows = counted(counts["asked"], "held-out row")
+        yield f"- Whole replies that are right, on {rows}: {share_text(counts)}"
+    is_per_token = not (training.jobs and training.jobs[-1].get("objective"))
+    for name, value in training.scores.items():
+        unit = " (per token)" if name == "accuracy" and is_per_token else ""
+        yield f"- Validation {name}: {value:.4f}{unit}"
 
 
 def _dataset_line(row: Row) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from p2pnet.features.language.quality.paired_counts import SIGNIFICANCE
+from p2pnet.features.language.tasks.exact_match import wilson_interval
 
 Comparison = Mapping[str, Any]
 
@@ -15,14 +16,32 @@ QUESTION_KINDS = {
     "earlier": "earlier examples",
     "ordinary": "ordinary questions",
 }
+HELD_OUT = "held_out"  # a kind that only the comparison of a task's release has
+_TITLES = {HELD_OUT: "held-out rows", **QUESTION_KINDS}
+
+
+def kinds_asked(row: Comparison) -> dict[str, str]:
+    """The kinds of questions that a comparison has, with their titles."""
+    return {kind: title for kind, title in _TITLES.items() if kind in row and row[kind]["asked"]}
+
+
+def is_only_held_out(row: Comparison) -> bool:
+    """Whether the models were not compared as chat models."""
+    return list(kinds_asked(row)) == [HELD_OUT]
+
+
+def share_text(counts: Comparison) -> str:
+    """The later model's share of right replies, with its uncertainty."""
+    right, asked = counts["after"], counts["asked"]
+    low, high = wilson_interval(right, asked)
+    return f"{right / asked:.1%} (95% confidence interval: {low:.1%} to {high:.1%})"
 
 
 def comparison_lines(row: Comparison) -> Iterator[str]:
     """The counts, the changed replies, and any warnings."""
     yield f"{row['model']} against {row['against']}:"
-    for kind, title in QUESTION_KINDS.items():
-        if row[kind]["asked"]:
-            yield f"    {title:<20}{_counts_text(kind, row[kind])}"
+    for kind, title in kinds_asked(row).items():
+        yield f"    {title:<20}{_counts_text(kind, row[kind])}"
     if row["drift"] is not None:
         yield f"    {'drift':<20}{row['drift']:.2f} (KL divergence per token, on other subjects)"
     yield from remarks(row)
@@ -35,7 +54,7 @@ def comparison_lines(row: Comparison) -> Iterator[str]:
 
 def may_be_chance(kind: str, counts: Comparison) -> bool:
     """No model writes an example's reply word for word by chance."""
-    return kind == "ordinary" and bool(counts["p_value"] >= SIGNIFICANCE)
+    return kind in ("ordinary", HELD_OUT) and bool(counts["p_value"] >= SIGNIFICANCE)
 
 
 def _counts_text(kind: str, counts: Comparison) -> str:
@@ -53,6 +72,11 @@ def _counts_text(kind: str, counts: Comparison) -> str:
 
 def remarks(row: Comparison) -> Iterator[str]:
     """What the counts mean, and what they leave out."""
+    if HELD_OUT in row:
+        yield f"Whole replies right: {share_text(row[HELD_OUT])}. The accuracy is per token."
+    if is_only_held_out(row):
+        yield "The model does a task and no longer chats, so it got no other questions."
+        return
     yield "An example's reply must be word for word. Ordinary questions are model-labelled."
     if row["shortened"]:
         yield "The model is large, so it got fewer questions, and a small loss may go unnoticed."
@@ -86,7 +110,7 @@ def _worse_text(row: Comparison) -> str:
         if reason == "drift":
             reasons.append(f"its replies on other subjects changed much (drift {row[reason]:.2f})")
         else:
-            counts, title = row[reason], QUESTION_KINDS[reason]
+            counts, title = row[reason], _TITLES[reason]
             reasons.append(f"it has {counts['after']} {title} right instead of {counts['before']}")
     return f"{row['model']} {_verdict(row)} than {row['against']}: {', and '.join(reasons)}"
 
@@ -95,8 +119,7 @@ def summary_text(row: Comparison) -> str:
     """One line of the counts, for lists of releases."""
     figures = [
         f"{row[kind]['after']} of {row[kind]['asked']} {title} ({row[kind]['before']} before)"
-        for kind, title in QUESTION_KINDS.items()
-        if row[kind]["asked"]
+        for kind, title in kinds_asked(row).items()
     ]
     start = f"It {_verdict(row)} than" if row["worse"] else "Against"
     drift = "" if row["drift"] is None else f"; drift {row['drift']:.2f}"
@@ -105,6 +128,8 @@ def summary_text(row: Comparison) -> str:
 
 def _verdict(row: Comparison) -> str:
     """Drift shows a change, which may be meant."""
+    if row["worse"] == [HELD_OUT] and may_be_chance(HELD_OUT, row[HELD_OUT]):
+        return "may be worse"
     return "may be worse" if row["worse"] == ["drift"] else "is worse"
 
 

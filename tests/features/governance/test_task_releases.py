@@ -1,0 +1,48 @@
+"""A task's release is compared by its whole replies on held-out rows."""
+
+import pytest
+from objective_jobs import write_model
+from test_migration import founded
+
+from p2pnet.client import names
+from p2pnet.data.labels import Names
+from p2pnet.features.governance.commands.releases import _comparison_text
+from p2pnet.features.governance.release_comparison import NO_DATA
+
+pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
+
+ROWS = [{"question": f"{number}?", "answer": "yes"} for number in range(12)]
+
+
+async def always(club, base, label, **options):
+    """An adapter with only one label, so that its score does not depend on its weights."""
+    adapter = await base.adapter(2, name=f"says-{label}")
+    await adapter.train(ROWS[:4], batch_size=4, **options)
+    task = Names((label,), ("text",), "category", is_task=True)
+    await names.keep(club.founder.session, adapter.info.network_id, club.founder.owner(), task)
+    return adapter
+
+
+async def compared(club, adapter, **options):
+    proposal = await club.founder.propose(release="latest", of=adapter.name, **options)
+    return proposal["comparison"]
+
+
+async def test_releases_are_compared_on_held_out_rows(tmp_path):
+    async with founded(tmp_path, "a") as club:
+        base = await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
+        good = await always(club, base, "yes", validation=ROWS[4:])
+        bad = await always(club, base, "no")
+        assert (await compared(club, bad, compare_only=True))["problem"] == NO_DATA
+
+        first = await compared(club, good)
+        assert (first["worse_than"], first["replies"]["ordinary"]["asked"]) == ([], 0)
+        assert "8 of 8 right, 0 before" in "\n".join(_comparison_text(first))
+        (release,) = await club.bob.releases()
+        assert "right on 8 of 8 held-out rows (0 before)" in release["comparison"]["text"]
+        released = await club.bob.network("club")
+        assert [reply["text"] async for reply in released.replies(["1?"])] == ["yes"]
+
+        second = await compared(club, bad, compare_only=True)
+        assert (second["worse"], second["replies"]["held_out"]["lost"]) == (True, 8)
+        assert "0 held-out rows right instead of 8" in "\n".join(_comparison_text(second))
