@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -14,8 +15,10 @@ SHEETS = (".xlsx", ".xlsm", ".xls", ".ods")
 log = logging.getLogger(__name__)
 
 
-def sheet_rows(path: Path) -> list[list[str]]:
-    """The first sheet that is not empty, with numbers at full precision. Raises UsageError."""
+def sheet_rows(
+    path: Path, prefers: Callable[[list[list[str]]], object] = lambda rows: True
+) -> list[list[str]]:
+    """The first sheet that the caller `prefers`, or else that is not empty. Raises UsageError."""
     import python_calamine as calamine
 
     try:
@@ -24,11 +27,20 @@ def sheet_rows(path: Path) -> list[list[str]]:
             filled = [name for name, sheet in sheets.items() if sheet.height]
             if not filled:
                 return []
-            rows, start = sheets[filled[0]].to_python(), sheets[filled[0]].start
+            for name in (*filled, filled[0]):
+                if prefers(rows := _rows(sheets[name])):
+                    break
     except (calamine.CalamineError, OSError) as error:
         raise UsageError(f"{path} cannot be read: {error}") from None
     if len(filled) > 1:
-        _warn_once(f"{path}: using the first of the sheets {', '.join(filled)}")
+        which = "the first" if name == filled[0] else name
+        _warn_once(f"{path}: using {which} of the sheets {', '.join(filled)}")
+    return rows
+
+
+def _rows(sheet: Any) -> list[list[str]]:
+    """A sheet's cells, with numbers at full precision."""
+    rows, start = sheet.to_python(), sheet.start
     above: list[list[str]] = [[] for _ in range(start[0] if start else 0)]  # to keep row numbers
     return above + [list(map(_shown, row)) for row in rows]
 

@@ -106,7 +106,7 @@ class Table:
         ]
         with read_errors(Path(self.name)), self._path.open("rb") as raw:
             if self._suffix in SHEETS:
-                self._sheet = sheet_rows(self._path)
+                self._sheet = sheet_rows(self._path, lambda rows: sheet_header(rows, tests[0]))
                 found = (sheet_header(self._sheet, test) for test in tests)
             else:
                 found = (csv_header(self._path, raw, test) for test in tests)

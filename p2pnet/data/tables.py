@@ -14,6 +14,7 @@ import re
 import unicodedata
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -63,7 +64,8 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
         return _parquet(path, file, choice)
     if path.stat().st_size > TEXT_BYTES_MAX:
         raise UsageError(f"{path} has over {TEXT_BYTES_MAX >> 30} GiB: save it as .npz")
-    text = _sheet(path) if path.suffix.lower() in SHEETS else read_text(path, TEXT_BYTES_MAX)
+    is_sheet = path.suffix.lower() in SHEETS
+    text = _sheet(path, choice) if is_sheet else read_text(path, TEXT_BYTES_MAX)
     names, rows, marks = _cells(path, text, choice)
     names = unique_names(names)
     taken, label_at = chosen_columns(path, names, choice)
@@ -114,10 +116,16 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
     return found | {"y": Column.of(np.array([label(line, row[label_at]) for line, row in rows]))}
 
 
-def _sheet(path: Path) -> str:
+def _sheet(path: Path, choice: Selection) -> str:
     """Converts a workbook to CSV with one line for each row."""
+    wanted = {normalize_name(name).lower() for name in (*choice.columns, choice.label) if name}
+
+    def has_wanted(rows: list[list[str]]) -> bool:
+        first = islice(filter(None, rows), _TITLE_LINES_MAX)
+        return any(wanted <= {normalize_name(cell).lower() for cell in row} for row in first)
+
     text = io.StringIO()
-    rows = ([" ".join(cell.split()) for cell in row] for row in sheet_rows(path) if row)
+    rows = ([" ".join(cell.split()) for cell in row] for row in sheet_rows(path, has_wanted) if row)
     csv.writer(text, lineterminator="\n").writerows(rows)
     return text.getvalue()
 

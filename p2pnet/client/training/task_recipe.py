@@ -7,12 +7,15 @@ without rehearsal, with the usual warm-up and decay.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pnet.base.keys import sha256
-from p2pnet.data.token_samples import Array, TokenSamples
+
+Array = NDArray[Any]
 
 # The epochs for two sizes of table. Those of other sizes follow the power law through these.
 SMALL_TASK_ROWS, SMALL_TASK_EPOCHS = 2_000, 4.0
@@ -32,7 +35,7 @@ def task_epochs(rows: int) -> float:
     return min(TASK_EPOCHS_MAX, max(1.0, round(epochs, 9)))
 
 
-def held_out_rows(tables: Sequence[TokenSamples]) -> list[Array]:
+def held_out_rows(tables: Sequence[Iterable[tuple[Array, Array]]]) -> list[Array]:
     """For each table, a mask of the rows on which a release is scored instead of trained.
 
     They are those whose prompts have the lowest hashes. So equal prompts stay together, and a

@@ -169,7 +169,9 @@ def parse_record(
     elif prefers_pair and all(key in keys for key in _PREFERENCE):
         form = _PREFERENCE
     if not form:
-        raise UsageError(f"it has {_listed(row)}, but needs {NEEDED_KEYS}; save a table as .csv")
+        raise UsageError(
+            f"it has {_listed(row)}, but needs {NEEDED_KEYS}; --columns and --label choose others"
+        )
     if missing := [key for key in form if key not in row]:
         raise SkippedError(Remark(SKIPPED, f"{missing[0]} is null"))
     _check_trainable(row, is_text=form == TEXT)

@@ -80,9 +80,10 @@ def has_text_inputs(named: Reference) -> bool:
         first = [] if files is None else _first_rows(files, named.choice)
     except UsageError:  # which the caller has met too
         return False
-    if named.choice.columns:
-        return any(is_text(filled_cells(first, name)) for name in named.choice.columns)
-    guess = guess_columns(first, named.choice)
+    inputs = named.choice.columns
+    if inputs and not Columns(inputs).missing_in(columns_in(first)):
+        return any(is_text(filled_cells(first, name)) for name in inputs)
+    guess = guess_columns(first, Selection(named.choice.label))
     return guess is not None and all(
         is_text(cells) or column_key(name) == column_key(guess.reply)
         for name, cells in contents(first).items()

@@ -89,6 +89,21 @@ def test_objects_and_named_classes_are_replies(tmp_path: Path) -> None:
     assert pairs(table(f"{tmp_path}/a.parquet#label=label")) == [("a", "good"), ("b", "bad")]
 
 
+def test_the_sheet_with_the_columns_is_read(tmp_path: Path) -> None:
+    book = pytest.importorskip("openpyxl").load_workbook(file := save(tmp_path / "a.xlsx", FORM))
+    book.create_sheet("Read me", 0).append(["Notes"])
+    book.save(file)
+    assert TrainingData(f"{file}#columns=Message&label=Who").about()["records"] == 2
+
+
+def test_numbers_are_conversations_only_for_a_language_model(tmp_path: Path) -> None:
+    file = save(tmp_path / "a.csv", [{"a": 1, "b": 2, "sum": 3}])
+    data = TrainingData(ref := f"{file}#columns=a,b&label=sum")
+    assert "records" not in data.about()
+    data.as_records()
+    assert data.about()["records"] == TrainingData(f"{ref}#task=yes").about()["records"] == 1
+
+
 def test_a_later_file_needs_the_columns_too(tmp_path: Path) -> None:
     save(tmp_path / "a.csv", FORM)
     save(tmp_path / "b.csv", [{"Text": "a", "Who": "b"}])
