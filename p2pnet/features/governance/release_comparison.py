@@ -20,7 +20,7 @@ from p2pnet.client.training.jobs import with_reward
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.community_logs import networks_of
-from p2pnet.features.language.quality.comparison_text import HELD_OUT, reply_warnings
+from p2pnet.features.language.quality.comparison_text import TASK_ROWS, reply_warnings
 from p2pnet.features.language.quality.job_examples import JOBS_READ_MAX, datasets_taught
 from p2pnet.features.language.tasks.held_out_comparison import compare_held_out
 from p2pnet.graph.adapters import adapters_of
@@ -122,7 +122,7 @@ def _add_replies(row: dict[str, Any], state: Governed, replies: dict[str, Any] |
     if replies is None:
         return
     if task := row["replies"]:
-        replies |= {HELD_OUT: task[HELD_OUT], "worse": task["worse"] + replies["worse"]}
+        replies |= {TASK_ROWS: task[TASK_ROWS], "worse": task["worse"] + replies["worse"]}
     row["replies"] = replies
     if row["problem"] == NO_DATA:
         row["problem"] = None

@@ -20,8 +20,8 @@ from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.features.language.quality.comparison_text import (
-    HELD_OUT,
     QUESTION_KINDS,
+    TASK_ROWS,
     is_only_held_out,
     summary_text,
 )
@@ -40,7 +40,7 @@ async def store(session: Session, governor: KeyPair, digest: str, row: Mapping[s
     """Stores a result of `compare_replies`. A failure is only logged: the release comes first."""
     fields = {key: row[key] for key in ("against", "drift", "worse")}
     # Earlier versions skip a comparison that lacks their kinds, which they would show as empty.
-    kinds = [HELD_OUT] if is_only_held_out(row) else [*QUESTION_KINDS, HELD_OUT]
+    kinds = [TASK_ROWS] if is_only_held_out(row) else [*QUESTION_KINDS, TASK_ROWS]
     for kind in filter(row.__contains__, kinds):
         fields[kind] = [row[kind][count] for count in PairedCounts._fields]
     nothing = Samples(np.zeros(1, np.int64), np.zeros(1, np.int64))
@@ -74,12 +74,12 @@ def _parse(source: str) -> dict[str, Any]:
     row = {key: fields[key] for key in ("against", "drift", "worse")}
     json.dumps(row, allow_nan=False)  # browsers could not read it
     kinds = list(QUESTION_KINDS)
-    if HELD_OUT in fields:
-        counts = PairedCounts(*fields[HELD_OUT])
+    if TASK_ROWS in fields:
+        counts = PairedCounts(*fields[TASK_ROWS])
         if not (counts.asked and 0 <= counts.after <= counts.asked):
             raise ValueError("the counts are no share")
         fields = dict.fromkeys(kinds, (0, 0, 0, 0)) | fields
-        kinds.append(HELD_OUT)
+        kinds.append(TASK_ROWS)
     for kind in kinds:
         if not all(0 <= count <= _STORED_COUNT_MAX for count in fields[kind]):
             raise ValueError("a count is out of range")

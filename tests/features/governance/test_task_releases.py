@@ -46,3 +46,14 @@ async def test_releases_are_compared_on_held_out_rows(tmp_path):
         second = await compared(club, bad, compare_only=True)
         assert (second["worse"], second["replies"]["held_out"]["lost"]) == (True, 8)
         assert "0 held-out rows right instead of 8" in "\n".join(_comparison_text(second))
+
+
+async def test_a_task_that_replaces_a_chat_model_is_also_compared_as_one(tmp_path):
+    (held_out := tmp_path / "test.csv").write_text("id,text,category\n1,Up?,yes\n2,Down?,no\n")
+    async with founded(tmp_path, "a") as club:
+        base = await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
+        await club.founder.propose(release="latest", of="tiny")
+        await compared(club, await always(club, base, "yes"), validation=[str(held_out)])
+        stored = (await club.bob.releases())[-1]["comparison"]
+    assert "1 of 2 held-out rows (0 before)" in stored["text"]
+    assert stored["ordinary"]["asked"]

@@ -16,8 +16,8 @@ QUESTION_KINDS = {
     "earlier": "earlier examples",
     "ordinary": "ordinary questions",
 }
-HELD_OUT = "held_out"  # a kind that only the comparison of a task's release has
-_TITLES = {HELD_OUT: "held-out rows", **QUESTION_KINDS}
+TASK_ROWS = "held_out"  # a kind that only the comparison of a task's release has
+_TITLES = {TASK_ROWS: "held-out rows", **QUESTION_KINDS}
 
 
 def kinds_asked(row: Comparison) -> dict[str, str]:
@@ -27,7 +27,7 @@ def kinds_asked(row: Comparison) -> dict[str, str]:
 
 def is_only_held_out(row: Comparison) -> bool:
     """Whether the models were not compared as chat models."""
-    return list(kinds_asked(row)) == [HELD_OUT]
+    return list(kinds_asked(row)) == [TASK_ROWS]
 
 
 def share_text(counts: Comparison) -> str:
@@ -54,7 +54,7 @@ def comparison_lines(row: Comparison) -> Iterator[str]:
 
 def may_be_chance(kind: str, counts: Comparison) -> bool:
     """No model writes an example's reply word for word by chance."""
-    return kind in ("ordinary", HELD_OUT) and bool(counts["p_value"] >= SIGNIFICANCE)
+    return kind in ("ordinary", TASK_ROWS) and bool(counts["p_value"] >= SIGNIFICANCE)
 
 
 def _counts_text(kind: str, counts: Comparison) -> str:
@@ -72,8 +72,8 @@ def _counts_text(kind: str, counts: Comparison) -> str:
 
 def remarks(row: Comparison) -> Iterator[str]:
     """What the counts mean, and what they leave out."""
-    if HELD_OUT in row:
-        yield f"Whole replies right: {share_text(row[HELD_OUT])}. The accuracy is per token."
+    if TASK_ROWS in row:
+        yield f"Whole replies right: {share_text(row[TASK_ROWS])}. The accuracy is per token."
     if is_only_held_out(row):
         yield "The model does a task and no longer chats, so it got no other questions."
         return
@@ -128,7 +128,7 @@ def summary_text(row: Comparison) -> str:
 
 def _verdict(row: Comparison) -> str:
     """Drift shows a change, which may be meant."""
-    if row["worse"] == [HELD_OUT] and may_be_chance(HELD_OUT, row[HELD_OUT]):
+    if row["worse"] == [TASK_ROWS] and may_be_chance(TASK_ROWS, row[TASK_ROWS]):
         return "may be worse"
     return "may be worse" if row["worse"] == ["drift"] else "is worse"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from p2pnet.features.language.quality.comparison_text import HELD_OUT, QUESTION_KINDS
+from p2pnet.features.language.quality.comparison_text import QUESTION_KINDS, TASK_ROWS
 from p2pnet.features.language.quality.paired_counts import PairedCounts
 
 
@@ -16,14 +16,14 @@ def compare_held_out(
     was_wrong, is_wrong = set(old["wrong"]), set(new["wrong"])
     gained, lost = len(was_wrong - is_wrong), len(is_wrong - was_wrong)
     counts = dict.fromkeys(QUESTION_KINDS, PairedCounts(0, 0, 0, 0))
-    counts[HELD_OUT] = PairedCounts(new["rows"], old["right"], gained, lost)
+    counts[TASK_ROWS] = PairedCounts(new["rows"], old["right"], gained, lost)
     return {
         "model": model,
         "against": against,
         **{kind: each.to_json() | {"total": each.asked} for kind, each in counts.items()},
         "drift": None,
         "shortened": False,
-        "worse": [HELD_OUT] if lost > gained else [],
+        "worse": [TASK_ROWS] if lost > gained else [],
         "learned_little": False,
         "changes": [],
     }
