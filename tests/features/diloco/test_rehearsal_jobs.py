@@ -214,7 +214,7 @@ async def test_saved_corrections_are_all_repeated_beside_other_data(
     faq = written(tmp_path / "faq.jsonl", *conversations(400, "no"))
     async with imported(tmp_path) as (_, base):
         tuned = await base.fine_tune([str(saved.folder), str(faq)], detach=True)
-        assert (await tuned.job())["steps"] == (16 * 30 + 400) // 8
+        assert (await tuned.job())["steps"] == (16 * 30 + 4 * 400) // 8
         assert caplog.text.count("400 records as") == 1
 
 

@@ -10,7 +10,7 @@ import re
 import unicodedata
 from collections import Counter
 
-CLASSES_MAX = 1000
+CLOSED_LABELS_MAX = 1000
 _LABEL_WORDS_MAX, _LABEL_CHARS_MAX = 5, 80
 _MOST = 0.8  # of the rows
 _NUMBER = re.compile(r"[-+\u2212$€£]?\.?\d[-+\d\s.,e]*[%€]?")
@@ -63,7 +63,7 @@ class ReplyCounts:
             self._codes += 1
         elif _may_be_label(reply):
             self._short += 1
-        has_room = reply in self._replies or len(self._replies) < CLASSES_MAX
+        has_room = reply in self._replies or len(self._replies) < CLOSED_LABELS_MAX
         if has_room and len(reply) <= 2 * _LABEL_CHARS_MAX:
             self._replies[reply] += 1
         else:
