@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import logging
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from p2pnet.base.command_advice import columns_value
 from p2pnet.data.labels import normalize_name, places
 from p2pnet.errors import UsageError
 
@@ -25,18 +24,20 @@ class Selection:
 
     `label`: the label column; "" for the one named like `LABELS`. `columns`: the feature columns,
     in order; () for all others. `needs_labels`: if False, the table may lack a label column.
+    `is_task`: whether a language model learns it as a task; None if its replies decide that.
     """
 
     label: str = ""
     columns: tuple[str, ...] = ()
     needs_labels: bool = True
+    is_task: bool | None = None
 
 
 ALL_COLUMNS = Selection()
 
 
 class ColumnsError(UsageError):
-    """Some columns of a table are not numeric. Selecting other columns may succeed."""
+    """A table cannot be read as it is. Other columns, or a language model, may succeed."""
 
 
 def chosen_columns(path: object, names: Sequence[str], choice: Selection) -> tuple[list[int], int]:
@@ -73,9 +74,7 @@ def reject_text_columns(
 
 def columns_flag(names: Sequence[str]) -> str:
     """Returns the command-line option that selects these columns."""
-    line = io.StringIO()
-    csv.writer(line, lineterminator="").writerow(names)
-    value = line.getvalue()
+    value = columns_value(names)
     return f"--columns {shlex.quote(value) if len(value) < _FLAG_MAX else 'NAME,NAME…'}"
 
 
@@ -98,10 +97,8 @@ def _label_column(path: object, names: Sequence[str], choice: Selection) -> int:
         several = " and ".join(names[at] for at in found)
         raise UsageError(f"{path} has the columns {several}: choose one with --label")
     if choice.needs_labels and not found:
-        raise UsageError(
-            f"{path} has the columns {_shown(names)}: choose the one to predict with --label. For "
-            "a language model, name two columns Question and Answer, or choose the one with texts "
-            "with --columns"
+        raise ColumnsError(
+            f"{path} has the columns {_shown(names)}: choose the one to predict with --label"
         )
     return found[0] if found else -1
 

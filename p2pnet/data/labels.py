@@ -33,13 +33,30 @@ class Names(NamedTuple):
 
     `classes`: by label number; () if the labels are numbers. `columns`: a table's feature columns,
     without the label column.
+
+    A language model that was trained on a table also has the name of its `reply` column. Its
+    `classes` are then all replies, if they are a closed set. `is_task`: it has learned only labels,
+    numbers or fields, and no longer chats.
     """
 
     classes: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
+    reply: str = ""
+    is_task: bool = False
 
 
 NAMELESS = Names()
+
+
+def joined_tables(tables: Sequence[Names]) -> Names:
+    """What a language model remembers of several datasets: the first task's columns, if any."""
+    tasks = [each for each in tables if each.is_task or each.classes]
+    first = next((each for each in (*tasks, *tables) if each.reply), NAMELESS)
+    classes = sorted({label for each in tasks for label in each.classes})
+    return first._replace(
+        classes=tuple(classes) if all(each.classes for each in tasks) else (),
+        is_task=all(each.is_task for each in tables),
+    )
 
 
 def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:

@@ -14,12 +14,12 @@ import re
 import unicodedata
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import numpy as np
 
-from p2pnet.base.installation import needs_package
 from p2pnet.data.column_selection import (
     LABELS,
     ColumnsError,
@@ -32,12 +32,12 @@ from p2pnet.data.column_selection import (
 from p2pnet.data.columns import Array, Column
 from p2pnet.data.files import read_text
 from p2pnet.data.labels import finite, normalize_name
+from p2pnet.data.sheets import SHEETS, sheet_rows
 from p2pnet.errors import UsageError
 
 Rows = list[tuple[int, list[str]]]
 """Each row's line number and cells."""
 
-SHEETS = (".xlsx", ".xlsm", ".xls", ".ods")
 TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", *SHEETS)
 TEXT_BYTES_MAX = 1 << 30
 _TITLE_LINES_MAX = 10
@@ -64,7 +64,8 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
         return _parquet(path, file, choice)
     if path.stat().st_size > TEXT_BYTES_MAX:
         raise UsageError(f"{path} has over {TEXT_BYTES_MAX >> 30} GiB: save it as .npz")
-    text = _sheet(path) if path.suffix.lower() in SHEETS else read_text(path, TEXT_BYTES_MAX)
+    is_sheet = path.suffix.lower() in SHEETS
+    text = _sheet(path, choice) if is_sheet else read_text(path, TEXT_BYTES_MAX)
     names, rows, marks = _cells(path, text, choice)
     names = unique_names(names)
     taken, label_at = chosen_columns(path, names, choice)
@@ -115,28 +116,18 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
     return found | {"y": Column.of(np.array([label(line, row[label_at]) for line, row in rows]))}
 
 
-def _sheet(path: Path) -> str:
-    """Converts the first non-empty sheet to CSV, with numbers at full precision."""
-    with needs_package(path, "python-calamine", alternative="save it as .csv"):
-        import python_calamine as calamine
-    try:
-        with calamine.CalamineWorkbook.from_path(path) as book:
-            sheets = {name: book.get_sheet_by_name(name).to_python() for name in book.sheet_names}
-    except (calamine.CalamineError, OSError) as error:
-        raise UsageError(f"{path} cannot be read: {error}") from None
-    filled = [name for name, rows in sheets.items() if rows]
-    if len(filled) > 1:
-        log.warning("%s: using the first of the sheets %s", path, ", ".join(filled))
+def _sheet(path: Path, choice: Selection) -> str:
+    """Converts a workbook to CSV with one line for each row."""
+    wanted = {normalize_name(name).lower() for name in (*choice.columns, choice.label) if name}
+
+    def has_wanted(rows: list[list[str]]) -> bool:
+        first = islice(filter(None, rows), _TITLE_LINES_MAX)
+        return any(wanted <= {normalize_name(cell).lower() for cell in row} for row in first)
+
     text = io.StringIO()
-    rows = sheets[filled[0]] if filled else []
-    csv.writer(text, lineterminator="\n").writerows([_shown(cell) for cell in row] for row in rows)
+    rows = ([" ".join(cell.split()) for cell in row] for row in sheet_rows(path, has_wanted) if row)
+    csv.writer(text, lineterminator="\n").writerows(rows)
     return text.getvalue()
-
-
-def _shown(cell: Any) -> str:
-    """Formats a sheet's cell on one line, so that line numbers equal row numbers."""
-    is_whole = isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**53
-    return " ".join(str(int(cell) if is_whole else cell).split())
 
 
 def _cells(path: Path, text: str, choice: Selection) -> tuple[list[str], Rows, list[str]]:

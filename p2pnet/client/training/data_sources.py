@@ -1,12 +1,11 @@
-"""Opens the training data that a user names: a file, a URL, or a dataset on the hub or on peers."""
+"""Turns the training data that a user names into a network's samples, and stores it on peers."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
@@ -15,20 +14,17 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
-from p2pnet.client.training.batches import as_array, table_of
 from p2pnet.client.training.language_data import (
     LANGUAGE_DATA,
     MixedPart,
     Records,
     records_in,
 )
-from p2pnet.data import corpora, hub
-from p2pnet.data.arrays import Samples, as_numbers
-from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
-from p2pnet.data.corpora import TEXT_PREFIX, is_text
-from p2pnet.data.corpus_files import Corpus, TextInMemory, corpus_of, names_text_column, open_corpus
-from p2pnet.data.datasets import JSON_SUFFIXES, is_local, read_reference
-from p2pnet.data.downloads import URLS
+from p2pnet.client.training.local_data import program_samples
+from p2pnet.client.training.opened_data import MEM_SCHEME, Mixture, OpenedData
+from p2pnet.data import corpora
+from p2pnet.data.arrays import Samples
+from p2pnet.data.corpus_files import Corpus, TextInMemory
 from p2pnet.data.fitting import (
     check_learnable,
     check_max_length,
@@ -36,39 +32,34 @@ from p2pnet.data.fitting import (
     for_evaluation,
     holds_text,
     longest_sample,
+    predicts_tokens,
     reads_tokens,
     sample_limit,
     sequence_length,
     sequences,
 )
-from p2pnet.data.images import ImageFolder, has_images
+from p2pnet.data.images import ImageFolder
 from p2pnet.data.labels import (
-    NAMELESS,
     Names,
-    labels_as_text,
-    read_labels,
     remap_labels,
     reorder_columns,
 )
-from p2pnet.data.mixtures import NoSamplesError, mix, split_weight
-from p2pnet.data.record_files import plain_suffix
-from p2pnet.data.references import Reference, parse_reference, rows_of, share_of, with_choice
-from p2pnet.data.split_files import with_files
-from p2pnet.data.stored_documents import StoredDocuments, documents_info, stored_corpus
+from p2pnet.data.mixtures import NoSamplesError, mix
+from p2pnet.data.sorted_slices import warn_if_sorted_by_reply
+from p2pnet.data.stored_documents import stored_corpus
 from p2pnet.data.stored_records import holds_records
-from p2pnet.data.text_bytes import corpus_bytes, text_samples
+from p2pnet.data.text_bytes import corpus_bytes
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens, token_info
-from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.v1 import log_pb2
+
+__all__ = ["MEM_SCHEME", "Data", "TokenizedPart", "TrainingData", "is_references", "opened"]
 
 log = logging.getLogger(__name__)
-
-MEM_SCHEME = "mem://"  # optional prefix of a stored dataset's id
 
 
 class TokenizedPart(NamedTuple):
@@ -78,147 +69,11 @@ class TokenizedPart(NamedTuple):
     weight: float
     samples: TokenSamples
     are_corrections: bool
+    is_task: bool = False
 
 
-class TrainingData:
-    """The data that `ref` names. Local data is opened immediately; a text is only looked for.
-
-    A bare `owner/name` is taken for a stored dataset, until `locate` finds that it is the hub's.
-    Several references are mixed, each by its `#weight=W`: see `p2pnet.data.mixtures`.
-
-    Attributes:
-        arrays: samples and targets. None if they are not fetched yet, or if their size depends on
-            the network.
-        names: the class and column names.
-        unread: why a table could not be read without a selection of columns, which the network's
-            own column names may supply.
-        files: the file of each sample, for images.
-        objective: see `read_for`.
-
-    Args:
-        needs_labels: False if only the samples are needed.
-        max_length: the most tokens in a language model's sample: by default, and at most, the
-            network's.
-        held_out: of a dataset with splits, the default is the one for validation.
-
-    Raises:
-        UsageError: the data does not exist, or has an unsupported form.
-    """
-
-    def __init__(
-        self,
-        ref: str | Sequence[str],
-        samples: Samples | Records | None = None,
-        *,
-        needs_labels: bool = True,
-        max_length: int | None = None,
-        held_out: bool = False,
-    ) -> None:
-        refs = [ref] if isinstance(ref, str) else list(ref)
-        ref, parts = " + ".join(refs), list(map(split_weight, refs))
-        is_mixture = len(parts) != 1 or parts[0][1] is not None
-        self._given, self._needs_labels, self.max_length = ref, needs_labels, max_length
-        ref, self._share = (ref, None) if is_mixture else share_of(ref)
-        self.ref, self._rows = (ref, None) if is_mixture else rows_of(ref)
-        self.arrays: tuple[Array, Array] | None = None
-        self.names = NAMELESS
-        self.unread: ColumnsError | None = None
-        self.files: tuple[str, ...] = ()
-        self.objective = log_pb2.Objective()
-        self._title = self._given  # for messages
-        self._held_out, self._may_be_on_hub = held_out, False
-        self._raw: Records | _Mixture | ImageFolder | Corpus | None = None
-        self._whole: dict[tuple[str, int, bool], tuple[Array, Array]] = {}  # see `samples`
-        if isinstance(samples, Records):
-            self._raw = samples
-        elif samples is not None:
-            self._use(samples)
-        elif is_mixture:
-            self._raw = _Mixture(parts, max_length, held_out)
-        elif self.ref.startswith(TEXT_PREFIX):
-            self._raw = open_corpus(self.ref.removeprefix(TEXT_PREFIX), held_out=held_out)
-        elif is_text(self.ref):
-            self.arrays = text_samples(self.ref)
-        elif is_local(ref):
-            self._open(ref)
-        elif hub.is_name(self.ref):
-            self._may_be_on_hub = True
-        elif (parsed := parse_reference(ref)).choice != ALL_COLUMNS:
-            raise UsageError(
-                f"{parsed.place} is not a file, so its columns are already chosen: leave out "
-                "--label and --columns, and select another file's columns after its name: "
-                "'new.csv#label=price'"
-            )
-        self._is_stored = self.arrays is None and self._raw is None and self.unread is None
-        self._parts = self._raw.parts if isinstance(self._raw, _Mixture) else None
-
-    def _open(self, ref: str) -> None:
-        """Opens files, on this machine or elsewhere."""
-        named = with_files(parse_reference(ref), held_out=self._held_out)
-        self._raw = raw = _raw(named, needs_labels=self._needs_labels)
-        if isinstance(raw, ImageFolder):
-            self.names = Names(raw.classes)
-            self.files = tuple(map(str, raw.files[self._rows or slice(None)]))
-        elif raw is None:
-            self._rows = None  # `read_reference` selects them
-            try:
-                self._use(read_reference(named, needs_labels=self._needs_labels))
-            except ColumnsError as error:
-                self.unread = error
-
-    async def locate(self, session: Session) -> None:
-        """Downloads `owner/name` from the hub, unless peers store a dataset of that name."""
-        for part, _ in self._parts or ():
-            await part.locate(session)
-        if self._may_be_on_hub and (await datasets.look_up(session, self.ref))[0] is None:
-            try:
-                await cancellable(self._open, share_of(self._given)[0])
-            except NotFoundError as error:
-                raise NotFoundError(f"no peer stores {self.ref}, and {error}") from None
-            self._given, self.ref = hub.PREFIX + self._given, hub.PREFIX + self.ref
-            self._is_stored = False
-        self._may_be_on_hub = False
-
-    def read_for(self, objective: log_pb2.Objective) -> None:
-        """Makes its records the samples of this objective, from now on."""
-        if objective != self.objective:
-            self.objective, self._whole = objective, {}
-        for part, _ in self._parts or ():
-            part.read_for(objective)
-
-    @property
-    def parts(self) -> Sequence[tuple[TrainingData, float]]:
-        """The datasets of a mixture with their weights; otherwise just this one."""
-        return self._parts or [(self, 1.0)]
-
-    @property
-    def given_ref(self) -> str:
-        """The reference with any range."""
-        return self._given
-
-    @property
-    def stored_name(self) -> str | None:
-        """The name or id of its dataset on peers; None for local data or a mixture."""
-        return self.ref.removeprefix(MEM_SCHEME) if self._is_stored else None
-
-    @property
-    def is_loaded(self) -> bool:
-        """Whether `samples` has read it already."""
-        return bool(self._whole) or self.arrays is not None
-
-    @property
-    def is_sliced(self) -> bool:
-        """Whether the reference selects a range of samples."""
-        return self._given != self.ref
-
-    def with_columns(self, columns: Sequence[str]) -> TrainingData:
-        """Reopens an unread table with these columns. Raises `unread` if there are none."""
-        if self.unread is None:
-            return self
-        if not columns or parse_reference(self._given).choice.columns:
-            raise self.unread
-        ref = with_choice(self._given, columns=columns)
-        return TrainingData(ref, needs_labels=self._needs_labels, held_out=self._held_out)
+class TrainingData(OpenedData):
+    """`OpenedData` that can be converted for a network, and stored on peers."""
 
     async def inputs(self, session: Session, graph: CompiledGraph) -> Array:
         """Returns only the samples, before `fit_input`. Raises the same errors as `samples`."""
@@ -226,6 +81,7 @@ class TrainingData:
 
     def about(self) -> dict[str, Any] | None:
         """Returns the summary for `p2pnet data show`; None for a dataset stored on peers."""
+        self._read_text_table()
         self.with_columns(())
         self._check_no_share()
         if isinstance(self._raw, ImageFolder):
@@ -254,18 +110,25 @@ class TrainingData:
             UsageError: they do not fit the network.
             NotFoundError: no peer stores a dataset of that name.
         """
+        if graph is not None and can_rehearse(graph):
+            await self.table_names(session)  # a task's replies are not replaced
+        elif graph is not None and predicts_tokens(graph):
+            await self._locate_records(session)
         return await self._samples(session, graph, takes_newest=not self._held_out)
 
     async def tokenized_parts(self, session: Session, graph: CompiledGraph) -> list[TokenizedPart]:
         """The datasets that `samples` consists of; none if it has arrays. Raises like that."""
+        await self.table_names(session)
         whole = await self.samples(session, graph)
-        loaded = self._raw.loaded if isinstance(self._raw, _Mixture) else {self: whole}
+        loaded = self._raw.loaded if isinstance(self._raw, Mixture) else {self: whole}
         found = []
         for part, weight in self.parts:
             if part in loaded and (samples := samples_of(*loaded[part])):
                 raw = part._raw
                 are_saved = isinstance(raw, Records) and await cancellable(raw.are_corrections)
-                found.append(TokenizedPart(part._title or "the data", weight, samples, are_saved))
+                name = part._title.partition("#")[0] if part._is_task else part._title
+                name = name or "the data"
+                found.append(TokenizedPart(name, weight, samples, are_saved, part._is_task))
         return found
 
     async def _samples(
@@ -292,10 +155,7 @@ class TrainingData:
     ) -> tuple[Array, Array]:
         """Returns the selected samples of up to `length` tokens."""
         if self.unread is not None:
-            raise UsageError(
-                f"{self.ref} is a table, but {graph.name} is a language model: name the column "
-                "with the texts, as in --columns text"
-            )
+            raise self.unread
         await self._fetch_records(session)
         source: Any = self._raw or self.arrays
         if isinstance(source, ImageFolder):
@@ -305,7 +165,7 @@ class TrainingData:
             source = (await datasets.download(session, *stored))[:2]
         is_tokenized = self._is_stored and isinstance(source, tuple) and samples_of(*source)
         if (kind := self.objective.kind) and not (
-            is_tokenized or isinstance(source, Records | _Mixture)
+            is_tokenized or isinstance(source, Records | Mixture)
         ):
             raise NoSamplesError(
                 f"{self._title or 'the data'} has texts or arrays, but {kind} needs records: give "
@@ -316,25 +176,50 @@ class TrainingData:
         if isinstance(source, Corpus):
             tokens = await LANGUAGE_DATA.load().tokenize_corpus(session, graph, source, length)
             source = tokens.x, tokens.y
+        elif isinstance(source, Mixture):
+            source = await self._mixed(session, graph, source, length)
         elif not isinstance(source, tuple):
             source = await source.samples(session, graph, length, self.objective)
         x, y = source[:2]
         by_share = self._share and slice(*(int(share * len(y)) for share in self._share))
-        x, y = self._select(x, y, by_share or self._rows or slice(None))
+        rows = by_share or self._rows
+        if rows and isinstance(self._raw, Records) and (whole := samples_of(x, y)):
+            await asyncio.to_thread(
+                warn_if_sorted_by_reply, self.ref.partition("#")[0], whole, rows
+            )
+        x, y = self._select(x, y, rows or slice(None))
         if self.max_length and y.ndim == 2:
             check_max_length(self.ref, longest_sample(y), self.max_length)
         return x, y
 
-    async def _fetch_records(self, session: Session) -> None:
-        """Downloads the dataset, if the reference names stored conversations or documents."""
-        if self.arrays is None and self._raw is None and self.unread is None:
-            dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
-            self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
-            if holds_records(dataset.about):
-                self._raw = await LANGUAGE_DATA.load().fetch_records(session, dataset, holders)
-            elif documents_info(dataset.about):
-                text = await datasets.download(session, dataset, holders)
-                self._raw = StoredDocuments(dataset.about.name or self.ref, text)
+    async def _mixed(
+        self, session: Session, graph: CompiledGraph, mixture: Mixture, max_length: int
+    ) -> Samples:
+        """Like `Records.samples`, but the parts know their own objective."""
+        if not reads_tokens(graph):
+            raise UsageError(
+                f"only a language model's data can be mixed or weighted, and {graph.name} is "
+                "none: give one dataset, or name several files by one pattern, 'part-*.csv'"
+            )
+        loaded, unfit = {}, []
+        for part, _ in self.parts:
+            try:
+                loaded[part] = await part._samples(session, graph, takes_newest=False)
+            except NoSamplesError as error:
+                unfit.append(error)
+        if not loaded:
+            raise unfit[0]
+        for why in unfit:
+            log.warning("left out of the mixture: %s", why)
+        if can_rehearse(graph):  # other networks keep the samples that their audits expect
+            loaded = await _with_newest_replies(session, graph, loaded, max_length)
+        mixture.loaded, weights = loaded, dict(self.parts)
+        pair, shares = mix(
+            [(part._title, weights[part], xy) for part, xy in loaded.items() if len(xy[1])]
+        )
+        for share in shares:
+            log.warning("%s", share)
+        return Samples(*pair)
 
     async def _stored(
         self, session: Session, graph: CompiledGraph
@@ -420,10 +305,10 @@ class TrainingData:
         elif raw is not None:
             if graph is None:
                 raise _network_needed_error(self.ref)
-            self._use(await raw.samples(session, graph, 0, self.objective))
-
-    def _use(self, samples: Samples) -> None:
-        self.arrays, self.names, self._raw = (samples.x, samples.y), samples.names, None
+            if isinstance(raw, Mixture):
+                self._use(await self._mixed(session, graph, raw, 0))
+            else:
+                self._use(await raw.samples(session, graph, 0, self.objective))
 
     async def _has_text(self, session: Session) -> bool:
         if self.arrays is not None:
@@ -465,7 +350,7 @@ class TrainingData:
             UsageError: the data has other classes; the message names them.
         """
         names = await self.find_names(session)
-        if all(given in ((), meant) for given, meant in zip(names, known, strict=True)):
+        if all(given in ((), meant) for given, meant in zip(names[:2], known[:2], strict=True)):
             return self
         if isinstance(self._raw, ImageFolder):
             self._raw.number_by(known.classes, whose)
@@ -497,6 +382,8 @@ class TrainingData:
             sequence_length(graph)  # raises unless it is a language model
             await datasets.check_name_free(session, owner, name)  # before hours of tokenization
             x, y = await self.samples(session, graph)
+            if name and graph.tokenizer and (await self.table_names(session)).reply:
+                log.warning("tokens have no columns for a model to remember: leave out --model")
             tokenizer = ""
             if samples_of(x, y) is not None:
                 tokenizer = await LANGUAGE_DATA.load().vocabulary_id(session, graph)
@@ -504,6 +391,8 @@ class TrainingData:
             return await store(x, y, self.ref, tokenizer=tokenizer)
         if self.max_length:
             raise UsageError("--max-length counts the tokens of a model: name it with --model")
+        if self.unread:
+            await cancellable(self._read_text_table)
         if isinstance(self._raw, Records | Corpus):
             self._check_no_share()
             self._check_whole()
@@ -556,50 +445,6 @@ class TrainingData:
         return dataset.dataset_id, int(dataset.about.samples) // length
 
 
-class _Mixture:
-    """Several datasets for a language model, each with its weight."""
-
-    def __init__(
-        self, parts: Sequence[tuple[str, float | None]], max_length: int | None, held_out: bool
-    ) -> None:
-        if not parts:
-            raise UsageError("there is no data: name at least one dataset")
-        self.parts = [
-            (TrainingData(ref, max_length=max_length, held_out=held_out), w or 1.0)
-            for ref, w in parts
-        ]
-        self.loaded: dict[TrainingData, tuple[Array, Array]] = {}  # what `samples` has mixed
-
-    async def samples(
-        self, session: Session, graph: CompiledGraph, max_length: int, objective: log_pb2.Objective
-    ) -> Samples:
-        """Like `Records.samples`, but the parts know their own objective."""
-        if not reads_tokens(graph):
-            raise UsageError(
-                f"only a language model's data can be mixed or weighted, and {graph.name} is "
-                "none: give one dataset, or name several files by one pattern, 'part-*.csv'"
-            )
-        loaded, unfit = {}, []
-        for part, _ in self.parts:
-            try:
-                loaded[part] = await part._samples(session, graph, takes_newest=False)
-            except NoSamplesError as error:
-                unfit.append(error)
-        if not loaded:
-            raise unfit[0]
-        for why in unfit:
-            log.warning("left out of the mixture: %s", why)
-        if can_rehearse(graph):  # other networks keep the samples that their audits expect
-            loaded = await _with_newest_replies(session, graph, loaded, max_length)
-        self.loaded, weights = loaded, dict(self.parts)
-        pair, shares = mix(
-            [(part._title, weights[part], xy) for part, xy in loaded.items() if len(xy[1])]
-        )
-        for share in shares:
-            log.warning("%s", share)
-        return Samples(*pair)
-
-
 async def _with_newest_replies(
     session: Session,
     graph: CompiledGraph,
@@ -611,7 +456,7 @@ async def _with_newest_replies(
     for data, pair in loaded.items():
         if data._held_out or data.objective.kind or not isinstance(data._raw, Records):
             continue
-        if samples := samples_of(*pair):
+        if not data._is_task and (samples := samples_of(*pair)):
             parts[data] = MixedPart(data._title, data._raw, samples)
     if not parts:
         return loaded
@@ -640,38 +485,8 @@ async def opened(
     if records := await records_in(data):
         return TrainingData("the data", records, max_length=max_length)
     if isinstance(data, tuple | list):
-        if isinstance(data[0], Mapping):
-            raise UsageError(
-                "a stored dataset has one input: train a network with several inputs by `train`, "
-                "while this program runs"
-            )
-        if samples_of(data[0], data[1]) is not None:
-            return TrainingData("", Samples(data[0], data[1]))
-        (x, columns), y = table_of(data[0]), as_array(data[1])
-        if x.shape[:1] != y.shape[:1]:
-            raise UsageError(f"there are {len(x)} samples, but {len(y)} targets")
-        classes: tuple[str, ...] = ()
-        if y.dtype.kind in "OUS":
-            y, classes = read_labels(labels_as_text(y))
-        x, y = (
-            as_numbers("the data", key, array) if array.dtype.kind == "f" else array
-            for key, array in (("x", x), ("y", y))
-        )
-        return TrainingData("", Samples(x, y, Names(classes, columns)))
+        return TrainingData("", program_samples(data[0], data[1]))
     return data
-
-
-def _raw(named: Reference, *, needs_labels: bool) -> Records | ImageFolder | Corpus | None:
-    """Opens the data whose samples depend on the network; None for arrays and tables."""
-    if not named.files and not named.place.startswith(URLS) and has_images(named.place):
-        return ImageFolder(named.place, needs_labels=needs_labels)
-    if names_text_column(named):
-        return corpus_of(named)
-    if named.choice != ALL_COLUMNS and plain_suffix(Path(named.place)) in JSON_SUFFIXES:
-        raise UsageError(f"{named.place} is not a table: leave out --label and --columns")
-    if named.choice != ALL_COLUMNS or not LANGUAGE_DATA.is_installed:
-        return None
-    return LANGUAGE_DATA.load().open_records(named)
 
 
 def _network_needed_error(ref: str) -> UsageError:
