@@ -65,7 +65,7 @@ def infer(
     local: bool,
     common: CommonOptions,
 ) -> None:
-    """Run a network on a file of samples, or a language model on a table.
+    """Run a network on samples, or a language model on a table.
 
     A language model's output has the input's columns and each row's greedy reply. A model that was
     trained on a closed set of labels gives only those, with a probability. Only the input columns
