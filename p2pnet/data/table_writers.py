@@ -5,11 +5,9 @@ from __future__ import annotations
 import csv
 import json
 import re
-import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from html import escape
 from pathlib import Path
 from typing import Any
 
@@ -148,60 +146,28 @@ def _arrow_type(types: set[type]) -> str:
     return "float64" if types and types <= {int, float} else "string"
 
 
-# Workbooks: the smallest package of ECMA-376, with inline strings
-
-_SCHEMAS = "http://schemas.openxmlformats.org"
-_MAIN = f"{_SCHEMAS}/spreadsheetml/2006/main"
-_RELATIONS = f"{_SCHEMAS}/officeDocument/2006/relationships"
-_CONTENT = "application/vnd.openxmlformats-officedocument.spreadsheetml"
-_SHEET = "xl/worksheets/sheet1.xml"
-
-
-def _relationship(kind: str, target: str) -> str:
-    return (
-        f'<Relationships xmlns="{_SCHEMAS}/package/2006/relationships">'
-        f'<Relationship Id="rId1" Type="{_RELATIONS}/{kind}" Target="{target}"/></Relationships>'
-    )
-
-
-_PACKAGE = {
-    "[Content_Types].xml": (
-        f'<Types xmlns="{_SCHEMAS}/package/2006/content-types"><Default Extension="rels" '
-        'ContentType="application/vnd.openxmlformats-package.relationships+xml"/>'
-        f'<Override PartName="/xl/workbook.xml" ContentType="{_CONTENT}.sheet.main+xml"/>'
-        f'<Override PartName="/{_SHEET}" ContentType="{_CONTENT}.worksheet+xml"/></Types>'
-    ),
-    "_rels/.rels": _relationship("officeDocument", "xl/workbook.xml"),
-    "xl/_rels/workbook.xml.rels": _relationship("worksheet", "worksheets/sheet1.xml"),
-    "xl/workbook.xml": (
-        f'<workbook xmlns="{_MAIN}" xmlns:r="{_RELATIONS}"><sheets>'
-        '<sheet name="Sheet1" sheetId="1" r:id="rId1"/></sheets></workbook>'
-    ),
-}
-
-
 @contextmanager
 def _workbook_writer(path: Path, layout: TableLayout) -> Iterator[WriteRow]:
-    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as package:
-        for name, content in _PACKAGE.items():
-            package.writestr(name, content)
-        with package.open(_SHEET, "w") as sheet:
+    from openpyxl import Workbook
+    from openpyxl.cell import WriteOnlyCell
 
-            def write(values: Sequence[Any]) -> None:
-                cells = "".join(map(_workbook_cell, values))
-                sheet.write(f"<row>{cells}</row>".encode(errors="replace"))
+    book = Workbook(write_only=True)  # its rows wait in a temporary file
+    sheet = book.create_sheet()
 
-            sheet.write(f'<worksheet xmlns="{_MAIN}"><sheetData>'.encode())
-            write(list(layout.types))
-            try:
-                yield write
-            finally:
-                sheet.write(b"</sheetData></worksheet>")
+    def cell_of(value: Any) -> Any:
+        if type(value) in (int, float) and abs(value) < _EXACT_BELOW:
+            return value
+        text = _NOT_XML.sub(lambda found: f"_x{ord(found[0]):04X}_", cell_text(value))
+        made = WriteOnlyCell(sheet, text.encode(errors="replace").decode())
+        made.data_type = "s"  # even if it looks like a formula
+        return made if text else None
 
+    def write(values: Sequence[Any]) -> None:
+        sheet.append(list(map(cell_of, values)))
 
-def _workbook_cell(value: Any) -> str:
-    if type(value) in (int, float) and abs(value) < _EXACT_BELOW:
-        return f"<c><v>{value}</v></c>"
-    text = _NOT_XML.sub(lambda found: f"_x{ord(found[0]):04X}_", cell_text(value))
-    content = f'<is><t xml:space="preserve">{escape(text, quote=False)}</t></is>'
-    return f'<c t="inlineStr">{content}</c>' if text else "<c/>"
+    with path.open("wb") as file:
+        write(list(layout.types))
+        try:
+            yield write
+        finally:
+            book.save(file)
