@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import time
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from benchmarks.community.cpu_shares import CpuShares
@@ -20,8 +21,9 @@ from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summari
 _MIB = 1 << 20
 _R34_LINK = Speed(up_mbit=5, down_mbit=25, round_trip_ms=80)
 _SETUP_LINK = Speed(1000, 1000, _R34_LINK.round_trip_ms)  # until all have the base model
-_HOST_CORES = 0.2
+_HOST_CORES = 0.3
 _SERVERS, _CHATS_PER_SERVER, _CHAT_TOKENS = 4, 10, 32
+_CHATS_PER_USER = 3  # on average; each follows the last at once
 
 
 def measure_release(directory: Path, run: Run) -> Results:
@@ -108,15 +110,21 @@ def _tokens_per_s(hosts: Sequence[Machine], member: Machine, run: Run) -> list[f
     for number in range(1 + run.rounds):
         for host in hosts:
             host.limit(_HOST_CORES if number else None)
-        prompts = [f"{number}.{chat}: Write a long story." for chat in range(len(urls))]
+        chats = iter(range(len(urls) * (_CHATS_PER_USER if number else 1)))
         began = time.monotonic()
         with ThreadPoolExecutor(len(urls)) as pool:
-            rates.append(sum(pool.map(_chat, urls, prompts)) / (time.monotonic() - began))
+            tokens = sum(pool.map(partial(_keep_chatting, number, chats), urls))
+        rates.append(tokens / (time.monotonic() - began))
     for host in hosts:
         host.limit(None)
     for server in servers:
         server.end()
     return rates[1:]
+
+
+def _keep_chatting(round_number: int, chats: Iterator[int], url: str) -> int:
+    """One user, who takes the next of the round's chats until none is left."""
+    return sum(_chat(url, f"{round_number}.{chat}: Write a long story.") for chat in chats)
 
 
 def _chat(url: str, prompt: str) -> int:

@@ -100,6 +100,9 @@ class Script:
             self._asked += [(conversation[1:], whole), (self.tokenizer.encode(asked), whole)]
         self._texts: dict[bytes, list[int]] = {}
 
+    async def should_move(self, session: bytes) -> bool:
+        return False
+
     async def try_once(self, inputs: Mapping[str, Array], part: Any) -> Array:
         """The next token's logits, or those after each token; for an embedding, one-hot tokens."""
         (tokens,) = inputs.values()

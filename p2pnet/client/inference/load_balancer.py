@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from statistics import fmean
 
 from p2pnet.base.core import add_count, keep_latest
 from p2pnet.vnode.inference.recent_sessions import RecentSessions
@@ -74,6 +75,17 @@ class SessionBalancer:
 
     def failed(self, host: str, now: float) -> None:
         keep_latest(self._avoid_until, host, now + FAILED_HOST_S, _ROUTES_MAX)
+
+    def should_move(self, session: bytes, now: float) -> bool:
+        """Whether a session that is cheap to restart should leave its host for a less loaded one.
+
+        Its random id decides, so that all clients together move only the host's excess.
+        """
+        own, host = self._own.counts(now), self._own.host_of(session)
+        loads = {each: own[each] + others for each, others in self._others.items()}
+        if host is None or host not in loads or loads[host] < min(loads.values()) + 2:
+            return False
+        return session[0] / 256 < 1 - fmean(loads.values()) / loads[host]
 
     def choose(self, session: bytes, hosts: Sequence[str], now: float) -> int:
         """Returns the index of the host for a session's next chunk. Its random id breaks ties."""

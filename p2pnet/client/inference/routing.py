@@ -233,6 +233,7 @@ class InferenceRouter:
         self._is_release = self._recipients.are_restricted and is_pinned(network)
         self._balancer = SessionBalancer()
         self._polling, self._polled_at = asyncio.Lock(), -math.inf  # for the hosts' loads
+        self._release_hosts: list[str] = []  # as of the last chunk
         self._long: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by host
         self._token_s = slowdown * OUTPUT_TIMEOUT_S
         self._slow_s = slowdown * output_timeout_s(graph)
@@ -317,10 +318,18 @@ class InferenceRouter:
             return routes[session[-1] % len(routes)]
         # A host that serves it whole may still be in the DHT with VNodes that it has dropped.
         by_host = {self._output_host(route): route for route in routes}
-        hosts = list(by_host)
+        hosts = self._release_hosts = list(by_host)
         if len(hosts) > 1 and not self._balancer.is_placed(session, hosts):
             await self._poll_loads(hosts)
         return by_host[hosts[self._balancer.choose(session, hosts, loop_time())]]
+
+    async def should_move(self, session: bytes) -> bool:
+        """See `SessionBalancer.should_move`."""
+        hosts = self._release_hosts
+        if len(hosts) < 2 or not self._balancer.is_placed(session, hosts):
+            return False
+        await self._poll_loads(hosts)
+        return self._balancer.should_move(session, loop_time())
 
     async def _poll_loads(self, hosts: list[str]) -> None:
         async with self._polling:

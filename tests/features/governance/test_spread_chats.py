@@ -42,3 +42,29 @@ async def test_chats_are_spread_over_three_hosts(tmp_path: Path) -> None:
         first = [await hosts_of(chat) for chat in chats]
         assert Counter(host for (host,) in first) == {"a": 4, "b": 4, "c": 4}
         assert [await hosts_of(chat) for chat in reversed(chats)] == first[::-1]
+
+
+async def test_a_running_server_uses_hosts_that_come_later(tmp_path: Path) -> None:
+    """Its idle sessions are all on the first host, and each has the start of any new prompt."""
+    async with founded(tmp_path, "abc") as club:
+        swarm = club.swarm
+        await club.network.cancel()
+        await club.founder.import_model(write_model(tmp_path / "model"), name="lm")
+        await club.founder.propose(release="latest", of="lm", compare=False)
+        model = await club.bob.chat_model("club")
+
+        async def chat(question: str) -> None:
+            async for _ in model.chat(question, tokens=3, temperature=0):
+                pass
+
+        async def hosts_of_chats(subject: str) -> set[str]:
+            del swarm.sent_calls[:]
+            await asyncio.gather(*(chat(f"{subject} {number}") for number in range(12)))
+            return {call.to for call in swarm.sent_calls if call.method == "VNode/Forward"}
+
+        assert len(await hosts_of_chats("Hi")) == 1
+        for name in "abc":
+            swarm[name].loop.enter(swarm[name].host.start)
+        await asyncio.sleep(REPLICA_AFTER_S + 4 * RELEASE_EVERY_S)
+        await hosts_of_chats("Why")
+        assert len(await hosts_of_chats("Is")) == 3

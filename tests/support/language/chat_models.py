@@ -132,6 +132,9 @@ class ScriptedReplyModel(TextGenerator):
         self._preferred = dict(enumerate(self.tokenizer.encode(self.reply), len(prompt)))
         return super().write(prompt, sampling, **how)
 
+    async def should_move(self, session: bytes) -> bool:
+        return False
+
     async def try_once(self, inputs: Mapping[str, Array], part: Any) -> Array:
         """Stands in for a forward pass on the hosts."""
         await self.computes.wait()

@@ -34,6 +34,7 @@ from p2pnet.vnode.inference.top_logits import TopLogits, log_softmax
 
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # concurrent sequences; hosts keep a few sessions for each
+SHORT_PREFIX = 128  # cached tokens that are not worth a busier host
 REDUCED_S = 60.0  # how long the budget stays reduced after an eviction
 # drafts up to that many tokens after a text
 DraftFunction = Callable[[Array, int], Awaitable[Array]]
@@ -151,6 +152,10 @@ class TextSession:
         same = int(differs[0]) if len(differs) else max(size, 0)
         return same if self._can_rewind or same == len(self._cached) else 0
 
+    def _begins_another_text(self, window: Array) -> bool:
+        """Whether little more than a chat template's start would tie a new text to this host."""
+        return not self._is_running and 0 < self.shared(window) < min(self.tokens, SHORT_PREFIX)
+
     def restart(self) -> None:
         """Starts a new session at the next `read`."""
         self._cached = self._cached[:0]
@@ -209,6 +214,8 @@ class TextSession:
         row = len(window) - 1 - len(self._cached)
         if -len(self._rows) <= row < 0 and np.array_equal(self._cached[: len(window)], window):
             return cast(Array, self._rows[row])
+        if self._begins_another_text(window) and await self._router.should_move(self._session):
+            self.restart()
         known, whole, patience = self.shared(window), window, self._patience()
         before, more, took_s = self._round_trip
         if took_s:

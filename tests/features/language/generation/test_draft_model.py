@@ -31,6 +31,9 @@ class Model(Script):
         self.free, self.token_s, self.journeys = True, token_s, 0
         self.broken = False
 
+    async def should_move(self, session: bytes) -> bool:
+        return False
+
     async def try_once(self, inputs: Mapping[str, Array], part: Any) -> Array:
         self.journeys += 1
         await asyncio.sleep(self.token_s)

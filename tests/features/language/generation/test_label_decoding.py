@@ -21,6 +21,9 @@ class Model(ScriptedReplyModel):
         super().__init__(ALTERNATING)
         self.chunks = []
 
+    async def should_move(self, session: bytes) -> bool:
+        return False
+
     async def try_once(self, inputs, part):
         self.chunks.append(next(iter(inputs.values()))[0].tolist())
         logits = np.zeros((1, 1, VOCABULARY), np.float32)

@@ -99,6 +99,9 @@ class Far(Script):
 
     journeys = 0
 
+    async def should_move(self, session: bytes) -> bool:
+        return False
+
     async def try_once(self, inputs: Mapping[str, Array], part: Any) -> Array:
         self.journeys += 1
         await asyncio.sleep(0.1)
