@@ -50,6 +50,7 @@ class NodeContext:
 
     Attributes:
         stop: set when the node is to leave.
+        next_config: set before `stop`, if the node is to start again with that.
         socket: the path of the control socket.
         cleanup: blocking callbacks that run after gRPC has stopped, such as joining a thread.
         policy_source: replaced when the node's user founds a community, so do not keep it.
@@ -73,6 +74,7 @@ class NodeContext:
         self.network, self.bridge, self.events = network, bridge, events
         self.directory, self.socket = data.path, data.new_socket()
         self.certificate = identity.load_or_create_certificate(data.path / "tls")
+        self.next_config: NodeConfig | None = None
         self.urls: dict[str, str] = {}
         self.cleanup = ExitStack()
         self.trio_token = trio.lowlevel.current_trio_token()

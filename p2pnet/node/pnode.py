@@ -67,8 +67,12 @@ SHUTDOWN_GRACE_S = 0.5
 NODE_START_S = 120.0  # for each step; a busy machine leaves a node little time
 
 
-async def run_node(config: NodeConfig, listener: NodeListener, stop: trio.Event) -> None:
+async def run_node(
+    config: NodeConfig, listener: NodeListener, stop: trio.Event
+) -> NodeConfig | None:
     """Runs a node until `stop` is set or its user tells it to leave, then drains and leaves.
+
+    Returns the configuration with which its user wants it to run again, if any.
 
     Raises:
         ResourceError: the data dir or a port is in use, the disk is full, or the requested GPU
@@ -115,6 +119,7 @@ async def run_node(config: NodeConfig, listener: NodeListener, stop: trio.Event)
             await stop.wait()
             await node.leave()
             nursery.cancel_scope.cancel()
+    return context.next_config
 
 
 class PNode:

@@ -18,12 +18,30 @@ from p2pnet.errors import LocalError, MalformedError, UsageError, file_errors
 from p2pnet.gossip import snapshot
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
-from p2pnet.node.node_config import NodeConfig
+from p2pnet.node.node_config import NO_STATE_URL, NodeConfig
 
 logger = logging.getLogger(__name__)
 
 _STORES = ("blobs", "keeper")  # what any peer may read
 _CONTACTS = ("peers", "records", "ports")  # former members redial the old ports
+
+
+def check_member(config: NodeConfig, link: Link) -> None:
+    """Rejects the flags that contradict a community's link."""
+    if config.service not in ("", link.community_id):
+        raise UsageError("a member works only for its community, so it cannot have --service too")
+    if config.state_url:
+        raise UsageError(NO_STATE_URL)
+
+
+def check_nothing_exposed(directory: Path, link: Link) -> None:
+    """Raises UsageError if a data dir has what the community's members must not read."""
+    if _has_stored(directory) and not _is_in_swarm_of(link, directory, _known_members(directory)):
+        raise UsageError(
+            f"{directory} has networks or data of another swarm, which the community's members "
+            "could download: join with a new --data-dir, or first delete everything in this "
+            "one with `p2pnet purge`"
+        )
 
 
 def leave_former_swarm(config: NodeConfig) -> None:
@@ -38,12 +56,8 @@ def leave_former_swarm(config: NodeConfig) -> None:
         members, link = _known_members(data.path), config.community
         if link is not None and _is_in_swarm_of(link, data.path, members):
             return
-        if link is not None and _has_stored(data.path):
-            raise UsageError(
-                f"{data.path} has networks or data of another swarm, which the community's members "
-                "could download: join with a new --data-dir, or first delete everything in this "
-                "one with `p2pnet purge`"
-            )
+        if link is not None:
+            check_nothing_exposed(data.path, link)
         if members or link is None:
             _forget_contacts(data.path)
             logger.warning("%s", _farewell(config))

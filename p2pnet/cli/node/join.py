@@ -6,8 +6,8 @@ import gc
 import logging
 import math
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -45,6 +45,7 @@ from p2pnet.platforms.processes import stop_signals, wait_for_end_of_input
 
 if TYPE_CHECKING:
     from p2pnet.bootstrap.link import Link
+    from p2pnet.cli.node.join_flags import JoinFlags
     from p2pnet.cli.node.join_output import JoinOutput
     from p2pnet.net.allowlist import Allowlist
     from p2pnet.node.node_config import NodeConfig
@@ -89,7 +90,8 @@ JSON, one object per line:
 `new_network` is true if it started a new swarm. `service` and the URLs `api`, `dashboard` and
 `metrics` are null without their flags. `remembered` has the flags taken from the last run.
 `invitation` has public multiaddrs through which others can join. `community` is {"charter", "name"}
-for a member, with a null name until it has found the charter.
+for a member, with a null name until it has found the charter. A link that is pasted into the
+dashboard restarts the node, which is then `ready` again.
 """
 
 
@@ -326,7 +328,9 @@ def join(
     _check(config)
     peers = flags.read_peers()
     if flags.link is not None:
-        _check_member(config, flags.link)
+        from p2pnet.cli.node.former_swarm import check_member
+
+        check_member(config, flags.link)
     authorities = tuple(filter(is_authority, members))
     config = replace(
         config,
@@ -359,14 +363,12 @@ def join(
         from p2pnet.cli.node.former_swarm import leave_former_swarm
 
         leave_former_swarm(config)
-    output = JoinOutput(config, flags, as_json, log_event)
+    new_output = partial(JoinOutput, flags=flags, as_json=as_json, log_event=log_event)
     try:
-        trio.run(_run, config, output, as_json, until_eof)
+        trio.run(_run, config, flags, new_output, as_json, until_eof)
     except BaseExceptionGroup as group:
         logging.getLogger(__name__).debug("the node stopped", exc_info=group)
         raise root_of(group) from None
-    finally:
-        output.close()
     print_last('{"event": "left"}' if as_json else "Left.")
 
 
@@ -409,16 +411,6 @@ def _is_in_home(url: str) -> bool:
     return Path(os.path.expanduser("~")) in path_of(url).parents[:-1]
 
 
-def _check_member(config: NodeConfig, link: Link) -> None:
-    """Rejects the flags that contradict a community's link."""
-    from p2pnet.node.node_config import NO_STATE_URL
-
-    if config.service not in ("", link.community_id):
-        raise UsageError("a member works only for its community, so it cannot have --service too")
-    if config.state_url:
-        raise UsageError(NO_STATE_URL)
-
-
 def _tickets(data_dir: Path) -> tuple[bytes, ...]:
     if not (data_dir / "tickets").exists():  # most nodes have none, and do not load their code
         return ()
@@ -428,7 +420,13 @@ def _tickets(data_dir: Path) -> tuple[bytes, ...]:
     return tuple(tickets.kept(data_dir, wall_ms()))
 
 
-async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof: bool) -> None:
+async def _run(
+    config: NodeConfig,
+    flags: JoinFlags,
+    new_output: Callable[[NodeConfig], JoinOutput],
+    as_json: bool,
+    until_eof: bool,
+) -> None:
     """Runs the node until a signal, or the end of standard input, stops it."""
     import trio
 
@@ -437,23 +435,34 @@ async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof:
 
         gc.freeze()  # full collections stop the node, and need not scan the modules
 
-    stop = trio.Event()
+    stop, output = trio.Event(), new_output(config)  # of the current run
+    ended = trio.Event()
 
     async def stop_at_signal() -> None:
         with trio.open_signal_receiver(*stop_signals()) as signals:
             async for number in signals:
+                ended.set()
                 output.live.end()
                 stop_requested(stop, number, as_json)
 
     async def stop_at_eof() -> None:
         await wait_for_end_of_input()
+        ended.set()
         stop.set()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop_at_signal)
         if until_eof:
             nursery.start_soon(stop_at_eof)
-        await run_node(config, output, stop)
+        while True:
+            with closing(output):
+                following = await run_node(config, output, stop)
+            if following is None or ended.is_set():
+                break
+            from p2pnet.cli.node.rejoin import prepare_restart
+
+            prepare_restart(following, flags)
+            config, stop, output = following, trio.Event(), new_output(following)
         nursery.cancel_scope.cancel()
 
 

@@ -144,6 +144,13 @@ class JoinFlags:
         self._write("", link)
         self.link = link
 
+    def replace_community(self, link: Link, name: str) -> None:
+        """Changes the settings for a restart as a member, which then calls `remember`."""
+        self._former_community = self.link.community_id if self.link else ""
+        self.link, self.recalled, self._clone_list = link, {}, None
+        self._settings["bootstrap"] = Setting("bootstrap", (), DEFAULT)
+        self._settings["name"] = Setting("name", name, FLAG)
+
     def _write(self, service_id: str, link: Link | None) -> None:
         flags = {
             key: self._durable(setting, service_id)
