@@ -18,20 +18,12 @@ from p2pnet.errors import LocalError, MalformedError, UsageError, file_errors
 from p2pnet.gossip import snapshot
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
-from p2pnet.node.node_config import NO_STATE_URL, NodeConfig
+from p2pnet.node.node_config import NodeConfig
 
 logger = logging.getLogger(__name__)
 
 _STORES = ("blobs", "keeper")  # what any peer may read
 _CONTACTS = ("peers", "records", "ports")  # former members redial the old ports
-
-
-def check_member(config: NodeConfig, link: Link) -> None:
-    """Rejects the flags that contradict a community's link."""
-    if config.service not in ("", link.community_id):
-        raise UsageError("a member works only for its community, so it cannot have --service too")
-    if config.state_url:
-        raise UsageError(NO_STATE_URL)
 
 
 def check_nothing_exposed(directory: Path, link: Link) -> None:

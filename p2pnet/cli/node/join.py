@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from click.core import ParameterSource
 
 from p2pnet.base.units import format_size, parse_device, parse_hours, parse_rate, parse_size
 from p2pnet.cli import still_working
@@ -328,7 +327,7 @@ def join(
     _check(config)
     peers = flags.read_peers()
     if flags.link is not None:
-        from p2pnet.cli.node.former_swarm import check_member
+        from p2pnet.cli.node.flag_checks import check_member
 
         check_member(config, flags.link)
     authorities = tuple(filter(is_authority, members))
@@ -384,31 +383,15 @@ def _gc_paused() -> Iterator[None]:
 
 def _check(config: NodeConfig) -> None:
     """Rejects combinations of flags that would only fail later."""
-    if config.announce and not config.grpc_port:
-        raise UsageError("--announce needs --grpc-port, the gRPC port at the announced address")
     if config.memory_bytes and config.memory_bytes < MEMORY_BYTES_MIN:
         raise UsageError(
             f"no VNode fits into {format_size(config.memory_bytes)}: contribute more with "
             "--memory, such as 4GiB, or 0 to host nothing"
         )
-    if config.state_url:
-        from p2pnet.storage.blob_store import check_state
+    if config.announce or config.state_url or config.api_origins:
+        from p2pnet.cli.node.flag_checks import check_combinations
 
-        check_state(config.state_url)
-        if config.state_url.startswith("file:") and _is_in_home(config.state_url):
-            logging.getLogger(__name__).warning(
-                "all members can read the URL %s, and the user name in it: to keep that private, "
-                "give --state a directory outside your home", config.state_url,
-            )  # fmt: skip
-    source = click.get_current_context().get_parameter_source("origins")
-    if config.api_origins and not config.api and source is not ParameterSource.ENVIRONMENT:
-        raise UsageError("--allow-origin is for the HTTP API: add --api")
-
-
-def _is_in_home(url: str) -> bool:
-    from p2pnet.net.object_store import path_of
-
-    return Path(os.path.expanduser("~")) in path_of(url).parents[:-1]
+        check_combinations(config)
 
 
 def _tickets(data_dir: Path) -> tuple[bytes, ...]:

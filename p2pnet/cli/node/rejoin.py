@@ -11,7 +11,8 @@ from urllib.parse import urlsplit
 
 from p2pnet.bootstrap import sources
 from p2pnet.bootstrap.link import Link, is_link, parse_link
-from p2pnet.cli.node.former_swarm import check_member, check_nothing_exposed, leave_former_swarm
+from p2pnet.cli.node.flag_checks import check_member
+from p2pnet.cli.node.former_swarm import check_nothing_exposed, leave_former_swarm
 from p2pnet.cli.node.invitation import accept_invitation
 from p2pnet.cli.node.join_flags import JoinFlags
 from p2pnet.errors import MalformedError, UsageError, reraised
