@@ -1,4 +1,4 @@
-"""Polls a member's community into the view model. Outside a community its parts are absent.
+"""Polls a member's community into the view model. Outside one, there is only `no_community`.
 
 `community` comes from the local node alone, so the page opens on it at once. The other parts need
 peers: `community/decisions`, `/networks`, `/trainers`, `/data` and `/timeline`. While one of these
@@ -22,7 +22,6 @@ from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import runs_in
 from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import find_names
-from p2pnet.data.stored_records import holds_chat_examples
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard import community_view
 from p2pnet.features.dashboard.community_state import CommunityState
@@ -32,6 +31,7 @@ from p2pnet.features.dashboard.watcher import Board
 from p2pnet.features.governance import charters, communities, credits, stored_comparisons
 from p2pnet.features.governance.trusted_overview import UNDER_WAY
 from p2pnet.records.community import Community
+from p2pnet.records.excerpts import Statuses, original_of
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
 from p2pnet.v1.gossip_pb2 import Advert
@@ -84,6 +84,7 @@ class CommunityPoller:
             self._me = self._me or (await self._session.info()).peer_id
             community = self._community = await self._session.community()
             self._board.put("community", community and await self._summary(community))
+            self._board.put("no_community", community is None or None)
             await asyncio.sleep(max(LOCAL_EVERY_S, REST * (now() - began)))
 
     async def _poll_state(self) -> None:
@@ -133,7 +134,7 @@ class CommunityPoller:
     async def _summary(self, community: Community) -> dict[str, Any]:
         known = {"id": community.community_id, "name": community.name}
         if community.charter is None:
-            return known | {"found": False}
+            return known | {"found": False, "refused": (await self._session.info()).why_refused}
         live = await self._session.live_member_records()
         row = await communities.invite(self._session)
         invitation = pick(row, "link scope private") | {"join": community_view.join_command(row)}
@@ -209,27 +210,36 @@ class CommunityPoller:
         held, statuses = await datasets.held_by_trusted(self._session, community)
         if statuses is None:
             raise UnreachableError(NO_TRUSTED)
-        return await _describe(self._session, wanted, held)
+        return await _describe(self._session, wanted, held, statuses)
 
 
 async def waiting_datasets(session: Session) -> list[dict[str, Any]]:
-    """The contributions that have never been in the training mix, oldest first."""
+    """The contributions that have never been in the training mix, even in part, oldest first."""
     if (community := await session.community()) is None:
         return []
     held, statuses = await datasets.held_by_trusted(session, community)
     if statuses is None:
         raise UnreachableError(NO_TRUSTED)
     mix, waiting = community.mix, []
+    listed = (held[name][0] for name in held if statuses[name].was_listed or name in mix)
+    accepted = {original_of(dataset, statuses).dataset_id for dataset in listed}
     for name, (dataset, _) in sorted(held.items(), key=lambda row: row[1][0].about.created_at_ms):
-        is_contribution = not statuses[name].by_governor or holds_chat_examples(dataset.about)
-        if is_contribution and not statuses[name].was_listed and name not in mix:
+        is_contribution = not statuses[name].by_governor or community_view.is_from_page(dataset)
+        is_excerpt = original_of(dataset, statuses).dataset_id != name
+        if is_contribution and not is_excerpt and name not in accepted:
             waiting.append(name)
-    return [{"id": name, **row} for name, row in (await _describe(session, waiting, held)).items()]
+    described = await _describe(session, waiting, held, statuses)
+    return [{"id": name, **row} for name, row in described.items()]
 
 
-async def _describe(session: Session, wanted: list[str], held: datasets.Held) -> dict[str, Any]:
+async def _describe(
+    session: Session, wanted: list[str], held: datasets.Held, statuses: Statuses
+) -> dict[str, Any]:
     """Looks up the contributors' names for `community_view.datasets_of`."""
     found = {each: dataset_json(*held[each]) for each in wanted if each in held}
+    for name, row in found.items():
+        if (original := original_of(held[name][0], statuses)).dataset_id != name:
+            row.update(owner=original.author, excerpt_of=original.dataset_id)
     owners = {row["owner"] for row in found.values()}
     members = (Advert.FromString(row.advert.payload) for row in await session.members())
     nodes = {user_of(each.peer_id, each.capabilities.user): each.peer_id for each in members}

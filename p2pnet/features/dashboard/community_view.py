@@ -11,18 +11,21 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from p2pnet.client.inspection.dataset_json import count_of
+from p2pnet.data.stored_records import holds_chat_examples
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import changes_text
 from p2pnet.features.governance.credits import shares_of
 from p2pnet.features.language.quality.comparison_text import QUESTION_KINDS
 from p2pnet.platforms.terminal import command_line
 from p2pnet.records.community import Community
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.member_keys import user_of
 from p2pnet.records.release_numbers import numbered
 from p2pnet.records.service import Service
 from p2pnet.v1.gossip_pb2 import Advert
 
 CONTRIBUTORS_MAX = 100
+UPLOAD_PREFIX = "upload-"  # of the name of a dataset that was contributed as a spreadsheet
 _SHELL_WORD = re.compile(r"\w[\w.-]*")
 
 Row = Mapping[str, Any]
@@ -138,6 +141,11 @@ def trainers_of(credits: Sequence[Row], me: str) -> dict[str, Any]:
     return {"rows": rows, "count": len(ranked), "in_rounds": any(row["samples"] for row in credits)}
 
 
+def is_from_page(dataset: OpenDataset) -> bool:
+    """Whether it was contributed in a browser, and so is meant for the mix even if a governor's."""
+    return holds_chat_examples(dataset.about) or dataset.about.name.startswith(UPLOAD_PREFIX)
+
+
 def datasets_of(
     wanted: Sequence[str], found: Mapping[str, Row], nodes: Mapping[str, str], names: Row
 ) -> dict[str, dict[str, Any] | None]:
@@ -155,6 +163,7 @@ def datasets_of(
         count, unit = count_of(dataset)
         return {
             **pick(dataset, "name size_bytes"),
+            **(pick(dataset, "excerpt_of") if "excerpt_of" in dataset else {}),
             "samples": count,
             "unit": unit,
             "by": None if name == "" else {"id": contributor, "name": name or ""},

@@ -17,9 +17,12 @@ from p2pnet.client.inspection.dataset_contents import read_samples
 from p2pnet.client.networks import runs_in
 from p2pnet.client.session import Session
 from p2pnet.client.training.language_data import Fields
-from p2pnet.data.stored_records import are_versions, holds_chat_examples, holds_records
+from p2pnet.data.stored_records import holds_records
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
+from p2pnet.features.dashboard.community_view import is_from_page
+from p2pnet.features.dashboard.record_view import fields_json
+from p2pnet.features.governance.left_out import ExampleKeys, are_versions, read_left_out
 from p2pnet.features.language.data.sources import fetch_records
 from p2pnet.features.language.feedback.review import ValidationIndex, duplicate_key, turns_of
 from p2pnet.features.language.import_export import tokenizer_of
@@ -27,6 +30,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.log.jobs import begun
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.excerpts import Statuses, original_of
 
 REVIEW_PAGE_RECORDS = 50
 REVIEWED_BYTES_MAX = 64 << 20  # a larger dataset is shown, but not compared
@@ -45,9 +49,8 @@ class _Finding:
     is_accepted: bool  # the version that this dataset replaces has it too
 
     def to_json(self) -> dict[str, Any]:
-        fields = [{"name": name, "text": text} for name, text in turns_of(self.text)]
         keys = ("number", "repeats", "in_mix", "in_validation", "is_accepted")
-        return {"fields": fields, **{key: getattr(self, key) for key in keys}}
+        return {"fields": fields_json(self.text), **{key: getattr(self, key) for key in keys}}
 
 
 @dataclass(slots=True)
@@ -58,10 +61,11 @@ class _OtherData:
     validation: dict[str, ValidationIndex] = field(default_factory=dict)  # by name
     replaced_name: str = ""
     replaced: set[bytes] = field(default_factory=set)  # the digests of that dataset's records
+    left_out: set[int] = field(default_factory=set)  # the records that were left out before
     gaps: list[str] = field(default_factory=list)
 
     def compare(self, texts: Iterable[str]) -> tuple[dict[str, Any], list[_Finding]]:
-        """Returns a summary, and the records: first those that no governor has accepted yet."""
+        """Returns a summary, and the records: first those that no governor has seen yet."""
         findings, first, removed = [], dict[bytes, int](), set(self.replaced)
         for number, text in enumerate(texts):
             turns = turns_of(text)
@@ -84,11 +88,17 @@ class _OtherData:
             "in_validation": sum(bool(each.in_validation) for each in findings),
             "validation": list(self.validation),
             "replaces": self.replaced_name,
-            "new": sum(not each.is_accepted for each in findings),
+            "new": sum(map(self._is_new, findings)),
+            "left_out": sorted(self.left_out),
             "removed": len(removed),
             "gaps": self.gaps,
         }
-        return summary, sorted(findings, key=lambda each: each.is_accepted)
+        return summary, sorted(
+            findings, key=lambda each: (not self._is_new(each), each.is_accepted)
+        )
+
+    def _is_new(self, finding: _Finding) -> bool:
+        return not finding.is_accepted and finding.number not in self.left_out
 
     def _validation_with(self, turns: Fields) -> str:
         return next((name for name, index in self.validation.items() if index.overlaps(turns)), "")
@@ -102,10 +112,15 @@ class _OtherDataReader:
     """Downloads the validation data and the mix, for the review of `dataset`."""
 
     def __init__(
-        self, session: Session, community: Community, held: datasets.Held, dataset: OpenDataset
+        self,
+        session: Session,
+        community: Community,
+        held: datasets.Held,
+        statuses: Statuses,
+        dataset: OpenDataset,
     ) -> None:
         self._session, self._community, self._held = session, community, held
-        self._dataset = dataset
+        self._statuses, self._dataset = statuses, dataset
         self._bytes_left = REVIEW_DOWNLOAD_BYTES_MAX
         self._found = _OtherData()
 
@@ -136,8 +151,14 @@ class _OtherDataReader:
         return (
             self._community.is_by_governor(other)
             and holds_records(other.about)
-            and not holds_chat_examples(other.about)
+            and not is_from_page(other)
+            and original_of(other, self._statuses).dataset_id == other.dataset_id
+            and not self._is_version(other)
         )
+
+    def _is_version(self, other: OpenDataset) -> bool:
+        statuses = self._statuses
+        return are_versions(original_of(other, statuses), original_of(self._dataset, statuses))
 
     async def _add_validation_of(self, network_id: str) -> None:
         """Adds the validation data of a language model's last job."""
@@ -170,7 +191,7 @@ class _OtherDataReader:
         if not holds_records(other.about):
             raise UsageError("it has no conversations")
         texts = await self._records(other)
-        if are_versions(other.about, self._dataset.about):
+        if self._is_version(other):
             self._found.replaced_name = name
             await asyncio.to_thread(self._found.replaced.update, map(_digest, texts))
         else:
@@ -207,7 +228,7 @@ class DatasetReviewer:
         session, stop = self._session, start + REVIEW_PAGE_RECORDS
         async with self._lock:
             if start == 0 or dataset_id != self._dataset_id:
-                community, held = await self._datasets()
+                community, held, statuses = await self._datasets()
                 if dataset_id not in held:
                     raise NotFoundError("this dataset has expired, or was deleted or replaced")
                 dataset, holders = held[dataset_id]
@@ -215,7 +236,11 @@ class DatasetReviewer:
                 if not holds_records(about) or about.size_bytes > REVIEWED_BYTES_MAX:
                     return await read_samples(session, f"{dataset_id}[{start}:{stop}]")
                 source = await fetch_records(session, dataset, holders)
-                others = await _OtherDataReader(session, community, held, dataset).read()
+                others = await _OtherDataReader(session, community, held, statuses, dataset).read()
+                if dataset_id not in community.mix:
+                    author = original_of(dataset, statuses).author
+                    keys = await asyncio.to_thread(ExampleKeys, author, source)
+                    others.left_out = keys.numbers_of(await read_left_out(session, held, statuses))
                 texts = (row.text for row in source.rows())
                 self._summary, self._findings = await asyncio.to_thread(others.compare, texts)
                 self._dataset_id = dataset_id
@@ -227,10 +252,10 @@ class DatasetReviewer:
                 "shown": [each.to_json() for each in self._findings[start:stop]],
             }
 
-    async def _datasets(self) -> tuple[Community, datasets.Held]:
+    async def _datasets(self) -> tuple[Community, datasets.Held, Statuses]:
         if (community := await self._session.community()) is None:
             raise NotFoundError("this node is in no community: use `p2pnet data read`")
         held, statuses = await datasets.held_by_trusted(self._session, community)
         if statuses is None:
             raise datasets.no_trusted_error(community)
-        return community, held
+        return community, held, statuses

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import suppress
+from functools import cache, partial
 
+from p2pnet.cli.node.rejoin import restart_as_member
 from p2pnet.client.http_role import HttpRole
 from p2pnet.features.dashboard.controls import new_token, with_token
 from p2pnet.features.dashboard.server import TOKEN_FILE, URL_FILE, listen_on_loopback, serve
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Roles
+
+_token_of_process = cache(new_token)  # the page that joins a community outlasts the node's restart
 
 
 class DashboardRole(HttpRole):
@@ -19,13 +23,16 @@ class DashboardRole(HttpRole):
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         super().__init__(node, "dashboard", listen_on_loopback(node.config.dashboard))
         self._data_dir = node.directory
-        self._token = new_token(node.directory)
+        self._token = _token_of_process(node.directory)
+        self._join = partial(restart_as_member, node)
         node.urls["controls"] = with_token(self.url, self._token)
         for name in (URL_FILE, TOKEN_FILE):
             node.cleanup.callback((node.directory / name).unlink, missing_ok=True)
 
     async def serve(self, listener: socket.socket) -> None:
-        await serve(self._data_dir, listener, self._token, asyncio.Event(), in_node=True)
+        await serve(
+            self._data_dir, listener, self._token, asyncio.Event(), in_node=True, join=self._join
+        )
 
     def start(self) -> None:
         super().start()

@@ -30,7 +30,8 @@ from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
 from p2pnet.features.dashboard import metrics, view_model
 from p2pnet.features.dashboard.community_poller import CommunityPoller, waiting_datasets
 from p2pnet.features.dashboard.controls import Controls, token_of
-from p2pnet.features.dashboard.governing.routes import GoverningRoutes
+from p2pnet.features.dashboard.governing.files import SPREADSHEET_BYTES_MAX, Files
+from p2pnet.features.dashboard.governing.routes import GoverningRoutes, Join
 from p2pnet.features.dashboard.governing.runner import ActionRunner
 from p2pnet.features.dashboard.watcher import Board, Watcher, node_session
 from p2pnet.features.governance import charters
@@ -56,8 +57,9 @@ FIRST_VIEW_S = 30.0
 PING_EVERY_S = 10.0  # heartbeat interval, to detect closed pages
 
 _SCRIPTS = (
-    "actions", "common", "community", "comparison", "dashboard", "forms", "machine", "machines",
-    "networks", "owner", "releases", "review", "tabs", "training",
+    "actions", "changes", "common", "community", "comparison", "dashboard", "fields", "forms",
+    "machine", "machines", "models", "networks", "owner", "records", "releases", "review", "tabs",
+    "training", "upload", "welcome",
 )  # fmt: skip
 _FILES = {
     "/": ("dashboard.html", "text/html"),
@@ -83,15 +85,24 @@ class Dashboard:
         session: has the node's key, and reads what anybody on this machine may see.
         client: has the owner's key.
         in_node: whether they run in the node's process.
+        join: restarts that node as a member of a community.
     """
 
     def __init__(
-        self, session: Session, client: AsyncClient, data_dir: Path, token: str, *, in_node: bool
+        self,
+        session: Session,
+        client: AsyncClient,
+        data_dir: Path,
+        token: str,
+        *,
+        in_node: bool,
+        join: Join | None = None,
     ) -> None:
         self._client = client
         self._runner = ActionRunner(lambda: AsyncClient(data_dir=data_dir))
         self._data_dir = data_dir
-        self._in_node = in_node
+        self._in_node, self._join = in_node, join
+        self._files = Files()
         self._session = session
         self._watch = Watcher(session, self._poll_community)
         self._pages = 0
@@ -116,7 +127,10 @@ class Dashboard:
         app.router.add_post("/pause", self._controls.pause)
         app.router.add_post("/resume", self._controls.resume)
         app.router.add_get("/owner", self.owner)
-        governing = GoverningRoutes(self._client, self._runner, self._controls, self._data_dir)
+        app.router.add_get("/downloads/{id}/{name}", self.download)
+        governing = GoverningRoutes(
+            self._client, self._runner, self._controls, self._data_dir, self._files, self._join
+        )
         app.add_subapp("/governing", governing.app())
         chat = Api(self._client, Access(owner_token(self._data_dir), prefix="/chat")).app()
         ExampleRoutes(self._client, self._data_dir).add_to(chat)
@@ -125,6 +139,7 @@ class Dashboard:
         async def close(app: web.Application) -> None:
             self._watch.close()
             await self._runner.close()
+            self._files.close()
 
         app.on_cleanup.append(close)
         return app
@@ -143,8 +158,21 @@ class Dashboard:
         held = await held_model(self._session)
         holds_model = held is not None and bool(peek(held.held_graph, "tokenizer"))
         return web.json_response(
-            {"key": key, "fingerprint": fingerprint(key), "chat": chat, "holds_model": holds_model}
+            {
+                "key": key,
+                "fingerprint": fingerprint(key),
+                "key_file": str(self._data_dir / "owner"),
+                "chat": chat,
+                "holds_model": holds_model,
+                "upload_bytes_max": SPREADSHEET_BYTES_MAX,
+            }
         )
+
+    async def download(self, request: web.Request) -> web.FileResponse:
+        """GET /downloads/{id}/{name}. A link cannot send the token, so the id is the secret."""
+        file = self._files.exports.file(request.match_info["id"], request.match_info["name"])
+        headers = {"Content-Type": "application/octet-stream", **_attachment(file.name)}
+        return web.FileResponse(file, headers=headers)
 
     async def metrics(self, request: web.Request) -> web.Response:
         """GET /metrics, for Prometheus."""
@@ -212,8 +240,7 @@ class Dashboard:
             rows = await credited.credits(self._session, self._data_dir, network)
         if request.query.get("as") != "csv":
             return web.json_response(rows)
-        name = quote(f"{network.name}-credits.csv")
-        header = {"Content-Disposition": f"attachment; filename*=UTF-8''{name}"}
+        header = _attachment(f"{network.name}-credits.csv")
         return web.Response(text=credited.as_csv(rows), content_type="text/csv", headers=header)
 
     async def chat(self, request: web.Request) -> web.Response:
@@ -265,6 +292,10 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     return response
 
 
+def _attachment(name: str) -> dict[str, str]:
+    return {"Content-Disposition": f"attachment; filename*=UTF-8''{quote(name)}"}
+
+
 def _error(status: int, message: str) -> web.Response:
     return web.json_response({"error": message}, status=status, headers=_HEADERS)
 
@@ -295,6 +326,7 @@ async def serve(
     stop: asyncio.Event,
     *,
     in_node: bool = False,
+    join: Join | None = None,
 ) -> None:
     """Serves the dashboard of the node in `data_dir` on a listening socket, until `stop` is set.
 
@@ -302,7 +334,9 @@ async def serve(
         UsageError: no node runs there.
     """
     async with node_session(data_dir) as session, AsyncClient(data_dir=data_dir) as client:
-        dashboard = Dashboard(session, client, DataDir(data_dir).path, token, in_node=in_node)
+        dashboard = Dashboard(
+            session, client, DataDir(data_dir).path, token, in_node=in_node, join=join
+        )
         await run_app(dashboard.app(), listener, stop)
 
 

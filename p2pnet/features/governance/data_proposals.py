@@ -14,18 +14,20 @@ from p2pnet.base.redaction import public_name
 from p2pnet.base.text import counted
 from p2pnet.base.units import format_size
 from p2pnet.client import datasets
+from p2pnet.client.dataset_withdrawal import stored_datasets
 from p2pnet.client.inspection.dataset_json import dataset_json
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
 from p2pnet.data.corpora import TEXT_PREFIX
 from p2pnet.data.mixtures import split_weight
 from p2pnet.data.references import parse_reference
-from p2pnet.data.stored_records import are_versions, holds_chat_examples
+from p2pnet.data.stored_records import holds_records
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import open_proposals
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX, OpenDataset
+from p2pnet.records.excerpts import original_of
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +64,8 @@ async def mix_changes(
     """
     if not (add or remove):
         return {}
+    from p2pnet.features.governance.left_out import leave_out, split_without
+
     if (community := state.community) is None:
         raise UsageError("only a community has a training mix: use --train-on for this charter")
     joined = await session.community()
@@ -75,16 +79,19 @@ async def mix_changes(
         logger.warning(
             "a running job may go on with its own copy of the mix: `p2pnet stop` ends it"
         )
-    for ref, weight in [split_weight(ref) for ref in add]:
+    for chosen, weight in [split_weight(ref) for ref in add]:
+        ref, without = split_without(chosen)
         dataset = await _stored(session, governor, ref)
         if not community.accepts(dataset) and dataset.dataset_id not in ref:
             logger.warning(
                 "%s means the dataset %s: check that you have read this one, since a member can "
                 "give its name to other data", dataset.about.name, dataset.dataset_id,
             )  # fmt: skip
+        if without is not None or dataset.dataset_id not in mix:
+            dataset = await leave_out(session, governor, dataset, without)
         await datasets.keep_for_proposal(session, community, dataset, wall_ms() + lapse_ms)
         inherited = 1.0
-        for other in await _other_versions(session, community, mix, dataset):
+        for other in await _other_versions(session, mix, dataset):
             inherited = mix.pop(other.dataset_id)
             logger.warning(
                 "%s replaces %s, another version of the same member's examples",
@@ -122,16 +129,17 @@ async def _accumulated_mix(
 
 
 async def _other_versions(
-    session: Session, community: Community, mix: dict[str, float], dataset: OpenDataset
+    session: Session, mix: dict[str, float], dataset: OpenDataset
 ) -> list[OpenDataset]:
-    """The datasets in a mix that a contribution from the chat page replaces."""
-    if not holds_chat_examples(dataset.about):
+    """The datasets in a mix that an excerpt, or a contribution from the chat page, replaces."""
+    from p2pnet.features.governance.left_out import are_versions
+
+    if not holds_records(dataset.about):
         return []
-    held, statuses = await datasets.held_by_trusted(session, community)
-    if statuses is None:
-        raise datasets.no_trusted_error(community)
+    held, statuses = await stored_datasets(session)
+    original = original_of(dataset, statuses)
     others = (held[name][0] for name in mix if name in held and name != dataset.dataset_id)
-    return [other for other in others if are_versions(other.about, dataset.about)]
+    return [other for other in others if are_versions(original_of(other, statuses), original)]
 
 
 async def _listed_id(

@@ -24,6 +24,7 @@ from p2pnet.log.history import History
 from p2pnet.log.scores import jobs_before, reward_job, score_of
 from p2pnet.records.dataset_sources import bare_reference, has_source, is_source_truncated
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.excerpts import without_author
 from p2pnet.records.release_numbers import identity_of, numbered
 from p2pnet.v1.log_pb2 import JobBegin, JobScore
 from p2pnet.v1.records_pb2 import Dataset, Release
@@ -113,7 +114,7 @@ def _with_origin(
     if about is None:  # a file, a dataset on the Hub, or one that has been dropped
         return row | {"source": row["name"], "license": None}
     described = descriptor_json(about)
-    return row | {"source": described["source"], "license": described["license"]}
+    return row | {"source": without_author(described["source"]), "license": described["license"]}
 
 
 def _network_settings(graph: CompiledGraph) -> dict[str, Any]:

@@ -110,6 +110,22 @@ def page() -> Iterator[browsers.Page]:
 
 
 @pytest.mark.more
+@pytest.mark.release
+def test_seven_tabs_share_one_stream(watched: Watched, page: browsers.Page) -> None:
+    """With a stream for each, the seventh would not load: a browser has six connections."""
+    tabs = [page, *(page.context.new_page() for _ in range(6))]
+    for tab in tabs:
+        tab.goto(watched.node.ready["dashboard"])
+        browsers.expect(tab.locator("#members tr")).to_have_count(4)
+    for tab in tabs[:-1]:
+        tab.close()
+    has_lock = "async () => !(await navigator.locks.query()).pending.length"
+    until(lambda: tabs[-1].evaluate(has_lock), START_S, "the last tab takes over")
+    browsers.expect(tabs[-1].locator("#live")).to_have_text("Live")
+    browsers.expect(tabs[-1].locator("#members tr")).to_have_count(4)
+
+
+@pytest.mark.more
 def test_a_browser_shows_the_swarm_and_follows_a_kill(
     watched: Watched, page: browsers.Page, figure: Figure
 ) -> None:

@@ -162,7 +162,7 @@ def test_the_timeline_is_drawn_to_scale(page: browsers.Page) -> None:
     browsers.expect(page.locator(".track span").last).to_have_attribute(
         "style", "left: 75%; width: 25%;"
     )
-    browsers.expect(page.locator("progress")).to_have_attribute("value", "1210")
+    browsers.expect(page.locator("#in-training progress")).to_have_attribute("value", "1210")
 
 
 def test_a_worse_models_replies_stay_text_and_its_compared_step_is_released(
@@ -286,3 +286,76 @@ def test_signing_names_what_it_displaces_first(page: browsers.Page) -> None:
     page.get_by_role("button", name="Sign", exact=True).click()
     warning = page.get_by_text("If this is decided, 77aa (the release w3-9) must be proposed again")
     browsers.expect(warning).to_be_visible()
+
+
+def test_a_finished_action_does_not_hide_the_next_step(page: browsers.Page) -> None:
+    view = community("club")
+    view["community/decisions"]["proposals"] = []
+    view["community/state"] |= {"jobs": [], "last_job": {"network": "club", "network_id": NET}}
+    done = {"subject": "", "state": "done", "values": {}, "warnings": []}
+    runs = [
+        done | {"id": "1", "kind": "train", "result": {"network": "club", "steps": 20}},
+        done | {"id": "2", "kind": "revoke", "result": {}},
+    ]
+    show(page, view, GOVERNOR | {"governing/runs": runs})
+    browsers.expect(page.locator("#runs .status")).to_have_text(["The invitation is revoked."])
+    browsers.expect(page.get_by_role("region", name="Next step")).to_contain_text("is trained")
+
+
+def test_a_founder_is_offered_what_fits_and_watches_the_import(page: browsers.Page) -> None:
+    view = community("club") | {"community/networks": []}
+    view["members"][1]["memory_bytes"] = 2 << 30
+    show(page, view, GOVERNOR)
+    browsers.expect(page.locator("#models bdi")).to_have_text(
+        ["SmolLM2-135M-Instruct", "SmolLM2-360M-Instruct", "Another model"]
+    )
+    run = {"id": "1", "kind": "import", "subject": "", "state": "running", "values": {}}
+    run |= {"warnings": [], "seconds": 9, "progress": ["downloading: 1 of 4", 0.25], "command": ""}
+    show(page, view, GOVERNOR | {"governing/runs": [run]})
+    page.get_by_role("button", name="Show").click()
+    browsers.expect(page.get_by_role("progressbar", name="Progress")).to_have_attribute(
+        "value", "0.25"
+    )
+    browsers.expect(page.locator("#models")).to_be_hidden()
+
+
+def test_a_member_sees_a_download_only_if_the_charter_allows_it(page: browsers.Page) -> None:
+    view = community("club")
+    view[f"network/{NET}"]["is_language_model"] = True
+    view["community/decisions"]["releases"][0]["number"] = 1
+    for allowed, count in (("owner", 0), ([A], 1)):
+        view["community"]["export"] = allowed
+        show(page, view, {"owner": {"key": A}})
+        page.get_by_role("button", name="Choose a file").wait_for()
+        browsers.expect(page.get_by_role("button", name="Download")).to_have_count(count)
+
+
+def test_a_dropped_table_stays_text_and_a_large_one_is_refused(page: browsers.Page) -> None:
+    drop = """text => {
+      const dataTransfer = new DataTransfer();
+      dataTransfer.items.add(new File([text], "faq.csv"));
+      dispatchEvent(new DragEvent("drop", {dataTransfer}));
+    }"""
+    table = {
+        "upload": "1",
+        "file": "faq.csv",
+        "columns": [TEXT, "b"],
+        "inputs": [TEXT],
+        "reply": "b",
+    }
+    shown = [{"place": "Row 2", "fields": [{"name": "user", "text": TEXT}]}]
+    replies = {
+        "owner": {"key": A, "upload_bytes_max": 8},
+        "governing/uploads?name=faq.csv": table,
+        "governing/uploads/preview": {"total": 1, "shown": shown, "readers": TEXT},
+    }
+    page.set_viewport_size({"width": 320, "height": 640})
+    show(page, community("club"), replies)
+    page.get_by_role("button", name="Choose a file").wait_for()
+    dialog = page.get_by_role("dialog")
+    page.evaluate(drop, "too large")
+    browsers.expect(dialog.get_by_role("alert")).to_contain_text("takes up to 8 B")
+    page.evaluate(drop, "small")
+    browsers.expect(dialog.locator("dd")).to_have_text(TEXT)
+    assert page.locator("img").count() == 0
+    assert dialog.evaluate("it => it.scrollWidth == it.clientWidth")

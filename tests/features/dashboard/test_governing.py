@@ -40,6 +40,8 @@ COMMUNITY = "c" * 32
 NOTE = "--json; it's $(new)"
 ONE_CALL = [
     ("accept", {"dataset": "d1"}),
+    ("accept", {"dataset": "d1", "without": [0, 4]}),
+    ("found", {"name": "atlas", "by": NOTE, "private": True}),
     ("reject", {"dataset": "d1"}),
     ("remove", {"dataset": "d1"}),
     ("compare", {"model": "week1", "release": "best"}),
@@ -48,13 +50,18 @@ ONE_CALL = [
     ("compare-proposal", {"proposal": "1a2b"}),
     ("sign", {"proposal": "1a2b", "fingerprints": "12-34, 56-78"}),
     ("object", {"proposal": "1a2b", "why": NOTE}),
-    ("invite", {"machines": 3, "name": NOTE}),
+    ("invite", {"machines": 3, "name": NOTE, "registered": True}),
     ("revoke", {"invitation": "1a2b"}),
     ("ban", {"machine": "12D3"}),
     ("ban", {"machine": "12D3", "lift": True}),
     ("appoint", {"machine": "12D3", "fingerprint": "12-34", "threshold": 2}),
 ]
-METHODS = {"drop": "drop_data", "object": "object_to", "revoke": "revoke_invitation"}
+METHODS = {
+    "create": "create_community",
+    "drop": "drop_data",
+    "object": "object_to",
+    "revoke": "revoke_invitation",
+}
 
 
 def recording_client() -> Any:
@@ -98,7 +105,8 @@ async def test_an_action_calls_the_client_with_its_commands_arguments(kind, valu
 
 @on_asyncio
 async def test_training_has_the_commands_defaults_and_can_be_stopped() -> None:
-    assert {kind for kind, _ in ONE_CALL} | {"train", "stop"} == set(actions.ACTIONS)
+    with_files = {"import", "export", "contribute"}  # see governance/test_page_files.py
+    assert {kind for kind, _ in ONE_CALL} | {"train", "stop"} | with_files == set(actions.ACTIONS)
     client, network = recording_client(), AsyncMock(spec=AsyncNetwork)
     client.network.return_value = network.fine_tune.return_value = network
     train = actions.Train(model="smol", name="week1")
@@ -204,7 +212,8 @@ async def test_only_this_runs_token_from_this_site_governs(tmp_path, monkeypatch
         ]
         routes = [(each.method, each.resource.canonical) for each in http.app.router.routes()]
         routes = [(method, path) for method, path in routes if path.startswith("/governing/")]
-        assert ("POST", "/governing/actions/{kind}") in routes
+        for path in ("actions/{kind}", "join", "uploads", "uploads/preview"):
+            assert ("POST", f"/governing/{path}") in routes
         body = {"values": {"machine": "12D3"}}
         for method, path in routes:
             for headers in others:
@@ -239,7 +248,12 @@ async def test_bad_input_gets_a_sentence_and_starts_nothing(tmp_path, monkeypatc
             ("train", {"model": "smol", "name": "week 1"}, 400, "the name must be one word"),
             ("train", {"model": "--help"}, 400, "the model must be one word"),
             ("invite", {"machines": 0}, 400, "check the machines"),
-            ("invite", {"machines": 1, "registered": True}, 400, "check the registered"),
+            ("invite", {"machines": 1, "dnsaddr": "a"}, 400, "check the dnsaddr"),
+            ("accept", {"dataset": "d1", "without": [-1]}, 400, "check the without"),
+            ("found", {"name": "my lab"}, 400, "the name must be one word"),
+            ("import", {"source": str(tmp_path), "name": "m"}, 400, "as Hugging Face does"),
+            ("import", {"source": "a/b/../c.gguf", "name": "m"}, 400, "as Hugging Face does"),
+            ("export", {"community": "../a", "release": 1}, 400, "must be one word"),
             ("invite", [], 400, "check the values"),
             ("purge", {}, 404, "no such action"),
             ("accept", {"dataset": "d1"}, 409, f"charter show {COMMUNITY}"),
@@ -248,3 +262,16 @@ async def test_bad_input_gets_a_sentence_and_starts_nothing(tmp_path, monkeypatc
             reply = await http.post(path, headers=bearer(token), json=body)
             assert (reply.status, words in (await reply.json())["error"]) == (status, True)
         assert client.method_calls == []
+
+
+@on_asyncio
+async def test_joining_needs_a_valid_name_and_the_nodes_own_server(tmp_path, monkeypatch) -> None:
+    async with served(tmp_path, monkeypatch) as (http, _, token):
+        for body, status, words in (
+            ({}, 400, "check the link"),
+            ({"link": "x", "name": "n" * 33}, 400, "check the name"),
+            ({"link": "x", "name": "a\nb"}, 409, "invisible"),
+            ({"link": "x"}, 409, "p2pnet join LINK"),
+        ):
+            reply = await http.post("/governing/join", headers=bearer(token), json=body)
+            assert (reply.status, words in (await reply.json())["error"]) == (status, True)

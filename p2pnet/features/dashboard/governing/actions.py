@@ -5,24 +5,34 @@
 
 from __future__ import annotations
 
+import re
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, field_validator
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.base.units import format_size
 from p2pnet.client.training.fine_tuning import USUAL_ADAPTER
+from p2pnet.data.references import with_choice
 from p2pnet.features.dashboard import community_view
 from p2pnet.features.dashboard.governing.comparison_view import comparison_of
+from p2pnet.features.dashboard.governing.files import Files
 from p2pnet.features.dashboard.local_view import pick
 
 # These patterns exclude paths and URLs, which the commands would read, and flags.
 Id = Annotated[str, Field(pattern=r"^[0-9A-Za-z]{1,128}$")]
 Name = Annotated[str, Field(pattern=r"^\w[\w.-]{0,127}$")]
 Text = Annotated[str, Field(max_length=200)]
+Column = Annotated[str, Field(min_length=1, max_length=2000)]  # a form's is its whole question
 Count = Annotated[int, Field(ge=1, lt=2**31)]
 Result = dict[str, Any]
+
+PROGRESS_LISTENER: ContextVar[Callable[[str, float], None]] = ContextVar("progress listener")
+_HUB_MODEL = re.compile(r"\w[\w.-]*/\w[\w.-]*((/\w[\w.-]*)+\.gguf)?(@\w[\w.-]*)?", re.ASCII)
 
 
 class Action(BaseModel):
@@ -30,10 +40,12 @@ class Action(BaseModel):
 
     Attributes:
         signs: whether it may sign a version of the charter.
+        uses_default_charter: whether it is only for a governor whose commands mean this community.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, str_strip_whitespace=True)
     signs: ClassVar[bool] = False
+    uses_default_charter: ClassVar[bool] = True
 
     @abstractmethod
     def command(self) -> list[str]:
@@ -42,6 +54,27 @@ class Action(BaseModel):
     @abstractmethod
     async def run(self, client: AsyncClient) -> Result:
         """Makes the call, and returns what the page shows of its result."""
+
+
+class FileAction(Action):
+    """An action of any member, whose validation context is the dashboard's `Files`."""
+
+    uses_default_charter = False
+    _files: Files
+
+    def model_post_init(self, context: Files, /) -> None:
+        self._files = context
+
+
+def _progress(what: str, unit: Callable[[int], str]) -> Callable[[int, int], None]:
+    """A client's callback for the done and total amounts, which any thread may call."""
+    listener = PROGRESS_LISTENER.get(None)
+
+    def report(done: int, total: int) -> None:
+        if listener is not None:
+            listener(f"{what}: {unit(done)} of {unit(total)}", done / max(total, 1))
+
+    return report
 
 
 def _flags(**values: object) -> list[str]:
@@ -53,20 +86,131 @@ def _outcome(proposal: Mapping[str, Any]) -> Result:
     return pick(proposal, "stage missing") | {"number": proposal.get("release_number")}
 
 
+# The community and its model
+
+
+class Found(Action):
+    """Founds a community on this node."""
+
+    signs = True
+    uses_default_charter = False
+    name: Name
+    by: Text = ""
+    private: bool = False
+
+    def command(self) -> list[str]:
+        private = ["--private"] if self.private else []
+        return ["community", "create", self.name, *_flags(by=self.by), *private]
+
+    async def run(self, client: AsyncClient) -> Result:
+        row = await client.create_community(self.name, by=self.by, private=self.private)
+        return pick(row, "name outsiders private")
+
+
+class Import(Action):
+    """Imports a model from the Hugging Face Hub."""
+
+    source: Text
+    name: Name
+    context: Count | None = None
+
+    @field_validator("source")
+    @classmethod
+    def _on_hub(cls, source: str) -> str:
+        if not _HUB_MODEL.fullmatch(source):
+            raise ValueError(
+                "name the model as Hugging Face does, such as HuggingFaceTB/SmolLM2-360M-Instruct"
+            )
+        return source
+
+    def command(self) -> list[str]:
+        return ["import", self.source, *_flags(name=self.name, context=self.context)]
+
+    async def run(self, client: AsyncClient) -> Result:
+        network = await client.import_model(
+            self.source,
+            name=self.name,
+            context=self.context or 0,
+            downloaded=_progress("downloading the model", format_size),
+            stored=_progress("storing its weights", format_size),
+        )
+        return {"network": network.name}
+
+
+class Export(FileAction):
+    """Writes a release as GGUF, for the browser to download. Its hosts enforce the charter."""
+
+    community: Name
+    release: Count
+
+    def command(self) -> list[str]:
+        return ["export", self._model(), "--output", self._file_name()]
+
+    async def run(self, client: AsyncClient) -> Result:
+        network = await client.network(self._model())
+        self._files.exports.close()  # the disk need not have room for two
+        with self._files.exports.new() as (folder_id, folder):
+            progress = _progress("writing the model's tensors", str)
+            await network.export(folder / self._file_name(), progress=progress)
+            sizes = {file.name: file.stat().st_size for file in folder.iterdir()}
+        names = sorted(sizes, key=lambda name: (name != self._file_name(), name))
+        files = [{"name": name, "size_bytes": sizes[name]} for name in names]
+        return {"folder": folder_id, "files": files}
+
+    def _model(self) -> str:
+        return f"{self.community}@v{self.release}"
+
+    def _file_name(self) -> str:
+        return f"{self.community}-v{self.release}.gguf"
+
+
 # Data
 
 
+class Contribute(FileAction):
+    """Registers some columns of an uploaded spreadsheet."""
+
+    model_config = ConfigDict(str_strip_whitespace=False)  # a column's name is the file's
+    upload: Id
+    file: Name
+    inputs: Annotated[tuple[Column, ...], Field(min_length=1, max_length=200)]
+    reply: Column
+
+    def command(self) -> list[str]:
+        chosen = with_choice(self.file, self.reply, self.inputs)
+        return ["data", "register", chosen, "--name", self._name()]
+
+    async def run(self, client: AsyncClient) -> Result:
+        chosen = with_choice(str(self.path()), self.reply, self.inputs)
+        row = await client.register_data(self._name(), chosen)
+        self._files.uploads.delete(self.upload)
+        return pick(row, "name samples")
+
+    def path(self) -> Path:
+        """The uploaded file; raises NotFoundError."""
+        return self._files.uploads.file(self.upload, self.file)
+
+    def _name(self) -> str:
+        return f"{community_view.UPLOAD_PREFIX}{Path(self.file).stem}-{self.upload[:6]}"
+
+
 class Accept(Action):
-    """Adds a contribution to the training mix."""
+    """Adds a contribution to the training mix, `without` some examples, counted from 0."""
 
     signs = True
     dataset: Id
+    without: Annotated[tuple[NonNegativeInt, ...], Field(max_length=100_000)] | None = None
 
     def command(self) -> list[str]:
-        return ["propose", "--add-data", self.dataset]
+        return ["propose", "--add-data", self._reference()]
 
     async def run(self, client: AsyncClient) -> Result:
-        return _outcome(await client.propose(add_data=(self.dataset,)))
+        return _outcome(await client.propose(add_data=(self._reference(),)))
+
+    def _reference(self) -> str:
+        if self.without is None:
+            return self.dataset
+        return f"{self.dataset}#without={','.join(map(str, self.without)) or 'none'}"
 
 
 class Reject(Action):
@@ -224,15 +368,21 @@ class Object(Action):
 class Invite(Action):
     """Makes an invitation with seats."""
 
+    signs = True  # the charter must allow registered machines
     machines: Count
     name: Text = ""
+    registered: bool = False
 
     def command(self) -> list[str]:
-        return ["invite", *_flags(machines=self.machines, name=self.name)]
+        registered = ["--registered"] if self.registered else []
+        return ["invite", *_flags(machines=self.machines, name=self.name), *registered]
 
     async def run(self, client: AsyncClient) -> Result:
-        row = await client.invite(machines=self.machines, name=self.name)
-        return pick(row, "invitation scope share") | {"join": community_view.join_command(row)}
+        row = await client.invite(
+            machines=self.machines, name=self.name, registered=self.registered
+        )
+        join = community_view.join_command(row)
+        return pick(row, "invitation scope share proposal") | {"join": join}
 
 
 class Revoke(Action):
@@ -282,6 +432,10 @@ class Appoint(Action):
 
 
 ACTIONS: dict[str, type[Action]] = {
+    "found": Found,
+    "import": Import,
+    "export": Export,
+    "contribute": Contribute,
     "accept": Accept,
     "reject": Reject,
     "remove": Remove,

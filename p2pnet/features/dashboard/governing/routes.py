@@ -1,10 +1,12 @@
-"""The routes behind governors' buttons. They use the owner's key, so each needs the whole token.
+"""The routes behind the page's buttons. They act as the owner, so each needs the whole token.
 
 Whether that key is a governor's is checked where it is for commands: by the client and its peers.
 """
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -15,12 +17,22 @@ from pydantic import BaseModel, Field, ValidationError
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import default_data_dir
+from p2pnet.base.tasks import cancellable
 from p2pnet.errors import UsageError
 from p2pnet.features.dashboard.controls import Controls
-from p2pnet.features.dashboard.governing.actions import ACTIONS, Action
+from p2pnet.features.dashboard.governing.actions import ACTIONS, Action, Contribute
+from p2pnet.features.dashboard.governing.files import Files
 from p2pnet.features.dashboard.governing.runner import ActionRunner
 from p2pnet.features.governance import charters
+from p2pnet.gossip.statements import NODE_NAME_CHARS_MAX
 from p2pnet.platforms.terminal import command_line
+
+Join = Callable[[str, str], None]  # takes an invitation and the machine's name, and blocks
+
+
+class _Invitation(BaseModel):
+    link: str = Field(max_length=10_000)
+    name: str = Field("", max_length=NODE_NAME_CHARS_MAX)
 
 
 class _Submission(BaseModel):
@@ -34,8 +46,15 @@ class GoverningRoutes:
     """The request handlers, for the owner of `data_dir`."""
 
     def __init__(
-        self, client: AsyncClient, runner: ActionRunner, controls: Controls, data_dir: Path
+        self,
+        client: AsyncClient,
+        runner: ActionRunner,
+        controls: Controls,
+        data_dir: Path,
+        files: Files,
+        join: Join | None,
     ) -> None:
+        self._files, self._join = files, join
         self._client = client
         self._runner = runner
         self._controls = controls
@@ -49,6 +68,9 @@ class GoverningRoutes:
         app.router.add_get("/runs", self.runs)
         app.router.add_delete("/runs/{id}", self.dismiss)
         app.router.add_get("/invitations", self.invitations)
+        app.router.add_post("/join", self.join)
+        app.router.add_post("/uploads", self.upload)
+        app.router.add_post("/uploads/preview", self.preview)
         return app
 
     @web.middleware
@@ -69,7 +91,8 @@ class GoverningRoutes:
     async def start(self, request: web.Request) -> web.Response:
         """POST /actions/{kind}: starts an action, and answers at once."""
         action, shown = await self._read(request)
-        await self._check_default_charter()
+        if action.uses_default_charter:
+            await self._check_default_charter()
         return web.json_response(self._runner.start(action, shown).to_json(), status=202)
 
     async def runs(self, request: web.Request) -> web.Response:
@@ -86,11 +109,40 @@ class GoverningRoutes:
         invitations, bans = await self._client.invitations(), await self._client.bans()
         return web.json_response({"invitations": invitations, "bans": bans})
 
+    async def join(self, request: web.Request) -> web.Response:
+        """POST /join: as `p2pnet join LINK --name NAME`. The node restarts, with this server."""
+        given = _Invitation.model_validate_json(await request.read())
+        if not given.name.isprintable():
+            raise UsageError("the name has invisible characters: type it again")
+        if self._join is None:
+            raise UsageError(
+                "this page cannot restart the node: stop that, and run `p2pnet join LINK "
+                "--dashboard`"
+            )
+        await asyncio.to_thread(self._join, given.link, given.name.strip())
+        return web.json_response({}, status=202)
+
+    async def upload(self, request: web.Request) -> web.Response:
+        """POST /uploads?name=FILE, with a spreadsheet as the body. It stays on this machine."""
+        from p2pnet.features.dashboard.governing import spreadsheets
+
+        name, folders = request.query.get("name", ""), self._files.uploads
+        return web.json_response(await spreadsheets.receive(folders, name, request.content))
+
+    async def preview(self, request: web.Request) -> web.Response:
+        """POST /uploads/preview: what the action `contribute` would share, given its values."""
+        from p2pnet.features.dashboard.governing import spreadsheets
+        from p2pnet.features.language.feedback.contributing import who_reads
+
+        chosen = Contribute.model_validate_json(await request.read(), context=self._files)
+        found = await cancellable(spreadsheets.preview, chosen.path(), chosen.inputs, chosen.reply)
+        return web.json_response(found | {"readers": await who_reads(self._client.session)})
+
     async def _read(self, request: web.Request) -> tuple[Action, dict[str, Any]]:
         if (kind := request.match_info["kind"]) not in ACTIONS:
             raise web.HTTPNotFound(reason="there is no such action")
         given = _Submission.model_validate_json(await request.read())
-        action = ACTIONS[kind].model_validate(given.values)
+        action = ACTIONS[kind].model_validate(given.values, context=self._files)
         command = command_line("p2pnet", *action.command(), *_data_dir_flag(self._data_dir))
         shown = {"kind": kind, "subject": given.subject, "command": command}
         return action, shown | {"values": action.model_dump(exclude_unset=True)}
@@ -117,6 +169,8 @@ def _data_dir_flag(data_dir: Path) -> list[str]:
 def _why_invalid(error: ValidationError) -> str:
     first = error.errors(include_url=False)[0]
     field = str(first["loc"][0])[:40] if first["loc"] else "request"
+    if first["type"] == "value_error":
+        return str(first["ctx"]["error"])
     if first["type"] == "string_pattern_mismatch":
         return f"the {field} must be one word of letters and digits, as in week1"
     return f"check the {field}: {first['msg'].lower()}"

@@ -15,7 +15,7 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.base import waits
 from p2pnet.base.driver import loop_time
 from p2pnet.errors import P2PNetError, UsageError
-from p2pnet.features.dashboard.governing.actions import Action, Result
+from p2pnet.features.dashboard.governing.actions import PROGRESS_LISTENER, Action, Result
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +35,7 @@ class Run:
     Attributes:
         shown: what the page needs to draw it again after a reload.
         waiting: the last report of what it waits for.
+        progress: what it does now, and the share of that which is done, if it can tell.
         warnings: those that its command would print.
     """
 
@@ -43,6 +44,7 @@ class Run:
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     began: float = field(default_factory=loop_time)
     waiting: str = ""
+    progress: tuple[str, float] | None = None
     warnings: list[str] = field(default_factory=list)
     result: Result | None = None
     error: str | None = None
@@ -51,10 +53,14 @@ class Run:
         """Takes a report of `base.waits`."""
         self.waiting = text
 
+    def advance(self, text: str, share: float) -> None:
+        """Takes a report of progress, on any thread."""
+        self.progress, self.waiting = (text, share), ""
+
     def to_json(self) -> dict[str, Any]:
         """Describes it for `actions.js`."""
         state = "failed" if self.error is not None else "running" if self.result is None else "done"
-        keys = "id", "waiting", "warnings", "result", "error"
+        keys = "id", "waiting", "progress", "warnings", "result", "error"
         return {
             **self.shown,
             **{key: getattr(self, key) for key in keys},
@@ -107,6 +113,7 @@ class ActionRunner:
         await asyncio.gather(*map(self.dismiss, list(self._tasks)))
 
     async def _perform(self, run: Run) -> None:
+        PROGRESS_LISTENER.set(run.advance)
         try:
             with waits.reported_to(run.report), _collecting(run.warnings):
                 async with self._connect() as client:

@@ -1,8 +1,9 @@
-// The dialog in which a governor starts and follows an action (governing/routes.py), and the
+// The dialog in which the owner starts and follows an action (governing/routes.py), and the
 // notices for the actions that it does not show. The node keeps them, so a reload loses nothing.
 
-import {$, an, copyOf, duration, part, reason, reconcile, redraw, sentence, setButtons, setCode, setLines, setText, withNames} from "./common.js";
+import {$, an, copyOf, duration, part, reason, reconcile, redraw, sentence, setButtons, setCode, setLines, setText, size, withNames} from "./common.js";
 import {drawComparison} from "./comparison.js";
+import {inputFor, valuesIn} from "./fields.js";
 import {FORMS} from "./forms.js";
 import {isGovernor, owner, readAsOwner} from "./owner.js";
 
@@ -10,6 +11,7 @@ const POLL_EVERY_MS = 1000;
 
 export let runs = [];
 let changes = 0;  // that this page has made to `runs`; an older listing lacks them
+let hasListed = false;
 let problem = "";  // why `runs` cannot be read
 let draft = null;  // the form in the dialog: {kind, subject, values, compared}
 let shownId = null;  // or else the run that it shows
@@ -24,6 +26,9 @@ function isCurrentComparison(run) {
   const current = part("community", "decisions")?.releases.find(release => release.current);
   return isComparison(run) && run.state == "done" && (!current || current.name == run.result.against);
 }
+
+/** Whether a notice at the top already says what comes next. */
+export const isBusy = () => runs.some(run => run.state == "running" || isCurrentComparison(run));
 
 /** Opens an action's form, with `values` filled in. `options` has the choices of a field. */
 export function openAction(kind, subject, values, options = {}) {
@@ -49,12 +54,14 @@ function showForm(wanted) {
   const form = formOf(draft), fields = (form.fields ?? []).filter(Boolean), {compared} = draft;
   const displaced = displacedBy(draft).map(title => `If this is decided, ${title} must be proposed again`);
   const hasWarnings = !!compared?.result.warnings.length;
+  const rowOf = field => inputFor(field, draft.values[field.name], choices[field.name]);
   showDialog(form);
   setText($("action-about"), form.about ?? "");
   drawComparison(compared?.result);
   setLines($("action-warnings"), "li", [...displaced, ...(compared ? warningsOf(compared) : [])].map(sentence));
-  $("action-fields").replaceChildren(...fields.filter(field => !field.isAdvanced).map(inputFor));
-  $("action-more-fields").replaceChildren(...fields.filter(field => field.isAdvanced).map(inputFor));
+  $("action-notes").open ||= displaced.length > 0;
+  $("action-fields").replaceChildren(...fields.filter(field => !field.isAdvanced).map(rowOf));
+  $("action-more-fields").replaceChildren(...fields.filter(field => field.isAdvanced).map(rowOf));
   $("action-more").hidden = !fields.some(field => field.isAdvanced);
   setButtons($("action-buttons"), [
     {label: compared ? "Not now" : "Cancel", onclick: () => $("action").close()},
@@ -65,8 +72,8 @@ function showForm(wanted) {
 
 function showDialog({title, hasRoutineNotes}) {
   setText($("action-title"), title);
-  for (const id of ["about", "status", "detail", "error", "warnings", "fields", "more-fields"]) $(`action-${id}`).replaceChildren();
-  $("action-more").hidden = $("action-join").hidden = true;
+  for (const id of ["about", "status", "detail", "error", "warnings", "fields", "more-fields", "files"]) $(`action-${id}`).replaceChildren();
+  $("action-more").hidden = $("action-join").hidden = $("action-progress").hidden = true;
   $("action-status").className = "";
   $("action-notes").open = !hasRoutineNotes;
   drawComparison(null);
@@ -74,24 +81,7 @@ function showDialog({title, hasRoutineNotes}) {
   $("action-title").focus();
 }
 
-function inputFor({name, label, min, placeholder = "", hint = "", isRequired = false}) {
-  const row = copyOf("a-field")(), input = an(choices[name] ? "select" : "input")();
-  if (choices[name]) input.append(...choices[name].map(choice => new Option(choice)));
-  else Object.assign(input, {placeholder, autocomplete: "off"}, min == null ? {maxLength: 200} : {type: "number", min});
-  Object.assign(input, {name, required: isRequired, value: draft.values[name] ?? ""});
-  row.firstElementChild.append(label, input);
-  setText(row.lastElementChild, hint);
-  return row;
-}
-
-function enteredValues() {
-  const values = {...draft.values};
-  for (const {name, type, value, required} of $("action-form").querySelectorAll("input, select")) {
-    if (value.trim() || required) values[name] = type == "number" ? +value : value.trim();
-    else delete values[name];
-  }
-  return values;
-}
+const enteredValues = () => valuesIn($("action-form"), draft.values);
 
 let commandsAsked = 0;
 
@@ -131,7 +121,18 @@ function statusOf(run) {
   return run.state == "done" ? form.done(run.result) : run.state == "failed" ? `${form.doing} failed.` : `${form.doing}…`;
 }
 
-const progressOf = run => `${run.waiting && `${sentence(withNames(run.waiting))} `}Running for ${duration(run.seconds)}.`;
+const progressOf = ({progress, waiting, seconds}) =>
+  [progress?.[0], waiting && withNames(waiting), `running for ${duration(seconds)}`].filter(Boolean).map(sentence).join(" ");
+
+/** The notice that a job has begun is wrong once that has ended. */
+const isOutdated = ({kind, result}) => kind == "train" && !!result && result.network == part("community", "state")?.last_job?.network;
+
+function drawFiles({folder, files = []}) {
+  reconcile($("action-files"), files, file => file.name, an("a"), (link, {name, size_bytes}) => {
+    Object.assign(link, {href: `downloads/${folder}/${encodeURIComponent(name)}`, download: name});
+    setText(link, `Save ${name} (${size(size_bytes)})`);
+  });
+}
 
 function showRun(run) {
   [draft, shownId] = [null, run.id];
@@ -153,15 +154,17 @@ function drawRun(run) {
   setLines($("action-warnings"), "li", warningsOf(run).map(sentence));
   $("action-join").hidden = !result?.join;
   setText($("action-join").firstElementChild, result?.join ?? "");
+  Object.assign($("action-progress"), {hidden: state != "running" || !run.progress, value: run.progress?.[1] ?? 0});
+  drawFiles(result ?? {});
   setCommand(run.command);
   const close = () => $("action").close();
   setButtons($("action-buttons"), {
     running: [
-      (isComparison(run) || run.kind == "train") && {label: "Cancel", onclick: () => { close(); dismiss(run); }},
+      form.canCancel && {label: "Cancel", onclick: () => { close(); dismiss(run); }},
       {label: "Run in background", onclick: close},
     ],
     failed: [{label: "Close", onclick: close}, {label: "Try again", style: "primary", onclick: () => { dismiss(run); showForm(run); }}],
-    done: [{label: "Done", style: "primary", onclick: close}],
+    done: [{label: "Done", style: result?.files ? "" : "primary", onclick: close}],
   }[state]);
 }
 
@@ -178,7 +181,7 @@ export function drawActions() {
   if (shown) drawRun(shown);
   else if (shownId) $("action").close();  // another tab has dismissed it
   setText($("actions-problem"), isGovernor() ? problem : "");
-  const others = runs.filter(run => run != shown && run.id != draft?.compared?.id);
+  const others = runs.filter(run => run != shown && run.id != draft?.compared?.id && !isOutdated(run));
   reconcile($("runs"), others, run => run.id, copyOf("a-run"), (row, run) => {
     const status = row.querySelector(".status");
     status.className = `status ${run.state}`;
@@ -192,13 +195,15 @@ export function drawActions() {
 }
 
 async function poll() {
-  if (owner && !document.hidden && (isGovernor() || runs.length)) {
+  if (owner && !document.hidden && (isGovernor() || runs.length || !hasListed)) {
     const before = changes, running = runs.filter(run => run.state == "running");
     try {
       const listed = await readAsOwner("governing/runs");
       if (changes == before) runs = listed;
+      hasListed = true;
       problem = "";
     } catch (error) {
+      hasListed ||= error.status == 403;
       problem = error.status == 403 ? "The node has restarted. To use the governors' buttons, open the address that it printed, or run `p2pnet dashboard`."
         : running.length ? sentence(reason(error)) : "";
     }

@@ -56,10 +56,13 @@ export const withNames = text => text.replace(/peer (…\w{8})/g, (whole, end) =
 
 /** Updates `name` and `isGone` from the view model. Names in the charter take precedence. */
 export function indexMembers() {
-  const members = view.members ?? [], {governors = [], trusted = []} = view.community ?? {};
+  const members = view.members ?? [], {governors = [], trusted = [], governors_machines = []} = view.community ?? {};
   here = new Set(members.filter(member => ["alive", "suspect"].includes(member.state)).map(member => member.id));
   labels = new Map(members.map(member => [member.id, member.name]));
   for (const each of [...governors, ...trusted]) labels.set(each.id, name(each.id, each.name));
+  // A founder who has used only the page has a name, but the machine has none.
+  const unnamed = governors.length == 1 ? governors_machines.filter(id => labels.get(id) == short(id)) : [];
+  for (const id of unnamed) labels.set(id, name(id, governors[0].name));
 }
 
 /** Reconciles the children of `parent` with `items` by key: `make` creates a child, `fill` updates one. */

@@ -1,15 +1,19 @@
 // Draws a member's community (community_view.py): the next step, its model and who trained it.
 
 import {$, copyOf, date, drawNote, hue, isGone, me, name, ownNetworks, part, percent, plural, reconcile, setButtons, setCode, setText, view} from "./common.js";
-import {runs} from "./actions.js";
+import {isBusy} from "./actions.js";
 import {drawMachines, inviteButton} from "./machines.js";
+import {drawModels, needsModel} from "./models.js";
 import {isGovernor, owner} from "./owner.js";
-import {awaitsMe, candidates, compareButton, decisions, drawProposals, drawReleases, score, titleOf} from "./releases.js";
+import {awaitsMe, candidates, compareButton, decisions, downloadButton, drawProposals, drawReleases, score, titleOf} from "./releases.js";
 import {drawData, offerText, reviewButton, waiting} from "./review.js";
 import {canChat} from "./tabs.js";
 import {baseModels, drawTraining, jobs, trainButton} from "./training.js";
+import {drawUpload} from "./upload.js";
+import {whyRefused} from "./welcome.js";
 
 const isOffline = ({id}) => view.members && isGone(id);
+const chatButton = {label: "Open the chat", onclick: () => { location.hash = "/chat"; }};
 const count = number => number.toLocaleString();
 
 export function drawCommunity() {
@@ -17,14 +21,16 @@ export function drawCommunity() {
   document.title = community ? `${community.name} · p2pnet` : "p2pnet";
   setText($("title"), community?.name ?? "p2pnet");
   for (const element of document.querySelectorAll(".of-community")) element.hidden = !community?.found;
-  $("about").hidden = !!community;
+  $("about").hidden = !!community || $("swarm-tab").hidden;
   setText($("community-about"), community?.found ? about(community) : "");
   setText($("community-warning"), community ? warning(community) : "");
   if (!community?.found) return;
   drawNextStep(community);
   drawModel(community, decisions().releases);
   drawProposals();
+  drawModels();
   drawData();
+  drawUpload();
   drawTraining();
   drawReleases();
   drawTrainers(community);
@@ -37,33 +43,33 @@ function about({members, governors, threshold}) {
 }
 
 function warning({found, trusted}) {
+  if (whyRefused()) return `The community refuses this machine, as ${whyRefused()}.`;
   if (!found) return "This community's charter has not been found yet. Wait until its members are online, or ask one for a new link.";
   const online = trusted.filter(each => !isOffline(each)).length;
   return online > trusted.length / 2 ? "" : `Trusted nodes online: ${online} of ${trusted.length}. Training stops until a majority is back.`;
 }
 
-/** What this user would do next, as a sentence and a button. */
+/** What this user would do next, as a sentence and buttons. */
 function nextStep({members}) {
   const {proposals, has_new_data} = decisions(), [offer] = waiting(), [job] = jobs();
   const trained = candidates().find(network => network.id == part("community", "state")?.last_job?.network_id);
   if (!owner) return ["This page is read-only. To chat and to use its buttons, open it with `p2pnet dashboard`."];
-  if (!proposals || proposals.some(awaitsMe) || runs.length) return [];  // those are at the top already
+  if (!proposals || proposals.some(awaitsMe) || isBusy() || needsModel()) return [];  // those are at the top already
   if (isGovernor() && offer) return [`To review: ${offerText(offer)}.`, reviewButton(offer.id)];
   if (job) return [`Training ${job.network}: ${job.progress}.`, {label: "Watch", onclick: () => $("training-title").scrollIntoView()}];
   if (isGovernor() && !proposals.length) {
     if (trained) return [`${trained.name} is trained. See what has changed before you release it.`, compareButton(trained)];
     if (has_new_data && trainButton() && part("community", "state")) return ["There is accepted data that no release has learned yet.", trainButton()];
-    if (members == 1) return ["This is the only machine online. Invite your group.", inviteButton()];
+    if (members == 1) return [`This is the only machine online. ${canChat() ? "Try the model, and invite" : "Invite"} your group.`, canChat() && chatButton, inviteButton()];
   }
-  return canChat() ? ["Ask the model, and correct its wrong replies: the next release can learn from them.",
-    {label: "Open the chat", onclick: () => { location.hash = "/chat"; }}] : [];
+  return canChat() ? ["Ask the model, and correct its wrong replies: the next release can learn from them.", chatButton] : [];
 }
 
 function drawNextStep(community) {
-  const [text, button] = nextStep(community);
+  const [text, ...buttons] = nextStep(community);
   $("next").hidden = !text;
   setText($("next").firstElementChild, text ?? "");
-  setButtons($("next").lastElementChild, [button && {...button, style: "primary"}]);
+  setButtons($("next").lastElementChild, buttons.filter(Boolean).map((button, at) => ({...button, style: at ? "" : "primary"})));
 }
 
 function drawModel(community, releases) {
@@ -72,7 +78,8 @@ function drawModel(community, releases) {
   const base = baseModels().map(network => network.name).join(", ");
   setText($("model-name"), latest ? titleOf(latest) : (releases ? "No release yet" : ""));
   drawNote("model-note", "decisions", releases, latest ? `The current release, of ${date(latest.proposed_at_ms)}. ${score(latest)}`
-    : own?.length == 0 ? "A governor must first add a model, with `p2pnet import`." : base && `Until the first one, members use the imported model, ${base}.`);
+    : own?.length == 0 ? "A governor must first choose a model." : base && `Until the first one, members use the imported model, ${base}.`);
+  setButtons($("model-buttons"), [latest && downloadButton(latest)]);
   const commands = !latest || !networks.length ? [] : [
     community.infer == "anyone" && (canChat() ? `p2pnet chat ${word}` : `p2pnet evaluate ${word} --data DATA`),
     community.export == "anyone" && `p2pnet export ${word} --output model.${canChat() ? "gguf" : "safetensors"}`,

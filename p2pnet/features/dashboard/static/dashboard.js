@@ -1,12 +1,13 @@
-// Receives the view model from the node (view_model.py) and draws it. It arrives in parts, each of
-// which replaces its predecessor.
+// Draws the view model (view_model.py) whenever it changes.
 
 import {$, an, copyOf, date, hue, indexMembers, isGone, me, name, part, plural, read, reconcile, setText, size, time, view} from "./common.js";
 import {drawActions} from "./actions.js";
+import {connected} from "./changes.js";
 import {drawCommunity} from "./community.js";
 import {drawMachine} from "./machine.js";
 import {drawNetworks} from "./networks.js";
 import {drawTabs} from "./tabs.js";
+import {drawWelcome, isJoining} from "./welcome.js";
 
 // Members and events
 
@@ -101,6 +102,7 @@ function fillTerm(row, what, ...values) {
 
 function draw() {
   indexMembers();
+  drawWelcome();
   drawLive();
   drawTabs();
   drawCommunity();
@@ -120,28 +122,13 @@ function drawSoon() {
   setTimeout(() => { waiting = false; draw(); }, 50);  // unlike animation frames, timers also run in hidden tabs
 }
 
-let connected = false;
-
 function drawLive() {
   const live = connected && !view.trouble;  // trouble: `p2pnet dashboard` serves the page, but the node is down
   document.body.classList.toggle("stale", !live);
   $("live").className = live ? "on" : "";
-  setText($("live"), live ? "Live" : "The node does not answer: showing its last known state");
+  setText($("live"), live ? "Live" : isJoining() || connected === null ? "Connecting…" : "The node does not answer: showing its last known state");
 }
 
-const changes = new EventSource("changes");
-changes.onmessage = ({data}) => {
-  const {name, value} = JSON.parse(data);
-  view[name] = value;
-  connected = true;
-  drawSoon();
-};
-// After a restart the node does not send the parts that it no longer has.
-changes.onopen = () => Object.keys(view).forEach(name => delete view[name]);
-changes.onerror = () => {
-  connected = false;
-  drawLive();
-};
 $("routine").onchange = draw;
 addEventListener("redraw", drawSoon);
 addEventListener("resize", drawSoon);

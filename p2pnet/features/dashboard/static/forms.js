@@ -3,8 +3,10 @@
 // A form is a function of the action's subject and values. `title` and `about` ask, `doing` and
 // `meanwhile` are shown while it runs, and `done` and `details` put its result into words. One
 // without a `button` starts at once. With `hasRoutineNotes`, the command's warnings are folded away.
+// With `canCancel`, it may be interrupted.
 
 import {date, percent, plural, view} from "./common.js";
+import {isGovernor, owner} from "./owner.js";
 
 export const SCOPES = {
   private: "Its addresses are private, so it works only on this local network.",
@@ -18,15 +20,57 @@ const note = {name: "why", label: "Note for members (optional)"};
 const comparing = subject => ({
   title: `Compare ${subject}`,
   meanwhile: "The old and the new model answer the same questions, which takes a few minutes. Nothing is signed yet.",
-  doing: `Comparing the replies of ${subject}`,
+  doing: `Comparing the replies of ${subject}`, canCancel: true,
   done: () => `The comparison of ${subject} is ready.`,
 });
 
 export const FORMS = {
-  accept: subject => ({
-    title: `Accept ${subject}`,
+  found: () => ({
+    title: "Found a community",
+    about: "You become its governor, who decides what is trained and released. This machine keeps its model and data.",
+    fields: [
+      {name: "name", label: "Name of the community", isRequired: true, hint: "One word, such as atlas. Its model gets this name too."},
+      {name: "by", label: "Your name, which members see"},
+      {name: "private", label: "Only for people whom I invite", isCheckbox: true,
+        hint: "Otherwise anybody with its link can join, read its data and use its model. This cannot be changed later."},
+    ],
+    button: "Create community", hasRoutineNotes: true,
+    doing: "Founding the community",
+    done: ({name}) => `You have founded ${name}.`,
+    details: result => `Back up your key, since nothing can be decided without it: ${owner?.key_file}. ` + (result.outsiders && !result.private
+      ? `Strangers with the link can also reach ${plural(result.outsiders, "other machine")} under Swarm: have those join before you share it.` : ""),
+  }),
+  import: subject => ({
+    title: `Import ${subject || "a model"}`,
+    about: "This machine downloads it from Hugging Face, after checking that it fits.",
+    fields: [
+      !subject && {name: "source", label: "Its name on Hugging Face", placeholder: "Qwen/Qwen3-0.6B", isRequired: true, hint: "Choose one that can chat. Those often have Instruct in their name."},
+      {name: "name", label: "Its name in the community", isRequired: true, isAdvanced: true},
+      {name: "context", label: "Longest conversation, in tokens", min: 1, placeholder: "the model's own", isAdvanced: true},
+    ],
+    button: "Import",
+    doing: `Importing ${subject || "the model"}`, canCancel: true,
+    meanwhile: "You can close this page, but keep the node running.",
+    done: ({network}) => `The model is ready, under the name ${network}.`,
+    details: () => "Try it under Chat.",
+  }),
+  export: subject => ({
+    title: `Download ${subject}`,
+    doing: `Preparing ${subject} as a GGUF file`, canCancel: true,
+    done: () => `The file of ${subject} is ready.`,
+    details: ({files}) => `A GGUF file runs in llama.cpp, LM Studio and Ollama. ${files.length > 1 ? "Keep these files in one folder. " : ""}You can save it for an hour, or until you prepare another.`,
+  }),
+  contribute: subject => ({
+    title: `Contribute ${subject}`, hasRoutineNotes: true,
+    doing: `Contributing ${subject}`,
+    done: ({samples}) => `You have contributed ${plural(samples, "example")}.`,
+    details: () => isGovernor() ? "Accept them under “Data to review”." : "They wait for a governor, under “Data to review”.",
+  }),
+  accept: (subject, {without}) => ({
+    title: `Accept ${subject}`, hasRoutineNotes: !!without?.length,
     doing: `Accepting ${subject}`,
-    done: decision(() => "Accepted. The next training learns from it."),
+    done: decision(() => `Accepted${without?.length ? `, without ${plural(without.length, "example")}` : ""}. The next training learns from it.`),
+    details: () => without?.length && "What you have left out stays out when its author contributes again.",
   }),
   reject: subject => ({
     title: `Reject ${subject}`,
@@ -54,7 +98,7 @@ export const FORMS = {
       name && {name: "rehearsal", label: "Rehearsed conversations per step", min: 0, placeholder: "automatic", isAdvanced: true},
     ],
     button: "Start training", hasRoutineNotes: true,
-    doing: "Preparing the training",
+    doing: "Preparing the training", canCancel: true,
     meanwhile: name && "For conversations, the model first writes conversations to rehearse, so that it keeps what it knew. That can take a few minutes.",
     done: ({network, steps}) => `${network} trains for ${plural(steps, "step")}. You can close this page, but keep the node running.`,
   }),
@@ -102,16 +146,20 @@ export const FORMS = {
   }),
   invite: () => ({
     title: "Invite machines",
-    about: "You get one command to send to the people you invite. It works for a week.",
+    about: "You get one line to send to the people you invite. They paste it into their own first page, or run it in a terminal. It works for a week.",
     fields: [
       {name: "machines", label: "Number of machines", min: 1, isRequired: true},
       {name: "name", label: "Name of the invitation (optional)"},
+      {name: "registered", label: "Register these machines: I vouch for them", isCheckbox: true,
+        hint: "Only a tenth of their training is then checked by another machine, instead of all, so it goes faster. That finds a broken machine, "
+          + "but not somebody who carefully poisons the model. They get no say in decisions, and see nobody's chats."},
     ],
     button: "Create invitation",
     doing: "Creating the invitation",
-    done: ({invitation}) => `The invitation for ${plural(invitation.seats, "machine")} is ready.`,
-    details: ({invitation, scope, share}) => `Copy this command now: it is shown only once, and works until ${date(invitation.expires_at_ms)}. `
-      + `Send it only to people you know, since they will have ${percent(share)} of the machines that check each other's work. ${SCOPES[scope] ?? ""}`,
+    done: ({invitation}) => `The invitation for ${plural(invitation.seats, invitation.registered ? "registered machine" : "machine")} is ready.`,
+    details: ({invitation, scope, share, proposal}) => `Copy this line now: it is shown only once, and works until ${date(invitation.expires_at_ms)}. `
+      + `Send it only to people you know, since they will have ${percent(share)} of the machines that check each other's work. ${SCOPES[scope] ?? ""}`
+      + (proposal ? " All their work is checked until enough governors have signed the proposal to allow registered machines." : ""),
   }),
   revoke: subject => ({
     title: `Revoke ${subject}`,

@@ -34,6 +34,7 @@ function drawList({trusted, governors_machines, threshold, members}) {
   const work = new Map(online.map(row => [row.peer_id, row.text]));
   const listed = [...known.invitations.flatMap(row => row.machines), ...known.bans];
   const names = new Map(listed.map(row => [row.peer_id, row.name]));
+  const registered = new Set(known.invitations.filter(row => row.registered && row.state != "revoked").flatMap(row => row.machines.map(each => each.peer_id)));
   const ids = new Set([...work.keys(), ...trusted.map(({id}) => id), ...names.keys()]);
   setRows($("machines"), [...ids].map(id => {
     const label = name(id, names.get(id)), isBanned = known.bans.some(ban => ban.peer_id == id);
@@ -41,7 +42,7 @@ function drawList({trusted, governors_machines, threshold, members}) {
     const button = (text, kind, values) => ({label: text, onclick: () => openAction(kind, label, {machine: id, ...values})});
     return {
       key: id, name: label, tooltip: id,
-      badges: [id == me()?.id && "you", governs && "governor", isTrusted && "trusted"],
+      badges: [id == me()?.id && "you", governs && "governor", isTrusted && "trusted", registered.has(id) && "registered"],
       details: [isBanned ? "Banned" : capitalized(work.get(id) ?? (isGone(id) ? "offline" : "online"))],
       buttons: !isGovernor() || governs ? [] : isBanned ? [button("Lift ban", "ban", {lift: true})]
         : [!isGone(id) && button("Make governor", "appoint", {threshold}), !isTrusted && button("Ban", "ban")],
@@ -53,7 +54,7 @@ function drawList({trusted, governors_machines, threshold, members}) {
 function drawInvitations(community) {
   setButtons($("invite-buttons"), [inviteButton()]);
   setRows($("invitations"), known.invitations.filter(row => row.state != "revoked").map(row => ({
-    key: row.id, name: row.name == row.id ? "Unnamed invitation" : row.name, tooltip: row.id,
+    key: row.id, name: row.name == row.id ? "Unnamed invitation" : row.name, tooltip: row.id, badges: [row.registered && "registered"],
     details: [`Used by ${row.machines.length} of ${plural(row.seats, "machine")}; ${row.state == "open" ? `open until ${date(row.expires_at_ms)}` : row.state}.`],
     buttons: [{label: "Revoke", onclick: () => openAction("revoke", row.name == row.id ? "the invitation" : row.name, {invitation: row.id})}],
   })));

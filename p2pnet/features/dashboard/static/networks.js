@@ -10,7 +10,7 @@ export function drawNetworks() {
   const ids = (view.networks ?? []).filter(id => part("network", id) && part("graph", id))
     .sort((a, b) => rank(a) - rank(b));
   if (view.networks) {
-    setText($("no-networks"), view.networks.length ? "" : "There are none yet: submit one with p2pnet submit SPEC.");
+    setText($("no-networks"), view.networks.length ? "" : "There are none yet. An imported model, or a submitted network, appears here.");
   }
   reconcile($("networks"), ids, id => id, copyOf("a-network"), drawNetwork);
 }

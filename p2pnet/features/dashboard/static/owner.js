@@ -5,7 +5,7 @@ import {read, redraw, view} from "./common.js";
 const RETRY_MS = 5000;
 let token = null;
 
-/** Once the node has accepted the token: the owner's `key`, its `fingerprint`, the `chat` address, and `holds_model`. */
+/** Once the node has accepted the token: the owner's `key`, and the rest of GET /owner (server.py). */
 export let owner = null;
 export const hasToken = () => !!token;
 export const isGovernor = () => !!view.community?.governors?.some(({id}) => id == owner?.key);

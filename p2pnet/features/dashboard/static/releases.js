@@ -1,9 +1,10 @@
 // Draws a community's releases, the trained versions that could become one, and open proposals.
 
-import {$, capitalized, copyOf, date, drawNote, figure, me, name, ownNetworks, part, percent, plural, reconcile, setButtons, setLines, setRows, setText} from "./common.js";
+import {$, capitalized, copyOf, date, drawNote, figure, me, name, ownNetworks, part, percent, plural, reconcile, setButtons, setLines, setRows, setText, view} from "./common.js";
 import {openAction} from "./actions.js";
 import {isGovernor, owner} from "./owner.js";
 import {datasetText, reviewButton} from "./review.js";
+import {canChat} from "./tabs.js";
 import {baseModels, jobs} from "./training.js";
 
 export const decisions = () => part("community", "decisions") ?? {};
@@ -38,6 +39,14 @@ export const compareButton = ({name, training, is_language_model}) => isGovernor
   onclick: () => openAction("compare", name, {model: name, release: training?.best == null ? "latest" : "best"}),
 };
 
+/** The button that exports a release of a language model, if the charter lets this user do that. */
+export function downloadButton({number}) {
+  const {export: allowed, name_in_commands} = view.community;
+  const mayExport = owner && (isGovernor() || ["anyone", owner.key, me()?.id].some(who => [allowed].flat().includes(who)));
+  return mayExport && number && canChat()
+    && {label: "Download", onclick: () => openAction("export", `v${number}`, {community: name_in_commands, release: number})};
+}
+
 export function drawReleases() {
   const {releases} = decisions(), current = releases?.find(release => release.current);
   const switchButton = (label, subject, values) => isGovernor() && {label, onclick: () => openAction("release", subject, values)};
@@ -50,7 +59,7 @@ export function drawReleases() {
     key: `${release.proposed_at_ms}`, name: titleOf(release), tooltip: `Model digest ${release.model_digest}`,
     badges: [release.current && "current"],
     details: [release.why, release.step ? countsText(release) : "The imported model, unchanged.", score(release), date(release.proposed_at_ms)],
-    buttons: [!release.current && switchButton(release.number < current?.number ? "Roll back" : "Use again", `v${release.number}`, {release: `v${release.number}`})],
+    buttons: release.current ? [] : [downloadButton(release), switchButton(release.number < current?.number ? "Roll back" : "Use again", `v${release.number}`, {release: `v${release.number}`})],
   }));
   const imported = baseModels().filter(base => current && !releases.some(release => isMadeFrom(release, base))).map(base => ({
     key: base.id, name: base.name, details: ["The imported model, unchanged."],

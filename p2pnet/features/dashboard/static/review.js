@@ -1,9 +1,11 @@
 // Lists the datasets that wait for a governor and those in the training mix, and shows one of them
 // as conversations (dataset_review.py).
 
-import {$, an, copyOf, drawNote, keepCurrent, me, name, part, plural, read, reason, setButtons, setCode, setLines, setRows, setText, size, view, visible} from "./common.js";
+import {$, drawNote, keepCurrent, me, name, part, plural, read, reason, setButtons, setCode, setLines, setRows, setText, size, view} from "./common.js";
 import {commandOf, openAction} from "./actions.js";
+import {option} from "./fields.js";
 import {isGovernor, owner, readAsOwner} from "./owner.js";
+import {recordItem} from "./records.js";
 
 const datasetOf = id => part("community", "data")?.[id];
 const contributor = ({by}) => by ? name(by.id, by.name) : "an anonymous member";
@@ -30,17 +32,17 @@ const refreshOnChange = keepCurrent(async () => {
 /** The contributions that no governor has accepted or proposed. */
 export function waiting() {
   const proposed = part("community", "decisions")?.proposals.flatMap(proposal => proposal.added_data) ?? [];
-  const taken = new Set([...proposed, ...view.community.mix.map(([id]) => id)]);
+  const taken = new Set([...proposed, ...view.community.mix.map(([id]) => id)].flatMap(id => [id, datasetOf(id)?.excerpt_of]));
   return (contributions ?? []).filter(row => !taken.has(row.id));
 }
 
 /** The button that opens a dataset. Only the owner may read one. */
 export function reviewButton(id, isNamed = false) {
   const offered = waiting().find(row => row.id == id), dataset = offered ?? datasetOf(id);
-  const canDecide = offered && isGovernor();
+  const canDecide = offered && isGovernor(), canChange = isGovernor() && view.community.mix.some(([each]) => each == id);
   return owner && dataset && {
     label: canDecide ? "Review" : isNamed ? `Read ${dataset.name} …${id.slice(-4)}` : "Read",
-    onclick: () => openReview({id, ...dataset}, canDecide),
+    onclick: () => openReview({id, ...dataset}, {canDecide, canChange}),
   };
 }
 
@@ -48,7 +50,8 @@ function rowOf(id, dataset, weight = 1, moreButtons = []) {
   return {
     key: id, name: dataset ? offerText(dataset) : id,
     badges: [dataset?.by && dataset.by.id == me()?.id && "you"],
-    details: [dataset ? fileText({id, ...dataset}) : dataset === null && "no online trusted node has it", weight != 1 && `weight ${weight}`],
+    details: [dataset ? fileText({id, ...dataset}) : dataset === null && "no online trusted node has it",
+      dataset?.excerpt_of && "A governor has left out the rest.", weight != 1 && `weight ${weight}`],
     buttons: [reviewButton(id), ...moreButtons],
   };
 }
@@ -66,12 +69,13 @@ export function drawData() {
 
 // One dataset
 
-const ROLES = new Map([["user", "Question"], ["assistant", "Reply"], ["system", "System"]]);
 let reading = new AbortController();
+let review = null;  // {row, canDecide, canChange}, and once it is read: the `leftOut` examples' numbers, and those `before`
 
-async function openReview(row, canDecide) {
+async function openReview(row, rights) {
   reading.abort();
   reading = new AbortController();
+  review = {row, ...rights};
   setText($("review-title"), offerText(row));
   setText($("review-about"), fileText(row));
   $("review-summary").replaceChildren();
@@ -81,20 +85,25 @@ async function openReview(row, canDecide) {
   $("review").showModal();
   const {signal} = reading;
   await showMore(row.id);
-  if (canDecide) offerDecision(row, signal);
+  if (!signal.aborted) offerDecision();
 }
 
-async function offerDecision(row, signal) {
-  const values = {dataset: row.id};
-  const decide = kind => () => {
+async function offerDecision() {
+  const {row, canDecide, leftOut = [], before} = review, without = [...leftOut].sort((a, b) => a - b), kept = row.samples - without.length;
+  const values = review.values = {dataset: row.id, ...((without.length || before?.size) && {without})};
+  const decide = (kind, given) => () => {
     $("review").close();
-    openAction(kind, offerText(row), values);
+    openAction(kind, offerText(row), given);
   };
+  $("review-add").hidden = !canDecide && !without.length;
+  if ($("review-add").hidden) return;
+  const label = without.length ? `${canDecide ? "Accept" : "Keep"} ${kept.toLocaleString()} of ${row.samples.toLocaleString()}` : "Accept";
+  setButtons($("review-buttons"), [
+    canDecide ? {label: "Reject", onclick: decide("reject", {dataset: row.id})} : !kept && {label: "Remove", onclick: decide("remove", {dataset: row.id})},
+    kept && {label, style: "primary", onclick: decide("accept", values)},
+  ]);
   const command = await commandOf("accept", values).catch(() => "");  // pressing a button says why
-  if (signal.aborted) return;
-  setCode($("review-command"), command);
-  setButtons($("review-buttons"), [{label: "Reject", onclick: decide("reject")}, {label: "Accept", style: "primary", onclick: decide("accept")}]);
-  $("review-add").hidden = false;
+  if (review.values == values) setCode($("review-command"), command);
 }
 
 async function showMore(id) {
@@ -104,7 +113,9 @@ async function showMore(id) {
   try {
     const page = await readAsOwner(`contributions/${id}?start=${list.children.length}`, {signal});
     setLines($("review-summary"), "li", summaryLines(page.summary));
-    list.append(...page.shown.map(recordItem));
+    review.before ??= page.summary && new Set(page.summary.left_out);
+    review.leftOut ??= page.summary && new Set(review.before);
+    list.append(...page.shown.map(reviewedItem));
     setText($("review-status"), `${list.children.length.toLocaleString()} of ${plural(page.total, unitOf(page))} shown.`);
     $("review-more").hidden = list.children.length >= page.total;
   } catch (error) {
@@ -116,9 +127,10 @@ async function showMore(id) {
 
 function summaryLines(summary) {
   if (!summary) return ["It was not checked for duplicates or overlap, since it has no conversations or is too large."];
-  const {repeated, in_mix, in_validation, validation, replaces, removed, gaps} = summary;
+  const {repeated, in_mix, in_validation, validation, replaces, removed, gaps, left_out = []} = summary;
   return [
     replaces && `It replaces ${replaces}: ${plural(summary.new, "example")} added, ${removed} removed.`,
+    left_out.length && `Left out by a governor before: ${plural(left_out.length, "example")}.`,
     repeated || in_mix ? `Duplicates: ${repeated} among these, ${in_mix} of accepted examples.` : "It has no duplicates.",
     validation.length && `Overlap with ${validation.join(", ")}: ${plural(in_validation, "example")}.`,
     in_validation && "Training on these would make validation overrate the model.",
@@ -126,21 +138,21 @@ function summaryLines(summary) {
   ];
 }
 
-function recordItem({number, fields, repeats, in_mix, in_validation, is_accepted}) {
-  const item = copyOf("a-record")();
-  setText(item.querySelector(".quiet"), `Example ${number + 1}${is_accepted ? ", accepted before" : ""}`);
-  setText(item.querySelector(".detail"), [
+function reviewedItem({number, fields, repeats, in_mix, in_validation, is_accepted}) {
+  const {canDecide, canChange, leftOut, before} = review;
+  const history = before?.has(number) ? ", left out before" : is_accepted ? ", accepted before" : "";
+  const item = recordItem(fields, `Example ${number + 1}${history}`, [
     repeats != null && `Duplicate of example ${repeats + 1}.`,
     in_mix && `Duplicate of an example in ${in_mix}.`,
     in_validation && `Overlaps with ${in_validation}.`,
-  ].filter(Boolean).join(" "));
-  for (const {name, text} of fields) {
-    const label = an("dt")(), content = an("dd")();
-    setText(label, ROLES.get(name) ?? visible(name));
-    setText(content, visible(text));
-    content.dir = "auto";
-    content.classList.toggle("question", ["user", "prompt"].includes(name));
-    item.querySelector("dl").append(label, content);
+  ]);
+  if (leftOut && (canDecide || canChange)) {
+    const onchange = ({target}) => {
+      if (target.checked) leftOut.add(number);
+      else leftOut.delete(number);
+      offerDecision();
+    };
+    item.firstElementChild.append(option({type: "checkbox", checked: leftOut.has(number), ariaLabel: `Leave out example ${number + 1}`, onchange}, "Leave out"));
   }
   return item;
 }

@@ -2,6 +2,7 @@
 
 import {$, part, redraw, view} from "./common.js";
 import {owner} from "./owner.js";
+import {isWelcome} from "./welcome.js";
 
 let hadChat = false;  // networks are not listed while the trusted nodes are off
 
@@ -11,7 +12,7 @@ export const canChat = () => !!owner?.holds_model ||
 export function drawTabs() {
   const isMember = !!view.community?.found, frame = $("chat-frame");
   hadChat ||= canChat();
-  const exists = {overview: true, chat: hadChat, machines: isMember, swarm: isMember};
+  const exists = {overview: true, chat: hadChat, machines: isMember, swarm: isMember || isWelcome()};
   const wanted = location.hash.slice(2), current = exists[wanted] === true ? wanted : "overview";
   for (const link of $("tabs").children) {
     const tab = link.hash.slice(2);
@@ -19,8 +20,8 @@ export function drawTabs() {
     link.ariaCurrent = tab == current ? "page" : null;
     $(`${tab}-tab`).hidden = tab != current;
   }
-  if (!isMember) $("swarm-tab").hidden = current != "overview";  // then the swarm is the overview
-  $("tabs").hidden = !isMember && !exists.chat;
+  if (!exists.swarm) $("swarm-tab").hidden = current != "overview";  // then the swarm is the overview
+  $("tabs").hidden = !exists.swarm && !exists.chat;
   document.body.dataset.tab = current;
   frame.hidden = !owner;
   $("no-chat").hidden = !!owner;

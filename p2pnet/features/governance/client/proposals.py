@@ -117,6 +117,7 @@ class ProposalMethods(ReleaseMethods):
                 --data`. An empty list allows any data.
             add_data, remove_data: instead, in a community: datasets that join or leave its
                 training mix, by name or id. `NAME#weight=W` sets a weight; a file is registered.
+                `NAME#without=2,5` leaves out those examples, also from their author's later data.
                 The proposal includes your open one, if that changes only the mix.
             member_data_bytes: how much a member may store in datasets that are not in the mix.
             host, drop: networks that volunteers start or stop hosting.

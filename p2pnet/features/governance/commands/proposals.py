@@ -137,7 +137,8 @@ _PROPOSE_SECTIONS = {
 @click.option(
     "--add-data", multiple=True, metavar="DATASET",
     help="Add a registered dataset to the community's training mix, or change its weight with "
-    "'NAME#weight=2'; repeatable.",
+    "'NAME#weight=2'; repeatable. 'NAME#without=2,5' leaves out the examples that `data read` "
+    "numbers so, also from that member's later data; 'NAME#without=none' puts them back.",
 )  # fmt: skip
 @click.option(
     "--remove-data", multiple=True, metavar="DATASET",

@@ -1,0 +1,44 @@
+// Offers a founder the models that fit the community's trusted nodes.
+
+import {$, isGone, part, setRows, setText, size, view} from "./common.js";
+import {openAction, runs} from "./actions.js";
+import {isGovernor} from "./owner.js";
+
+const GIB = 2 ** 30;
+// `memory` is what a founder needs to chat and to train: see "Which model suits a machine" in docs/resources.md.
+const MODELS = [
+  {size: "135M", download: "260 MiB", memory: 0.9 * GIB, about: "The fastest. Good for trying things out, but often wrong."},
+  {size: "360M", download: "690 MiB", memory: 1.6 * GIB, about: "Better replies, and still quick to train on a laptop."},
+  {size: "1.7B", download: "3.2 GiB", memory: 3.2 * GIB, about: "Much better replies, but a training takes an hour or more.", isSlow: true},
+];
+
+let hasImported = false;  // the model is listed a moment later
+
+export function needsModel() {
+  const states = runs.filter(run => run.kind == "import").map(run => run.state);
+  hasImported ||= states.includes("done");
+  return isGovernor() && part("community", "networks")?.length === 0 && !hasImported && !states.includes("running");
+}
+
+export function drawModels() {
+  $("models-section").hidden = !needsModel();
+  if (!needsModel()) return;
+  const trusted = (view.members ?? []).filter(({id}) => !isGone(id) && view.community.trusted.some(each => each.id == id));
+  const memory = Math.max(0, ...trusted.map(member => member.memory_bytes));
+  const fitting = MODELS.filter(model => model.memory <= memory), best = fitting.findLast(model => !model.isSlow);
+  const offered = fitting.map(model => {
+    const name = `SmolLM2-${model.size}-Instruct`, values = {source: `HuggingFaceTB/${name}`, name: "smol"};
+    return {
+      key: name, name, badges: [model == best && "recommended"],
+      details: [model.about, `English. A download of ${model.download}, under the Apache 2.0 licence.`],
+      buttons: [{label: "Choose", style: model == best ? "primary" : "", onclick: () => openAction("import", name, values)}],
+    };
+  });
+  setRows($("models"), [...offered, {
+    key: "other", name: "Another model", details: ["One from Hugging Face, such as a Qwen, Gemma or Llama."],
+    buttons: [{label: "Name a model", onclick: () => openAction("import", "", {name: "base"})}],
+  }]);
+  const advice = fitting.length < MODELS.length ? " For a larger model, close other programs and start the node again, or give it more with --memory." : "";
+  const who = trusted.every(member => member.me) ? "this machine" : "the largest trusted machine";
+  setText($("models-note"), `${fitting.length ? "These fit" : "No suggested model fits"} the ${size(memory)} of memory that ${who} contributes.${advice}`);
+}

@@ -1,0 +1,120 @@
+// Contributes a spreadsheet (governing/spreadsheets.py). It stays on this machine until its user has
+// chosen the columns, and has seen what would be shared.
+
+import {$, plural, reason, sentence, setButtons, setLines, setText, size, view, visible} from "./common.js";
+import {openAction} from "./actions.js";
+import {option} from "./fields.js";
+import {owner, readAsOwner} from "./owner.js";
+import {recordItem} from "./records.js";
+
+let table = null;  // as the node has described it
+let request = new AbortController();
+
+const canUpload = () => !!owner && !!view.community?.found;
+
+export function drawUpload() {
+  $("drop").hidden = !canUpload();
+}
+
+/** Forgets the preview, and any answer that is under way. */
+function reset(status) {
+  request.abort();
+  request = new AbortController();
+  setText($("upload-status"), status);
+  setText($("upload-error"), "");
+  $("upload-preview").hidden = true;
+  offer(null);
+}
+
+function offer(button) {
+  setButtons($("upload-buttons"), [{label: "Cancel", onclick: () => $("upload").close()}, button]);
+}
+
+function refuse(why) {
+  reset("");
+  setText($("upload-error"), sentence(why));
+  offer(!table && {label: "Choose another file", style: "primary", onclick: () => $("file").click()});
+}
+
+/** Returns the node's answer, or null after showing why there is none. */
+async function post(path, body, status) {
+  reset(status);
+  const {signal} = request;
+  try {
+    return await readAsOwner(`governing/${path}`, {method: "POST", body, signal});
+  } catch (error) {
+    if (!signal.aborted) refuse(reason(error));
+    return null;
+  }
+}
+
+async function open([file, ...others]) {
+  if (!file) return;
+  table = null;
+  setText($("upload-title"), `Contribute ${file.name}`);
+  $("upload-columns").hidden = true;
+  if (!$("upload").open) $("upload").showModal();
+  if (others.length) return refuse("drop one file at a time");
+  // A browser may not show the node's refusal before it has sent everything.
+  if (file.size > owner.upload_bytes_max) {
+    return refuse(`this file has ${size(file.size)}, and the page takes up to ${size(owner.upload_bytes_max)}: split it, or use \`p2pnet data register\``);
+  }
+  const isReadable = await file.slice(0, 1).arrayBuffer().then(() => true, () => false);
+  if (!isReadable) return refuse("this is a folder, or cannot be read: choose a file");
+  const described = await post(`uploads?name=${encodeURIComponent(file.name)}`, file, "Reading the file…");
+  if (!described) return;
+  table = described;
+  $("upload-inputs").replaceChildren(...table.columns.map(value => option({type: "checkbox", value, checked: table.inputs.includes(value)}, visible(value))));
+  $("upload-reply").replaceChildren(new Option("Choose…", ""), ...table.columns.map(column => new Option(visible(column), column, false, column == table.reply)));
+  $("upload-columns").hidden = false;
+  preview();
+}
+
+async function preview() {
+  const reply = $("upload-reply").value, boxes = [...$("upload-inputs").querySelectorAll("input")];
+  for (const box of boxes) {
+    box.disabled = box.value == reply;
+    box.checked &&= !box.disabled;
+  }
+  const inputs = boxes.filter(box => box.checked).map(box => box.value);
+  if (!reply || !inputs.length) return reset("Choose the columns to see what would be learned.");
+  const values = {upload: table.upload, file: table.file, inputs, reply};
+  const found = await post("uploads/preview", JSON.stringify(values), "Reading the rows…");
+  if (!found) return;
+  const names = columns => columns.map(column => `“${visible(column)}”`).join(", ");
+  const unshared = table.columns.filter(column => column != reply && !inputs.includes(column));
+  setText($("upload-status"), "");
+  setLines($("upload-shared"), "li", [
+    `Shared: ${names([...inputs, reply])}, and the file's name.`,
+    unshared.length && `Not shared: ${names(unshared)}.`,
+    /\.(xls.?|ods)$/.test(table.file) && "Only the first sheet that is not empty is read.",
+    found.readers,
+  ]);
+  $("upload-records").replaceChildren(...found.shown.map(({fields, place}) => recordItem(fields, place)));
+  setText($("upload-rest"), [
+    found.total > found.shown.length && `And ${(found.total - found.shown.length).toLocaleString()} more.`,
+    found.incomplete && `Shared but not learned, for an empty input or reply: ${plural(found.incomplete, "row")}.`,
+    found.is_task && "These replies are labels or fields. A model that learns only such tables does that task, and no longer chats.",
+  ].filter(Boolean).join(" "));
+  $("upload-preview").hidden = false;
+  offer({label: `Contribute ${plural(found.total, "example")}`, style: "primary", onclick: () => {
+    $("upload").close();
+    openAction("contribute", values.file, values);
+  }});
+}
+
+$("upload-columns").onchange = preview;
+$("upload").onclose = () => { if (!$("upload").open) request.abort(); };
+$("choose-file").onclick = () => $("file").click();
+$("file").onchange = () => {
+  open([...$("file").files]);
+  $("file").value = "";  // so that it can be chosen again after a correction
+};
+for (const type of ["dragover", "dragleave", "drop"]) {
+  addEventListener(type, event => {
+    if (!canUpload() || !event.dataTransfer.types.includes("Files")) return;
+    event.preventDefault();
+    $("drop").classList.toggle("over", type == "dragover");
+    if (type == "drop") open([...event.dataTransfer.files]);
+  });
+}
