@@ -31,8 +31,9 @@ _OURS = re.compile(
     r"|tls/(grpc\.pem|\.grpc\.pem\.\w+|tmp\w{8})"
     r"|(blobs|downloads)/([0-9a-f]{64}|\.put-\w+)"
     r"|blobs/\.?[0-9a-f]{64}(\.dropped|-[0-9a-f]{64}-\d+\.delta(\.\d+)?)"
-    rf"|chats/\.?{_ID}\.json(\.\d+)?"
+    rf"|(chats|suggestions)/\.?{_ID}\.json(\.\d+)?"
     rf"|examples/\.?{_ID}\.jsonl(\.\d+)?"
+    r"|guests/\.?link\.json(\.\d+)?"
     r"|licenses/\.?[0-9a-f]{16}\.txt(\.\d+)?"
     r"|tokens/\.?[0-9a-f]{64}"
     r"|(guards|replies)/([0-9a-f]{64}|\.[0-9a-f]{64}\.\d+)"
@@ -45,6 +46,7 @@ _OURS = re.compile(
 _FOLDERS = (
     "tls", "blobs", "guards", "hosting", "datasets", "promised", "services", "tickets", "runs",
     "keeper", "gateway", "tokens", "downloads", "chats", "examples", "licenses", "replies",
+    "guests", "suggestions",
 )  # fmt: skip
 _KEYS, _KEY_BYTES = ("identity", "owner", "governor", "authority"), 32
 _IN_TEMPORARY = re.compile(r"p2pnet-\d+-[0-9a-f]{16}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections import Counter
 
 from aiohttp import web
 
@@ -65,21 +66,51 @@ def url_of(listener: socket.socket) -> str:
     return f"http://{in_url(host)}:{port}"
 
 
-async def run_app(app: web.Application, listener: socket.socket, stop: asyncio.Event) -> None:
+class _ConnectionLimit:
+    """Beyond a limit, closes the oldest connection of the host that has the most.
+
+    So idle connections neither use up the node's file descriptors, nor lock others out.
+    """
+
+    def __init__(self, count_max: int) -> None:
+        self._count_max = count_max
+        self._open: list[tuple[str, socket.socket, asyncio.Transport]] = []
+
+    def add(self, host: str, caller: socket.socket, transport: asyncio.Transport) -> None:
+        self._open = [each for each in self._open if each[1].fileno() >= 0]
+        self._open.append((host, caller, transport))
+        if len(self._open) > self._count_max:
+            hosts = [host for host, _, _ in self._open]
+            ((busiest, _),) = Counter(hosts).most_common(1)
+            _, _, oldest = self._open.pop(hosts.index(busiest))
+            oldest.abort()
+
+
+async def run_app(
+    app: web.Application,
+    listener: socket.socket,
+    stop: asyncio.Event,
+    *,
+    connections_max: int | None = None,
+) -> None:
     """Serves requests on a listening socket until `stop` is set."""
+    limit = _ConnectionLimit(connections_max) if connections_max else None
     runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=1.0)
     await runner.setup()
     loop, protocol = asyncio.get_running_loop(), runner.server
     assert protocol is not None
 
-    async def connect(caller: socket.socket) -> None:
+    async def connect(caller: socket.socket, host: str) -> None:
         try:
-            await loop.connect_accepted_socket(protocol, caller)
+            transport, _ = await loop.connect_accepted_socket(protocol, caller)
         except OSError:  # it has disconnected
             caller.close()
+            return
+        if limit:
+            limit.add(host, caller, transport)
 
     def serve(caller: socket.socket, host: str, port: int) -> None:
-        tasks.create_task(connect(caller))
+        tasks.create_task(connect(caller, host))
 
     try:
         async with asyncio.TaskGroup() as tasks:

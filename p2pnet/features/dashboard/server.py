@@ -37,6 +37,7 @@ from p2pnet.features.governance import charters
 from p2pnet.features.governance import credits as credited
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.examples import ExampleRoutes
+from p2pnet.features.language.api.guests.routes import GuestRoutes
 from p2pnet.features.language.api.server import HTTP_BODY_BYTES_MAX, Api
 from p2pnet.features.language.feedback.chat_address import announced_url, owner_token, owner_url
 from p2pnet.log.entries import peek
@@ -118,8 +119,10 @@ class Dashboard:
         app.router.add_get("/owner", self.owner)
         governing = GoverningRoutes(self._client, self._runner, self._controls, self._data_dir)
         app.add_subapp("/governing", governing.app())
-        chat = Api(self._client, Access(owner_token(self._data_dir), prefix="/chat")).app()
+        api = Api(self._client, Access(owner_token(self._data_dir), prefix="/chat"))
+        chat = api.app()
         ExampleRoutes(self._client, self._data_dir).add_to(chat)
+        GuestRoutes(api, self._client, self._data_dir, persistent=self._in_node).add_to(chat)
         app.add_subapp("/chat", chat)
 
         async def close(app: web.Application) -> None:

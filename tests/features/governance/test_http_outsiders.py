@@ -8,6 +8,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from p2pnet.features.dashboard.server import Dashboard
 from p2pnet.features.language.api.access import Access
+from p2pnet.features.language.api.page import PAGE_PATHS
 from p2pnet.features.language.api.server import Api
 from p2pnet.net import identity
 
@@ -40,15 +41,10 @@ async def test_servers_on_loopback_refuse_other_sites(tmp_path, headers):
 async def test_the_dashboards_chat_needs_the_owners_token(tmp_path):
     identity.load_or_create(tmp_path / "identity")
     app = Dashboard(None, None, tmp_path, "token", in_node=True).app()
-    static = {"/chat/", "/chat/chat.js", "/chat/examples.js", "/chat/health"}
+    static = {f"/chat{path}" for path in (*PAGE_PATHS, "/health")}
     assert await answered(app, {}, under="/chat/") == static
 
 
 async def test_without_the_api_key_only_static_pages_are_served():
     app = Api(None, Access("secret")).app()
-    assert await answered(app, {"Authorization": "Bearer guess"}) == {
-        "/",
-        "/chat.js",
-        "/examples.js",
-        "/health",
-    }
+    assert await answered(app, {"Authorization": "Bearer guess"}) == {*PAGE_PATHS, "/health"}

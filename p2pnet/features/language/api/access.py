@@ -1,4 +1,4 @@
-"""Access control for the HTTP API: the API key, and allowed origins (CORS)."""
+"""Access control for the HTTP API: the API key, the owner's token, and allowed origins (CORS)."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from aiohttp import web
 
 from p2pnet.client.http_server import rejection_reason
 from p2pnet.errors import UsageError
+from p2pnet.features.language.api.page import PAGE_PATHS
 from p2pnet.net.multiaddr import is_loopback
 
 ANY_ORIGIN = "*"
+OWNER_TOKEN_HEADER = "X-Owner-Token"
 PREFLIGHT_S = 600  # how long a browser may cache a preflight response
 _OPAQUE = "null"  # the origin of local files, but also of any site's sandboxed frames
 _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://[^/?#@*,\s]+")
 _DEFAULT_PORT = re.compile(r"^(http://.+):80$|^(https://.+):443$")  # browsers omit these
-_PUBLIC_PATHS = ("/", "/chat.js", "/examples.js", "/health")
+_PUBLIC_PATHS = (*PAGE_PATHS, "/health")
 
 
 class Access:
@@ -74,6 +76,15 @@ class Access:
     def _allowed_origin(self, request: web.Request) -> str:
         origin = request.headers.get("Origin", "")
         return origin if self._origins & {origin.lower(), ANY_ORIGIN} else ""
+
+
+def check_owner(request: web.Request, token: str) -> None:
+    """Refuses a request that lacks the token of the data dir's owner."""
+    given = request.headers.get(OWNER_TOKEN_HEADER, "").encode(errors="replace")
+    if not hmac.compare_digest(given, token.encode()):
+        raise web.HTTPForbidden(
+            reason="only this node's owner can do that: open the chat from `p2pnet dashboard`"
+        )
 
 
 def is_preflight(request: web.Request) -> bool:

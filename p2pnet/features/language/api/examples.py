@@ -7,7 +7,6 @@ people and programs may have, is not enough: they also need the token of the dat
 from __future__ import annotations
 
 import asyncio
-import hmac
 from pathlib import Path
 from typing import Literal
 
@@ -16,11 +15,10 @@ from pydantic import BaseModel
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.errors import UsageError
+from p2pnet.features.language.api.access import check_owner
 from p2pnet.features.language.feedback import contributing
 from p2pnet.features.language.feedback.chat_address import owner_token
 from p2pnet.features.language.feedback.saved_examples import SavedExamples, new_example
-
-OWNER_TOKEN_HEADER = "X-Owner-Token"
 
 
 class _Turn(BaseModel):
@@ -45,7 +43,7 @@ class ExampleRoutes:
     def __init__(self, client: AsyncClient, data_dir: Path) -> None:
         self._client = client
         self._saved = SavedExamples(data_dir)
-        self._token = owner_token(data_dir).encode()
+        self._token = owner_token(data_dir)
         self._contributing = asyncio.Lock()
 
     def add_to(self, app: web.Application) -> None:
@@ -58,14 +56,14 @@ class ExampleRoutes:
 
     async def examples(self, request: web.Request) -> web.Response:
         """GET /examples: the saved examples, oldest first. This needs no peers."""
-        self._check_owner(request)
+        check_owner(request, self._token)
         found = await asyncio.to_thread(self._saved.read)
         rows = [{"id": name, **example} for name, example in found.items()]
         return web.json_response({"folder": str(self._saved.folder), "examples": rows})
 
     async def save(self, request: web.Request) -> web.Response:
         """POST /examples: saves a reply, or with `rejected` a preference pair."""
-        self._check_owner(request)
+        check_owner(request, self._token)
         given = _SaveRequest.model_validate_json(await request.read())
         prompt = [turn.model_dump() for turn in given.prompt]
         example = new_example(prompt, given.reply, given.rejected)
@@ -74,20 +72,20 @@ class ExampleRoutes:
 
     async def delete(self, request: web.Request) -> web.Response:
         """DELETE /examples/{id}."""
-        self._check_owner(request)
+        check_owner(request, self._token)
         await asyncio.to_thread(self._saved.delete, request.match_info["id"])
         return web.json_response({})
 
     async def contribution(self, request: web.Request) -> web.Response:
         """GET /contribution: who could read one, and the user's last one."""
-        self._check_owner(request)
+        check_owner(request, self._token)
         session = self._client.session
         last = await contributing.last_contribution(session, self._client.owner())
         return web.json_response({"readers": await contributing.who_reads(session), "last": last})
 
     async def contribute(self, request: web.Request) -> web.Response:
         """POST /contribution: contributes the saved examples, if `reviewed` has just their ids."""
-        self._check_owner(request)
+        check_owner(request, self._token)
         given = _ContributeRequest.model_validate_json(await request.read())
         if self._contributing.locked():
             raise UsageError("your examples are being contributed already: wait for that")
@@ -100,10 +98,3 @@ class ExampleRoutes:
             client, dates = self._client, await asyncio.to_thread(self._saved.dates)
             row = await contributing.contribute(client.session, client.owner(), examples, dates)
         return web.json_response(row)
-
-    def _check_owner(self, request: web.Request) -> None:
-        given = request.headers.get(OWNER_TOKEN_HEADER, "").encode(errors="replace")
-        if not hmac.compare_digest(given, self._token):
-            raise web.HTTPForbidden(
-                reason="only this node's owner can do that: open the chat from `p2pnet dashboard`"
-            )

@@ -13,8 +13,6 @@ import socket
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
-from importlib import resources
-from itertools import compress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -44,7 +42,9 @@ from p2pnet.features.language.api.embeddings import EmbeddingRequest
 from p2pnet.features.language.api.errors import Failure, failure_of
 from p2pnet.features.language.api.examples import ExampleRoutes
 from p2pnet.features.language.api.inference import Generation
+from p2pnet.features.language.api.markdown import MarkdownRoute
 from p2pnet.features.language.api.openai import ChatRequest, CompletionRequest
+from p2pnet.features.language.api.page import add_page
 from p2pnet.features.language.api.request_waits import RequestWaits
 from p2pnet.features.language.api.responses import Response, ResponsesRequest
 from p2pnet.features.language.feedback.chat_address import announced
@@ -97,9 +97,8 @@ class Api:
             client_max_size=HTTP_BODY_BYTES_MAX, middlewares=[self._guard, self._waits.track]
         )
         app.on_response_prepare.append(self._access.add_cors_headers)
-        app.router.add_get("/", _page)
-        app.router.add_get("/chat.js", _script)
-        app.router.add_get("/examples.js", _script)
+        add_page(app)
+        MarkdownRoute().add_to(app)
         app.router.add_get("/health", _health)
         app.router.add_get("/community", self.community)
         app.router.add_get("/readers", self.readers)
@@ -175,29 +174,35 @@ class Api:
         row = _model(name, (await self._generator(name)).tokenizer)
         return web.json_response(model_info(row) if _is_anthropic(request) else row)
 
+    async def imported_models(self) -> list[dict[str, Any]]:
+        """The rows of /v1/models that nobody here has trained."""
+        return [row for row in await self._models() if row["kind"] == "imported"]
+
     async def _models(self) -> list[dict[str, Any]]:
         read_at, rows = self._listed
         if read_at + LIST_S <= time.monotonic():
             networks = [] if self._releases_only else await self._client.networks()
-            found = [row["name"] for row in networks[:NETWORKS_MAX]]
-            is_base = await asyncio.gather(*map(self._is_base_model, found))
-            found = [*compress(found, is_base), *found]
+            names = [row["name"] for row in networks[:NETWORKS_MAX]]
+            kinds = dict(zip(names, await asyncio.gather(*map(self._kind, names)), strict=True))
             if (community := await self._client.session.community()) and community.release:
-                found.insert(0, community.name)
+                kinds[community.name] = "community"
             elif community and (held := await held_model(self._client.session)):
-                found.append(held.name)  # the trusted nodes may be off
-            known = await asyncio.gather(*map(self._model, dict.fromkeys(found)))
-            rows = [row for row in known if row]
+                kinds.setdefault(held.name, "imported")  # the trusted nodes may be off
+            known = await asyncio.gather(*map(self._model, kinds))
+            rows = [row | {"kind": kinds[row["id"]]} for row in known if row]
+            # Clients preselect the first model, which must not be untrained or an unsigned release.
+            rows.sort(key=lambda row: (row["kind"] != "community", row["kind"] != "imported"))
             self._listed = time.monotonic(), rows
         return rows
 
-    async def _is_base_model(self, name: str) -> bool:
-        """Clients preselect the first model, which must not be untrained or an unsigned release."""
+    async def _kind(self, name: str) -> str:
+        """A "snapshot" was made as a release, even if no governor has signed it."""
         with suppress(P2PNetError):
             network = self._networks.get(name) or await self._find(name)
-            graph = await self._remember(name, network).graph()
-            return not (graph.trainable or is_pinned(network.info))
-        return False
+            if (await self._remember(name, network).graph()).trainable:
+                return "trainable"
+            return "snapshot" if is_pinned(network.info) else "imported"
+        return "unknown"
 
     async def _model(self, name: str) -> dict[str, Any]:
         """A model's entry in the list; empty if the network is not a language model."""
@@ -295,7 +300,10 @@ class Api:
 
     async def chat(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/chat/completions."""
-        params = await _read(request, ChatRequest)
+        return await self.reply(request, await _read(request, ChatRequest))
+
+    async def reply(self, request: web.Request, params: ChatRequest) -> web.StreamResponse:
+        """Answers a chat request that is already parsed."""
         return await _send(request, ChatCompletion(await self._generation(request, params)))
 
     async def complete(self, request: web.Request) -> web.StreamResponse:
@@ -406,19 +414,6 @@ def _failed(request: web.Request, failure: Failure) -> web.Response:
 
 async def _health(request: web.Request) -> web.Response:
     return web.json_response({"status": "ok"})
-
-
-async def _page(request: web.Request) -> web.Response:
-    text = resources.files("p2pnet.features.language.api").joinpath("page.html").read_text("utf-8")
-    policy = "default-src 'self'; style-src 'unsafe-inline'; base-uri 'none'"
-    return web.Response(
-        text=text, content_type="text/html", headers={"Content-Security-Policy": policy}
-    )
-
-
-async def _script(request: web.Request) -> web.Response:
-    file = resources.files("p2pnet.features.language.api").joinpath(request.url.name)
-    return web.Response(text=file.read_text("utf-8"), content_type="text/javascript")
 
 
 async def serve(

@@ -1,19 +1,18 @@
-"""The chat page, in a real browser."""
+"""The chat page, in a real browser, each of whose steps has its own deadline."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
-import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 import aiohttp
 import pytest
+from browser import DEFAULT_BROWSER, TIMEOUT_MS, launch_options
 from lazy_imports import lazy_import
-from test_openai import ANSWERS, ENDLESS, Swarm, run, server, stub_network
+from test_openai import ANSWERS, ENDLESS, Swarm, server, stub_network
 
 from p2pnet.base import waits
 from p2pnet.features.language.api import sse
@@ -22,24 +21,22 @@ from p2pnet.v1.records_pb2 import Manifest
 
 api = lazy_import("playwright.async_api")
 
-BROWSERS = ("chromium", "chromium-browser", "google-chrome")
-OFFLINE_FLAGS = ("--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
-
 
 @asynccontextmanager
 async def opened() -> AsyncIterator[tuple[api.Page, Swarm]]:
-    browser = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if browser is None:
-        pytest.skip("no Chromium or Chrome is installed")
-    async with server() as (swarm, url), api.async_playwright() as play:
-        chromium = await play.chromium.launch(
-            executable_path=browser, args=OFFLINE_FLAGS, chromium_sandbox=os.geteuid() != 0
-        )
-        swarm.script.doubt = -20.0  # the page does not sample greedily
-        page = await chromium.new_page()
-        await page.goto(url)
-        yield page, swarm
-        await chromium.close()
+    with launch_options(DEFAULT_BROWSER) as options:
+        async with server() as (swarm, url), api.async_playwright() as play:
+            browser = await play[DEFAULT_BROWSER].launch(**options)
+            swarm.script.doubt = -20.0  # the page does not sample greedily
+            context, errors = await browser.new_context(), []
+            context.on("weberror", lambda event: errors.append(event.error.stack))
+            context.set_default_timeout(TIMEOUT_MS)
+            api.expect.set_options(timeout=TIMEOUT_MS)
+            page = await context.new_page()
+            await page.goto(url)
+            yield page, swarm
+            await browser.close()
+    assert not errors, errors
 
 
 async def send_message(page: api.Page, text: str) -> None:
@@ -59,8 +56,9 @@ def test_an_imported_model_is_listed_before_adapters_and_unsigned_releases() -> 
             }
             listed = await (await http.get(f"{url}/v1/models")).json()
             assert [row["id"] for row in listed["data"]] == ["lm", "docs", "docs-60"]
+            assert [row["kind"] for row in listed["data"]] == ["imported", "trainable", "snapshot"]
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
@@ -84,7 +82,7 @@ def test_a_page_that_waits_says_for_what(monkeypatch: pytest.MonkeyPatch) -> Non
             await api.expect(page.locator(".assistant")).to_have_text(ANSWERS["Hi"])
             await api.expect(page.locator("[data-waiting]")).to_have_count(0)
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
@@ -118,7 +116,7 @@ def test_a_prompt_leaves_the_machine_only_after_the_page_has_said_so() -> None:
             assert await page.get_by_label("Only on this machine").is_checked()
             await page.unroute_all(behavior="ignoreErrors")
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
@@ -133,11 +131,11 @@ def test_only_its_own_site_can_frame_the_owners_buttons() -> None:
                 await api.expect(chat.get_by_label("model")).to_have_value("lm")
                 assert await chat.get_by_role("button", name="Examples").is_visible() == is_owner
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
-def test_new_chat_starts_without_history() -> None:
+def test_new_chat_starts_without_history_and_keeps_an_unfinished_reply() -> None:
     async def use() -> None:
         async with opened() as (page, swarm):
             swarm.script.stuck = ENDLESS[:20]  # the reply never finishes
@@ -146,17 +144,19 @@ def test_new_chat_starts_without_history() -> None:
             await api.expect(lines.nth(1)).to_contain_text("nana")
             await page.get_by_role("button", name="New chat").click()
             await api.expect(lines).to_have_count(0)
-            asked: list[str] = []
-            page.on("request", lambda request: asked.append(request.post_data or ""))
-            await send_message(page, "Hi")
+            async with page.expect_request("**/chat/completions") as request:
+                await send_message(page, "Hi")
             await api.expect(lines.nth(1)).to_have_text(ANSWERS["Hi"])
-            assert "na" not in asked[-1].split('"messages"')[1]
+            assert len((await request.value).post_data_json["messages"]) == 1
+            await page.get_by_role("button", name="Sing").click()
+            await api.expect(lines.nth(1)).to_contain_text("nana")
+            await page.get_by_text("This reply was cut off.").wait_for()
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
-def test_reasoning_code_and_bold_text_are_formatted() -> None:
+def test_the_conversation_of_an_earlier_version_is_kept_and_formatted() -> None:
     text = "<think>\nHm.\n</think>\n\nUse **two** `x`:\n```python\nx = 2 * '<b>'\n```\nIt is 2 ** 3"
 
     async def use() -> None:
@@ -165,13 +165,19 @@ def test_reasoning_code_and_bold_text_are_formatted() -> None:
             await page.evaluate("it => localStorage.setItem('talk', it)", json.dumps(request_body))
             await page.reload()
             await api.expect(page.locator("#talk em")).to_have_text("Hm.")
-            await api.expect(page.locator("#talk p")).not_to_contain_text("think")
+            await api.expect(page.locator("#talk")).not_to_contain_text("think")
             await api.expect(page.locator("#talk pre")).to_have_text("x = 2 * '<b>'")
-            await api.expect(page.locator("#talk code")).to_have_text("x")
-            await api.expect(page.locator("#talk b")).to_have_text("two")
+            await api.expect(page.locator("#talk p code")).to_have_text("x")
+            await api.expect(page.locator("#talk strong")).to_have_text("two")
             await api.expect(page.locator("#talk")).to_contain_text("It is 2 ** 3")
+            await page.reload()
+            await api.expect(page.locator("#conversations li")).to_have_count(1)
+            await page.evaluate("delete Navigator.prototype.clipboard")  # as without HTTPS
+            await page.get_by_role("button", name="Copy code").click()
+            await page.get_by_label("Message").press("ControlOrMeta+v")
+            await api.expect(page.get_by_label("Message")).to_have_value("x = 2 * '<b>'")
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
@@ -184,7 +190,7 @@ def test_unanswered_message_can_be_resent() -> None:
             await api.expect(page.locator("#talk p")).to_have_count(0)
             await api.expect(page.get_by_placeholder("Say something")).to_have_value("Sing")
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
@@ -193,17 +199,19 @@ def test_long_conversation_is_truncated_with_a_note_and_keeps_its_system_prompt(
         async with opened() as (page, _):
             await page.get_by_text("System prompt").click()
             await page.get_by_label("System prompt").fill("Greet.")
-            sent: list[Any] = []
-            page.on("request", lambda request: sent.append(request.post_data_json))
             for number in range(12):
-                await send_message(page, "Hi")
-                await api.expect(page.locator(".assistant").nth(number)).to_have_text(ANSWERS["Hi"])
-            await api.expect(page.locator(".note").first).to_contain_text("are no longer sent")
-            await api.expect(page.locator(".error")).to_have_count(0)
-            assert len(sent[-1]["messages"]) < 24
-            assert [turn["content"] for turn in sent[-1]["messages"][:2]] == ["Greet.", "Hi"]
+                async with page.expect_request("**/chat/completions") as request:
+                    await send_message(page, "Hi")
+                await page.locator(".feedback").nth(number).wait_for()
+            await api.expect(page.locator("#talk .error")).to_have_count(0)
+            sent = (await request.value).post_data_json["messages"]
+            assert len(sent) < 24
+            assert [turn["content"] for turn in sent[:2]] == ["Greet.", "Hi"]
+            await page.reload()
+            await api.expect(page.locator(".assistant")).to_have_text([ANSWERS["Hi"]] * 12)
+            await api.expect(page.locator(".note")).to_contain_text("are no longer sent")
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
@@ -215,7 +223,7 @@ def test_page_ignores_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
             await send_message(page, "Sing")
             await api.expect(page.locator("#talk p")).to_have_text(["Sing", ENDLESS])
 
-    run(use())
+    asyncio.run(use())
 
 
 @pytest.mark.more
@@ -235,4 +243,85 @@ def test_a_browser_lets_only_an_allowed_origin_call_the_api() -> None:
                 async with server("secret", origins) as (_, url):
                     assert await page.evaluate(call, f"{url}/v1/completions") == expected
 
-    run(use())
+    asyncio.run(use())
+
+
+@pytest.mark.more
+def test_the_page_asks_for_the_api_key() -> None:
+    async def use() -> None:
+        async with opened() as (page, _), server("secret") as (_, url):
+            await page.goto(url)
+            await page.get_by_label("API key").fill("secret")
+            await page.keyboard.press("Tab")
+            await api.expect(page.get_by_label("model")).to_have_value("lm")
+            await send_message(page, "Hi")
+            await api.expect(page.locator(".assistant p")).to_have_text(ANSWERS["Hi"])
+
+    asyncio.run(use())
+
+
+async def tab_to(page: api.Page, target: api.Locator, key: str = "Shift+Tab") -> None:
+    for _ in range(30):
+        if await target.evaluate("node => node == document.activeElement"):
+            return
+        await page.keyboard.press(key)
+    pytest.fail(f"the keyboard does not reach {target}")
+
+
+@pytest.mark.more
+def test_conversations_are_edited_renamed_and_deleted_by_keyboard_at_a_phones_width() -> None:
+    async def use() -> None:
+        async with opened() as (page, _):
+            message, titles = page.get_by_label("Message"), page.locator("#conversations .title")
+
+            async def press(name: str, key: str = "Shift+Tab") -> None:
+                await tab_to(page, page.get_by_role("button", name=name, exact=True).first, key)
+                await page.keyboard.press("Enter")
+
+            async def enter(text: str) -> None:
+                await page.keyboard.press("ControlOrMeta+a")
+                await page.keyboard.type(text)
+                await page.keyboard.press("Enter")
+
+            async def shows(*questions: str) -> None:
+                await api.expect(page.locator(".user")).to_have_text(list(questions))
+                await api.expect(page.locator(".feedback")).to_have_count(len(questions))
+
+            await page.set_viewport_size({"width": 320, "height": 640})
+            await api.expect(message).to_be_focused()
+            await page.keyboard.type("に")
+            for composing in ({"isComposing": True}, {"keyCode": 229}):  # the latter is Safari's
+                await message.dispatch_event("keydown", {"key": "Enter", **composing})
+                assert await message.input_value() == "に"
+            await enter("Hi")
+            await shows("Hi")
+            async with page.expect_request("**/chat/completions"):
+                await press("Retry")
+            await shows("Hi")
+            await enter("Hi")
+            await shows("Hi", "Hi")
+            await press("Edit question")
+            await enter("Once upon")
+            await shows("Once upon")
+            await api.expect(titles).to_have_text(["Branch: Hi", "Hi"])
+
+            other_tab = await page.context.new_page()
+            await other_tab.goto(page.url)
+            await page.bring_to_front()
+            await press("Chats")
+            await press("Rename chat", "Tab")
+            await enter("Tales")
+            await api.expect(other_tab.locator(".title")).to_have_text(["Tales", "Hi"])
+            await press("Delete chat", "Tab")
+            await press("Delete")
+            await press("Hi")
+            await api.expect(message).to_be_focused()
+            await page.reload()
+            await api.expect(titles).to_have_text(["Hi"])
+            await shows("Hi", "Hi")
+
+            await page.evaluate("() => { Storage.prototype.setItem = () => { throw Error(); }; }")
+            await send_message(page, "Hi")
+            await page.get_by_text("storage is full").wait_for()
+
+    asyncio.run(use())

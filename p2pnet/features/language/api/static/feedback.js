@@ -1,0 +1,128 @@
+// The buttons below a reply. The owner's save a training example, and a guest's suggests one.
+
+import {ask, askAsOwner, isGuest} from "./access.js";
+import {box, button, copyButton, element, iconButton, onKeys, saveSetting, sentence, setStatus, setting} from "./common.js";
+import {Generation, running} from "./generation.js";
+import {ReplyView, splitReasoning} from "./rendering.js";
+
+const COMPARE_TEMPERATURE = 1;  // a model's default may be greedy, which repeats the first reply
+const GUEST_NAME_CHARS_MAX = 40;
+
+/** Returns the panel for `view`, which shows the reply `message` to the messages of `prompt`. */
+export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
+  const panel = box("feedback"), status = element("span", "", {role: "status"});
+  const buttons = [
+    copyButton("Copy", () => splitReasoning(message.content).answer),
+    iconButton("retry", "Retry", onRetry),
+    ...(isGuest ? [button("Suggest a correction", suggest)] : [
+      button("Keep", () => store(message.content), "for-owner"),
+      button("Edit", edit, "for-owner"),
+      button("Compare", compare, "for-owner")
+    ])
+  ];
+  let pressed;  // it gets the focus back
+  for (const each of buttons) each.addEventListener("click", () => { pressed = each; });
+  showButtons();
+  return panel;
+
+  function showButtons(note = message.isCutOff ? "This reply was cut off." : "", isError = false) {
+    const hadFocus = panel.contains(document.activeElement);
+    view.node.hidden = false;
+    setStatus(status, note, isError);
+    panel.replaceChildren(box("row", ...buttons, status));
+    if (hadFocus) pressed?.focus();
+  }
+
+  function showInstead(content, actions, cancel = () => showButtons()) {
+    const form = box("", ...content, box("row", ...actions, button("Cancel", cancel), status));
+    view.node.hidden = true;
+    setStatus(status, "");
+    onKeys(form, {Escape: cancel});
+    panel.replaceChildren(form);
+    form.querySelector("textarea, button:enabled").focus();
+    panel.scrollIntoView({block: "nearest"});
+  }
+
+  /** Continues the conversation from another reply. */
+  function replaceReply(reply, note) {
+    Object.assign(message, {content: reply, isCutOff: false});
+    view.show(reply);
+    onChange();
+    showButtons(note);
+  }
+
+  async function store(reply, rejected) {
+    if (message.isCutOff && reply.trim() == message.content.trim()) {
+      return setStatus(status, "Not saved: the model would learn to stop where this reply was cut off. " +
+        "Complete it with Edit, or ask again.", true);
+    }
+    try {
+      await askAsOwner("POST", "examples", {prompt, reply, rejected, original: message.content});
+    } catch (error) {
+      return setStatus(status, `Not saved: ${error.message}.`, true);
+    }
+    replaceReply(reply, "Saved on your machine. Contribute it under Examples.");
+  }
+
+  function replyEditor() {
+    return element("textarea", "", {value: message.content, rows: 5, dir: "auto"});
+  }
+
+  function edit() {
+    const editor = replyEditor();
+    showInstead([field("The right reply", editor)], [button("Save", () => store(editor.value.trim()), "primary")]);
+  }
+
+  function suggest() {
+    const editor = replyEditor();
+    const name = element("input", "", {value: setting("name") ?? "", maxLength: GUEST_NAME_CHARS_MAX});
+    const notice = box("hint", "The person who invited you will see your name and this chat up to here. " +
+      "They may share the chat with others, to train the model.");
+    const send = async () => {
+      const reply = editor.value.trim();
+      if (reply == message.content.trim()) return setStatus(status, "Not sent: change the reply first.", true);
+      try {
+        await ask("POST", "suggestions", {name: name.value, prompt, reply});
+      } catch (error) {
+        return setStatus(status, `Not sent: ${error.message}.`, true);
+      }
+      saveSetting("name", name.value);
+      replaceReply(reply, "Thank you. Your suggestion waits for review.");
+    };
+    onKeys(name, {Enter: send});
+    showInstead([field("The right reply", editor), field("Your name", name), notice], [button("Send suggestion", send, "primary")]);
+  }
+
+  async function compare() {
+    if (running) return setStatus(status, "Wait for the current reply, or stop it.");
+    const views = [new ReplyView(), new ReplyView()], other = new Generation(views[1]);
+    const choices = [
+      button("This is better", () => store(message.content, other.text)),
+      button("This is better", () => store(other.text, message.content))
+    ];
+    choices.forEach(choice => choice.disabled = true);
+    views[0].show(message.content);
+    showInstead([box("candidates", ...[0, 1].map(at => box("card", views[at].node, choices[at])))], [], () => {
+      other.end();
+      showButtons();
+    });
+    try {
+      await other.run(prompt, {temperature: COMPARE_TEMPERATURE});
+      if (other.text.trim() && other.text != message.content) {
+        choices[0].disabled = !!message.isCutOff;
+        choices[1].disabled = other.isCutOff;
+        if (message.isCutOff || other.isCutOff) setStatus(status, "A reply that was cut off cannot be the better one.");
+      } else showButtons("The model gave no different reply.");
+    } catch (error) {
+      if (other.signal.aborted) showButtons();
+      else showButtons(sentence(error.message), true);
+    }
+    other.end();
+  }
+}
+
+function field(label, input) {
+  const node = element("label", label, {className: "field"});
+  node.append(input);
+  return node;
+}
