@@ -58,7 +58,10 @@ def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
     """Runs `join` with a fake node behind NAT, until it is ready. tests/cluster has real nodes."""
     configs: list[NodeConfig] = []
 
-    async def run(config: NodeConfig, output: JoinOutput, *_: bool) -> None:
+    async def run(
+        config: NodeConfig, flags: object, new_output: Callable[..., JoinOutput], *_: bool
+    ) -> None:
+        output = new_output(config)
         await trio.lowlevel.checkpoint()
         configs.append(config)
         service = {"id": config.service, "version": 0} if config.service else None

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from test_governing import bearer, on_asyncio, served
 
-from p2pnet.errors import NotFoundError
+from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.dashboard.governing import spreadsheets
 from p2pnet.features.dashboard.governing.files import FOLDER_KEPT_S, TemporaryFolders
 
@@ -78,6 +78,22 @@ async def test_a_preview_reads_only_its_upload_and_shares_nothing(
         assert (await http.get(f"/downloads/{chosen['upload']}/{chosen['file']}")).status == 404
         assert client.method_calls == []
     assert not list(temporary.iterdir())
+
+
+@on_asyncio
+async def test_a_workbook_is_read_below_its_title(tmp_path, temporary, monkeypatch) -> None:
+    book = pytest.importorskip("openpyxl").Workbook()
+    for row in (["Our rooms"], ["Floor", "Who", "Room"], [4, "Mira Okafor", 417]):
+        book.active.append(row)
+    book.save(file := tmp_path / "rooms.xlsx")
+    async with served(tmp_path, monkeypatch) as (http, _, token):
+        path = "/governing/uploads?name=rooms.xlsx"
+        reply = await http.post(path, headers=bearer(token), data=file.read_bytes())
+        assert (await reply.json())["columns"] == ["Floor", "Who", "Room"]
+    found = spreadsheets.preview(file, ["Who"], "Room")
+    assert [each["text"] for each in found["shown"][0]["fields"]] == ["Mira Okafor", "417"]
+    with pytest.raises(UsageError, match="only numbers"):
+        spreadsheets.preview(file, ["Floor"], "Room")
 
 
 @on_asyncio

@@ -74,6 +74,7 @@ function showDialog({title, hasRoutineNotes}) {
   setText($("action-title"), title);
   for (const id of ["about", "status", "detail", "error", "warnings", "fields", "more-fields", "files"]) $(`action-${id}`).replaceChildren();
   $("action-more").hidden = $("action-join").hidden = $("action-progress").hidden = true;
+  $("action-more").open = false;
   $("action-status").className = "";
   $("action-notes").open = !hasRoutineNotes;
   drawComparison(null);
