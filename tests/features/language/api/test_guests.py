@@ -64,7 +64,7 @@ def bearer(token: str) -> dict[str, str]:
 
 def routes_of(app: web.Application) -> set[tuple[str, str]]:
     found = {(each.method, each.resource.canonical) for each in app.router.routes()}
-    found = {(verb, re.sub("^/chat/", "/", path).format(id=1)) for verb, path in found}
+    found = {(verb, re.sub("^/chat/", "/", path).format(id=1, name="lm")) for verb, path in found}
     return {(verb, path) for verb, path in found if verb != "HEAD" and path not in PAGE_PATHS}
 
 

@@ -249,7 +249,8 @@ def test_a_browser_lets_only_an_allowed_origin_call_the_api() -> None:
 @pytest.mark.more
 def test_the_page_asks_for_the_api_key() -> None:
     async def use() -> None:
-        async with opened() as (page, _), server("secret") as (_, url):
+        async with opened() as (page, _), server("secret") as (swarm, url):
+            swarm.script.doubt = -20.0
             await page.goto(url)
             await page.get_by_label("API key").fill("secret")
             await page.keyboard.press("Tab")
