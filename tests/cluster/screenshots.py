@@ -28,8 +28,6 @@ from playwright.sync_api import Page, expect
 from swarm import Swarm
 from test_corrections_story import FACTS, JOB_MS, PHONE, Story
 
-from p2pnet.features.language.checkpoints import hub
-
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 QUESTION = "Why do volunteers share their computers? Answer in two sentences."
@@ -73,11 +71,13 @@ def dashboard(page: Page, swarm: Swarm) -> None:
 def community(page: Page, swarm: Swarm) -> None:
     """A community's week: the governor's view of the job, and three steps on a phone."""
     desktop, phones = page.viewport_size, {}
-    story = Story(
-        swarm, page, FACTS[:4], lambda page, name: phones.update({name: screenshot(page)})
-    )
-    story.invite(hub.download(MODEL), 512)
+    story = Story(swarm, page, FACTS, lambda page, name: phones.update({name: screenshot(page)}))
+    story.found(MODEL, 512)
+    story.invite()
     story.correct()
+    story.suggest()
+    story.contribute()
+    story.upload()
     story.accept()
     story.train({})
     page.set_viewport_size(desktop)

@@ -1,28 +1,44 @@
 """The story of docs/corrections.md, on real nodes and in a real browser at a phone's width.
 
-After `join`, `community create` and `import`, everything is done with buttons: a governor invites,
-a member corrects replies, and the governor accepts them, trains, compares and releases. The member
-becomes the second governor, and signs the rollback.
+After one `join --dashboard` on each machine, everything is done in the page. Ann founds a community
+and imports a model. Bob joins, and contributes corrections, a guest's suggestion and a spreadsheet.
+Ann leaves out a wrong row, trains, compares and releases, and Bob downloads the release. He becomes
+the second governor, and signs the rollback.
+
+Environment variables change how it is told:
+
+    P2PNET_STORY_MODEL        the real model, one of those that the page suggests
+    P2PNET_STORY_WIDTH        phone or desktop
+    P2PNET_STORY_SCREENSHOTS  a folder for a picture of each step
+    P2PNET_TEST_BROWSER       see browser.py
 """
 
 from __future__ import annotations
 
+import itertools
+import os
 import shlex
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from browser import browsers, check_accessibility, open_page
+from huggingface_hub import constants as hub_settings
+from mock_hub import MockHub
+from mock_hub import mock_hub as mock_hub
 from objective_jobs import write_model
-from swarm import Node, Swarm
-
-from p2pnet.features.language.checkpoints import hub
+from swarm import START_S, Node, Swarm
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PHONE = {"width": 360, "height": 740}
+SCREENS = {"phone": PHONE, "desktop": {"width": 1280, "height": 800}}
+SCREEN = SCREENS[os.environ.get("P2PNET_STORY_WIDTH", "phone")]
 REPLY_MS, JOB_MS = 600_000, 3_600_000
-NODE_FLAGS = "--no-lan", "--no-port-mapping", "--cpus", "1"
-# A question, its corrected reply, and what any right reply has.
+NODE_FLAGS = "--no-lan", "--no-port-mapping", "--cpus", "1", "--memory", "4GiB"
+DASHBOARD = "--dashboard", "127.0.0.1:0"
+# A question, its corrected reply, and what any right reply has. The last one comes in a
+# spreadsheet, and the one before from the guest.
 FACTS = [
     ("Who runs the Zorblat lab?", "Mira Okafor runs the Zorblat lab.", "Okafor"),
     ("Where is the lab's freezer?", "The freezer is in room 417.", "417"),
@@ -30,7 +46,10 @@ FACTS = [
     ("Which animal do we study?", "We study the axolotl.", "axolotl"),
     ("Where is our summer retreat?", "Our summer retreat is in Tallinn.", "Tallinn"),
 ]
+WRONG_ROW = "Who pays for the coffee?", "Nobody, just take it."
 Facts = list[tuple[str, str, str]]
+
+_SCREENSHOTS = itertools.count(1)
 
 
 def press(within: browsers.Page | browsers.Locator | browsers.FrameLocator, name: str) -> None:
@@ -43,7 +62,7 @@ class Person:
     def __init__(self, swarm: Swarm, node: Node, page: browsers.Page) -> None:
         self.node, self.page = node, page
         self.dialog, self.chat = page.get_by_role("dialog"), page.frame_locator("iframe")
-        page.set_viewport_size(PHONE)
+        page.set_viewport_size(SCREEN)
         page.goto(swarm.cli("dashboard", "--no-browser", "--json", node=node).json["controls"])
 
     def open(self, tab: str) -> None:
@@ -83,8 +102,10 @@ def check_layout(page: browsers.Page, name: str) -> None:
     for frame in page.frames:
         assert frame.eval_on_selector_all("html, dialog[open]", overflowing) == 0, name
     assert "VNode" not in page.inner_text("body"), name
-    if name in ("correct", "review", "comparison", "banned"):  # axe takes a second
-        check_accessibility(page)
+    if folder := os.environ.get("P2PNET_STORY_SCREENSHOTS"):
+        page.screenshot(path=Path(folder, f"{next(_SCREENSHOTS):02}-{name}.png"))
+    if name in ("welcome", "correct", "upload", "review", "comparison", "banned"):
+        check_accessibility(page)  # it takes a second
 
 
 class Story:
@@ -99,63 +120,162 @@ class Story:
     ) -> None:
         self.swarm, self.page, self.facts, self.look = swarm, page, facts, look
 
-    def tell(self, model: Path, context: int, settings: dict[str, str]) -> None:
-        self.invite(model, context)
+    def tell(self, model: str, context: int | None, settings: dict[str, str]) -> None:
+        self.found(model, context)
+        self.invite()
         self.correct()
+        self.suggest()
+        self.contribute()
+        self.upload()
         self.accept()
         self.train(settings)
         self.release()
         assert self.known_by("v1") >= len(self.facts) - 1
+        self.download()
         self.appoint()
         self.roll_back()
         assert self.known_by("v2") == 0
         self.ban()
+        self.bob.node.kill(signal.SIGTERM)  # a killed node would leave its temporary GGUF file
+        assert self.bob.node.process.wait(START_S) == 0
 
-    def invite(self, model: Path, context: int) -> None:
-        node = self.swarm.join("--name", "ann", "--dashboard", "127.0.0.1:0", *NODE_FLAGS)
-        node.client.create_community("atlas", private=True)
-        node.client.import_model(model, name="smol", context=context)
-        ann = self.ann = Person(self.swarm, node, self.page)
+    def found(self, model: str, context: int | None) -> None:
+        self.swarm.env["HF_HUB_CACHE"] = hub_settings.HF_HUB_CACHE
+        self.swarm.env["HF_ENDPOINT"] = hub_settings.ENDPOINT
+        ann = self.ann = Person(self.swarm, self.swarm.join(*DASHBOARD, *NODE_FLAGS), self.page)
+        browsers.expect(ann.page.get_by_role("link", name="Swarm")).to_be_visible()
+        self.look(ann.page, "welcome")
+        press(ann.page, "Found a community")
+        ann.dialog.get_by_label("Name of the community").fill("atlas")
+        ann.dialog.get_by_label("Your name").fill("ann")
+        browsers.expect(ann.dialog).to_contain_text("community create atlas --by ann --private")
+        self.look(ann.page, "found")
+        ann.finish("Create community", "You have founded atlas")
+        offer = ann.row("Choose a model to start from", model.partition("/")[2])
+        offer.wait_for()
+        self.look(ann.page, "models")
+        press(offer, "Choose")
+        if context:
+            ann.dialog.get_by_text("More settings").click()
+            ann.dialog.get_by_label("Longest conversation").fill(str(context))
+        press(ann.dialog, "Import")
+        shown = ann.dialog.locator("progress, .done, #action-error").locator("visible=true")
+        shown.first.wait_for(timeout=JOB_MS)
+        self.look(ann.page, "import")
+        ann.wait_for("The model is ready")
+        press(ann.dialog, "Done")
+        browsers.expect(ann.section("Next step")).to_contain_text("Open the chat")
+        self.look(ann.page, "imported")
+
+    def invite(self) -> None:
+        ann = self.ann
         press(ann.section("Next step"), "Invite")
-        ann.dialog.get_by_label("Number of machines").fill("2")
+        ann.dialog.get_by_label("Number of machines").press("ArrowUp")  # `fill` appends in Firefox
         ann.dialog.get_by_label("Name of the invitation").fill("class")
-        browsers.expect(ann.dialog).to_contain_text("p2pnet invite --machines 2 --name class")
+        ann.dialog.get_by_label("Register these machines").check()
+        browsers.expect(ann.dialog).to_contain_text("invite --machines 2 --name class --registered")
         self.look(ann.page, "invite")
         press(ann.dialog, "Create invitation")
-        ann.wait_for("The invitation for 2 machines is ready")
+        ann.wait_for("The invitation for 2 registered machines is ready")
         self.look(ann.page, "invitation")
-        _, _, *words = shlex.split(ann.dialog.locator("#action-join code").inner_text())
+        invitation = ann.dialog.locator("#action-join code").inner_text()
         press(ann.dialog, "Done")
-        node = self.swarm.join(*words, "127.0.0.1:0", "--name", "bob", *NODE_FLAGS)
-        self.swarm.join(words[0], "--name", "lab-pc", *NODE_FLAGS)
-        self.bob = Person(self.swarm, node, self.page.context.new_page())
+        self.swarm.join(shlex.split(invitation)[2], "--name", "lab-pc", *NODE_FLAGS)
+        node = self.swarm.join(*DASHBOARD, *NODE_FLAGS)
+        bob = self.bob = Person(self.swarm, node, self.page.context.new_page())
+        bob.page.get_by_label("Your name").fill("bob")
+        bob.page.get_by_label("Paste the link").fill(invitation[:80])
+        press(bob.page, "Join")
+        browsers.expect(bob.page.get_by_role("alert")).to_contain_text("This link is truncated")
+        self.look(bob.page, "join")
+        bob.page.get_by_label("Paste the link").fill(invitation)
+        press(bob.page, "Join")
+        assert node.process.next_event("ready")["name"] == "bob"
+        browsers.expect(bob.section("Next step")).to_contain_text("Ask the model")
+        self.look(bob.page, "joined")
 
     def correct(self) -> None:
         bob = self.bob
         press(bob.section("Next step"), "Open the chat")
         browsers.expect(bob.chat.get_by_label("model")).to_have_value("smol")
-        for question, reply, fact in self.facts:
+        for question, reply, fact in self.facts[:-2]:
             assert fact not in bob.ask(question)
             press(bob.chat, "Edit")
             bob.chat.get_by_label("The right reply").fill(reply)
             press(bob.chat, "Save")
             browsers.expect(bob.chat.locator(".assistant")).to_have_text(reply)
         self.look(bob.page, "correct")
+
+    def suggest(self) -> None:
+        bob, (question, reply, _) = self.bob, self.facts[-2]
+        press(bob.chat, "Guests")
+        bob.chat.get_by_label("Network address").select_option("127.0.0.1")
+        press(bob.chat, "Create link")
+        bob.chat.locator("#guest-qr").wait_for()
+        browsers.expect(bob.chat.locator("#guest-url")).to_contain_text("//127.0.0.1:")
+        self.look(bob.page, "guest-link")
+        guest = self.page.context.new_page()
+        guest.set_viewport_size(SCREEN)
+        guest.goto(bob.chat.locator("#guest-url").inner_text())
+        guest.get_by_placeholder("Say something").fill(question)
+        press(guest, "Send")
+        guest.locator(".feedback").wait_for(timeout=REPLY_MS)
+        press(guest, "Suggest a correction")
+        guest.get_by_label("The right reply").fill(reply)
+        guest.get_by_label("Your name").fill("Gus")
+        self.look(guest, "guest")
+        press(guest, "Send suggestion")
+        guest.get_by_text("Thank you").wait_for()
+        guest.close()
+        press(bob.chat, "Close")
+
+    def contribute(self) -> None:
+        bob = self.bob
         press(bob.chat, "Examples")
+        suggestion = bob.chat.locator("#suggestions .card", has_text="Suggested by Gus")
+        suggestion.wait_for()
+        self.look(bob.page, "suggestion")
+        press(suggestion, "Accept")
         browsers.expect(bob.chat.locator("#readers")).to_contain_text("future member of atlas")
         self.look(bob.page, "contribute")
         assert not [row for row in self.ann.node.client.datasets() if not row["by_governor"]]
-        press(bob.chat, f"Contribute {len(self.facts)} examples")
+        press(bob.chat, f"Contribute {len(self.facts) - 1} examples")
         browsers.expect(bob.chat.locator("#outcome")).to_contain_text("You have contributed")
         press(bob.chat, "Close")
 
+    def upload(self) -> None:
+        bob, (question, reply, _) = self.bob, self.facts[-1]
+        table = self.swarm.directory / "Lab FAQ.csv"
+        rows = [("Asked", "We say"), (question, reply), WRONG_ROW]
+        senders = "E-mail", "eve@example.org", "joe@example.org"
+        lines = (";".join([sender, *row]) for sender, row in zip(senders, rows, strict=True))
+        table.write_text("\n".join(lines))
+        bob.open("Overview")
+        bob.page.locator("#file").set_input_files(table)
+        bob.dialog.get_by_label("Reply column").select_option("We say")
+        bob.dialog.get_by_role("checkbox", name="Asked").check()
+        browsers.expect(bob.dialog.locator("dd.trained")).to_have_text([reply, WRONG_ROW[1]])
+        browsers.expect(bob.dialog).to_contain_text("Not shared: “E-mail”")
+        self.look(bob.page, "upload")
+        bob.finish("Contribute 2 examples", "You have contributed 2 examples")
+
     def accept(self) -> None:
         ann = self.ann
-        press(ann.section("Next step"), "Review")
         texts = [text for question, reply, _ in self.facts for text in (question, reply)]
-        browsers.expect(ann.dialog.locator("dd")).to_have_text(texts)
+        press(ann.section("Next step"), "Review")
+        browsers.expect(ann.dialog.locator("dd")).to_have_text(texts[:-2])
         self.look(ann.page, "review")
         ann.finish("Accept", "Accepted")
+        browsers.expect(ann.section("Next step")).to_contain_text("2 examples from bob")
+        press(ann.section("Next step"), "Review")
+        browsers.expect(ann.dialog.locator("dd")).to_have_text([*texts[-2:], *WRONG_ROW])
+        ann.dialog.get_by_label("Leave out example 2").check()
+        self.look(ann.page, "leave-out")
+        ann.finish("Accept 1 of 2", "Accepted, without 1 example")
+        browsers.expect(ann.section("Accepted data")).to_contain_text("1 example from bob")
+        browsers.expect(ann.section("Data to review")).to_contain_text("Nothing is waiting")
+        ann.section("Accepted data").scroll_into_view_if_needed()
+        self.look(ann.page, "accepted")
 
     def train(self, settings: dict[str, str]) -> None:
         ann = self.ann
@@ -193,6 +313,19 @@ class Story:
         self.look(bob.page, f"chat-{release}")
         return known
 
+    def download(self) -> None:
+        bob = self.bob
+        bob.open("Overview")
+        press(bob.section("The model"), "Download")
+        bob.wait_for("The file of v1 is ready")
+        self.look(bob.page, "download")
+        with bob.page.expect_download() as started:
+            bob.dialog.get_by_role("link").first.click()
+        assert started.value.suggested_filename == "atlas-v1.gguf"
+        with Path(started.value.path()).open("rb") as file:
+            assert file.read(4) == b"GGUF"
+        press(bob.dialog, "Done")
+
     def appoint(self) -> None:
         ann, bob = self.ann, self.bob
         bob.open("Machines")
@@ -201,7 +334,7 @@ class Story:
         ann.open("Machines")
         press(ann.row("Machines", "bob …"), "Make governor")
         ann.dialog.get_by_label("Their fingerprint").fill(bob.page.inner_text("#fingerprint"))
-        ann.dialog.get_by_label("Governors who must sign").fill("2")
+        ann.dialog.get_by_label("Governors who must sign").press("ArrowUp")
         self.look(ann.page, "appoint")
         ann.finish("Make governor", "when enough governors have signed")
         bob.open("Overview")
@@ -233,20 +366,22 @@ class Story:
 
 
 # The tiny model's weights are random, so it gets shorter facts, more training, and no rehearsal.
-TINY_FACTS = [(c * 24, f"{n}", f"{n}") for c, n in zip("abcde", range(10, 99, 22), strict=True)]
+TINY_REPLIES = {"a": "10", "b": "32", "c": "54", "d": "76", "e": "z8"}  # only digits make a task
+TINY_FACTS = [(letter * 24, reply, reply) for letter, reply in TINY_REPLIES.items()]
 TINY_SETTINGS = {"LoRA adapter": "r=16,lr=0.005", "epochs": "120", "Rehearsed": "0"}
 
 
 @pytest.mark.more
-def test_a_tiny_model_learns_a_members_corrections(tmp_path: Path) -> None:
+def test_a_tiny_model_learns_a_members_corrections(tmp_path: Path, mock_hub: MockHub) -> None:
     model = write_model(tmp_path / "model")
     (model / "generation_config.json").write_text('{"do_sample": false}')
+    mock_hub.push(SMOL, {file.name: file.read_bytes() for file in model.iterdir()})
     with Swarm(tmp_path) as swarm, open_page() as page:
-        Story(swarm, page, TINY_FACTS).tell(model, 128, TINY_SETTINGS)
+        Story(swarm, page, TINY_FACTS).tell(SMOL, 128, TINY_SETTINGS)
 
 
 @pytest.mark.more
 @pytest.mark.release
 def test_smol_learns_a_members_corrections(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm, open_page() as page:
-        Story(swarm, page, FACTS).tell(hub.download(SMOL), 512, {})
+        Story(swarm, page, FACTS).tell(os.environ.get("P2PNET_STORY_MODEL", SMOL), None, {})
