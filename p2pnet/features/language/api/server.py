@@ -172,6 +172,11 @@ class Api:
         """GET /v1/models/{name}."""
         name = request.match_info["name"]
         row = _model(name, (await self._generator(name)).tokenizer)
+        community = await self._client.session.community()
+        if community and community.name == name:
+            row["kind"] = "community"
+        else:
+            row["kind"] = await _kind_of(await self._network(name))
         return web.json_response(model_info(row) if _is_anthropic(request) else row)
 
     async def imported_models(self) -> list[dict[str, Any]]:
@@ -196,12 +201,9 @@ class Api:
         return rows
 
     async def _kind(self, name: str) -> str:
-        """A "snapshot" was made as a release, even if no governor has signed it."""
         with suppress(P2PNetError):
             network = self._networks.get(name) or await self._find(name)
-            if (await self._remember(name, network).graph()).trainable:
-                return "trainable"
-            return "snapshot" if is_pinned(network.info) else "imported"
+            return await _kind_of(self._remember(name, network))
         return "unknown"
 
     async def _model(self, name: str) -> dict[str, Any]:
@@ -366,6 +368,13 @@ class Api:
         if line not in self._notices:
             self._notices = [*self._notices, line][-NOTICES_MAX:]
             logger.warning("%s", line)
+
+
+async def _kind_of(network: AsyncNetwork) -> str:
+    """A "snapshot" was made as a release, even if no governor has signed it."""
+    if (await network.graph()).trainable:
+        return "trainable"
+    return "snapshot" if is_pinned(network.info) else "imported"
 
 
 async def _runs_locally(network: AsyncNetwork) -> bool:

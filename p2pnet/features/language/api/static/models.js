@@ -5,7 +5,7 @@ import {$, element, saveSetting, sentence, setting} from "./common.js";
 
 export const LOCAL_ONLY = {"X-Local-Only": "1"};
 const KINDS = {
-  community: {label: "Your community's model", about: "Your community's model: always its current release."},
+  community: {label: "Your community's model", about: "Your community's current release."},
   imported: {label: "Imported, before any training here", about: "An imported model, without any training here."},
   trainable: {label: "Training runs", about: "A training run. Its replies change while it trains."},
   snapshot: {label: "Snapshots of training runs", about: "A fixed snapshot, made for a release. It may not be approved."},
