@@ -26,6 +26,16 @@ _STORES = ("blobs", "keeper")  # what any peer may read
 _CONTACTS = ("peers", "records", "ports")  # former members redial the old ports
 
 
+def check_nothing_exposed(directory: Path, link: Link) -> None:
+    """Raises UsageError if a data dir has what the community's members must not read."""
+    if _has_stored(directory) and not _is_in_swarm_of(link, directory, _known_members(directory)):
+        raise UsageError(
+            f"{directory} has networks or data of another swarm, which the community's members "
+            "could download: join with a new --data-dir, or first delete everything in this "
+            "one with `p2pnet purge`"
+        )
+
+
 def leave_former_swarm(config: NodeConfig) -> None:
     """Prepares the data dir of a node that enters `config.community`, or leaves its community.
 
@@ -38,12 +48,8 @@ def leave_former_swarm(config: NodeConfig) -> None:
         members, link = _known_members(data.path), config.community
         if link is not None and _is_in_swarm_of(link, data.path, members):
             return
-        if link is not None and _has_stored(data.path):
-            raise UsageError(
-                f"{data.path} has networks or data of another swarm, which the community's members "
-                "could download: join with a new --data-dir, or first delete everything in this "
-                "one with `p2pnet purge`"
-            )
+        if link is not None:
+            check_nothing_exposed(data.path, link)
         if members or link is None:
             _forget_contacts(data.path)
             logger.warning("%s", _farewell(config))
