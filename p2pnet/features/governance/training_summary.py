@@ -63,9 +63,8 @@ async def _of_release(
     text = verification["text"] if verification else ""
     summary = await _summary(session, log, release.step, score, text)
     compared = await stored_comparisons.find(session, versions, [release.model_digest])
-    return title, replace(
-        summary, comparison=compared.get(release.model_digest, {}).get("text", "")
-    )
+    row = compared.get(release.model_digest, {})
+    return title, replace(summary, comparison=row.get("text", ""), held_out=row.get("held_out"))
 
 
 async def _summary(

@@ -42,6 +42,10 @@ async def test_releases_are_compared_on_held_out_rows(tmp_path):
         assert "right on 8 of 8 held-out rows (0 before)" in release["comparison"]["text"]
         released = await club.bob.network("club")
         assert [reply["text"] async for reply in released.replies(["1?"])] == ["yes"]
+        await released.export(tmp_path / "export")
+        card = (tmp_path / "export" / "README.md").read_text("utf-8")
+        assert "on 8 held-out rows: 100.0% (95% confidence interval: 67.6% to" in card
+        assert "type: exact_match\n      value: 1.0" in card
 
         second = await compared(club, bad, compare_only=True)
         assert (second["worse"], second["replies"]["held_out"]["lost"]) == (True, 8)

@@ -187,6 +187,7 @@ def propose(
     JSON: one item of `proposals`. With a release also `release_number`, and `comparison`: null or
     {"data", "samples", "candidate", "current", "base", "best", "worse", "worse_than", "problem",
     "step", "replies"}. `replies` is as for `evaluate --against`, or null unless the model chats.
+    A task has it too, with the further counts `held_out`: right whole replies on held-out rows.
     `candidate`, `current`, `base` (a first release's base model) and `best` (a better commit of its
     job) are null or {"name", "step", "loss", "accuracy"}, after grpo with "reward". `worse_than`
     lists those that beat the candidate, and `worse` is whether `current` does. `problem` says why a
