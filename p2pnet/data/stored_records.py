@@ -42,11 +42,6 @@ def holds_chat_examples(about: records_pb2.Dataset) -> bool:
     return holds_records(about) and match is not None and match[2] == CHAT_EXAMPLES_ORIGIN
 
 
-def are_versions(one: records_pb2.Dataset, other: records_pb2.Dataset) -> bool:
-    """Whether two datasets are versions of one user's examples, so that a mix needs only one."""
-    return one.owner == other.owner and holds_chat_examples(one) and holds_chat_examples(other)
-
-
 def records_info(about: records_pb2.Dataset) -> tuple[int, str]:
     """The number of records, and their origin. Raises NewerError for another format."""
     if (match := _SOURCE.fullmatch(about.source)) is None:

@@ -27,6 +27,8 @@ PROGRAMS = {
 }
 DEFAULT_BROWSER = os.environ.get("P2PNET_TEST_BROWSER", "chromium")
 TIMEOUT_MS = 60_000
+# Playwright inserts `body {}` for a screenshot, and Firefox reports that the page forbids it.
+SCREENSHOT_STYLE = "sha256-YjaKGiklmzC6wjXA513HAMmzus8VE61XCOT+SmwNZWA="
 
 
 @contextmanager
@@ -70,6 +72,7 @@ def open_page(name: str = DEFAULT_BROWSER) -> Iterator[browsers.Page]:
         browsers.expect.set_options(timeout=TIMEOUT_MS)
         yield context.new_page()
         browser.close()
+    errors = [error for error in errors if SCREENSHOT_STYLE not in (error or "")]
     assert not errors, errors
 
 

@@ -17,6 +17,7 @@ from p2pnet.features.dashboard.community_poller import waiting_datasets
 from p2pnet.features.dashboard.dataset_review import DatasetReviewer
 from p2pnet.features.dashboard.record_view import fields_json
 from p2pnet.features.language.data.sources import ProgramRecords, RecordSource, fetch_records
+from p2pnet.features.language.feedback.contributing import last_contribution
 from p2pnet.features.language.feedback.review import turns_of
 from p2pnet.features.language.feedback.saved_examples import new_example
 from p2pnet.records.excerpts import Original
@@ -41,6 +42,7 @@ async def test_an_example_stays_out_until_it_is_put_back(tmp_path: Path) -> None
         await club.propose(add_data=f"{await contribute(club.eve, A, B)}#without=1#weight=2")
         assert await trained(club) == ["a"]
         assert await waiting_datasets(club.ann.session) == []
+        assert (await last_contribution(club.eve.session, club.eve.owner()))["excerpt_in_mix"]
         await club.propose(add_data=await contribute(club.eve, A))
 
         again = await contribute(club.eve, B, A, C)

@@ -34,6 +34,7 @@ from p2pnet.features.language.data.sources import (
 )
 from p2pnet.features.language.feedback.saved_examples import Example, example_id, is_example_file
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.excerpts import original_of
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +87,7 @@ async def who_reads(session: Session) -> str:
 
 async def last_contribution(session: Session, owner: KeyPair) -> dict[str, Any] | None:
     """The user's newest contribution as in `data show --json`, with its `examples` by id."""
-    held, _ = await with_timeout(stored_datasets(session))
+    held, statuses = await with_timeout(stored_datasets(session))
     if not (own := _contributions(held, owner)):
         return None
     dataset, holders = held[own[-1].dataset_id]
@@ -94,7 +95,11 @@ async def last_contribution(session: Session, owner: KeyPair) -> dict[str, Any] 
     ids = await asyncio.to_thread(
         lambda: [example_id(json.loads(row.text)) for row in source.rows()]
     )
-    return await row_of(session, dataset, holders) | {"examples": ids}
+    community = await session.community()
+    others = (held.keys() - {dataset.dataset_id}) & set(community.mix if community else ())
+    originals = {original_of(held[name][0], statuses).dataset_id for name in others}
+    row = await row_of(session, dataset, holders)
+    return row | {"examples": ids, "excerpt_in_mix": dataset.dataset_id in originals}
 
 
 async def contribute(

@@ -44,6 +44,7 @@ function contributionText(last) {
   const done = `You have contributed ${examplesCount(last.records)} as ${last.name}.`;
   if (!last.community) return `${done} To train on them, use --data ${last.name}.`;
   if (last.in_mix) return `${done} A governor has accepted them.`;
+  if (last.excerpt_in_mix) return `${done} A governor has accepted some of them: see Accepted data in the dashboard.`;
   const until = last.expires_at_ms ? ` until ${new Date(last.expires_at_ms).toLocaleDateString()}` : "";
   return `${done} A governor can accept them for training${until}.`;
 }
