@@ -17,6 +17,7 @@ export const isWelcome = () => !!owner && (isJoining() || !!view.no_community ||
 
 export function drawWelcome() {
   if (restart && view.community && view.community != restart.before) endJoining("");
+  if (!$("welcome").hidden && !isWelcome()) scrollTo(0, 0);  // the next step appears at the top
   $("welcome").hidden = !isWelcome();
   $("welcome-found").hidden = !!view.community || isJoining();
   $("welcome-read-only").hidden = !view.no_community || !!owner;
