@@ -251,13 +251,20 @@ def csv_header(
     with open_decoded(path, raw) as file:
         lines = file.read(_HEADER_CHARS).split("\n")[: _TITLE_LINES_MAX + 1]
     for number, line in enumerate(lines, start=1):
-        separator = max(",;\t|", key=line.count)
+        separator = _separator_of(line)
         with suppress(csv.Error):
             rows = csv.reader(chain([line.lstrip("# ")], lines[number:]), delimiter=separator)
             names = [cell.strip() for cell in next(rows, [])]
             if is_header([name.lower() for name in names], next(rows, [])):
                 return Header(number, separator, names, f"{separator} " in line)
     return None
+
+
+def _separator_of(header: str) -> str:
+    """Beside bare semicolons or tabs, a comma before a space belongs to a column's name."""
+    if re.search(r"[;\t]\S", header):
+        header = header.replace(", ", "")
+    return max(",;\t|", key=header.count)
 
 
 def csv_records(
