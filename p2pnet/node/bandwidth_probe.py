@@ -58,14 +58,6 @@ class Measurement:
     echoed_s: float
 
 
-def is_large_enough(size_bytes: int, sent_s: float, up_max: float) -> bool:
-    """Whether a probe's message has taken long enough, on the link or under the node's own limit.
-
-    The wait for that limit is not timed, but it holds up the node's other uploads.
-    """
-    return max(sent_s, size_bytes / up_max) >= LONG_S
-
-
 class BandwidthEstimate:
     """The best recent measurements, capped at the configured limits (bytes/s). Sans-I/O."""
 
@@ -192,7 +184,8 @@ class BandwidthProbe:
         empty_s = min([await self._took_s(peer_id, 0, back=False) for _ in range(3)])
         for size in SIZES:
             sent_s = await self._took_s(peer_id, size, back=False)
-            if is_large_enough(size, sent_s, self._node.config.up_bytes_per_s):
+            # The wait for the node's own limit is not timed, but it holds up its other uploads.
+            if max(sent_s, size / self._node.config.up_bytes_per_s) >= LONG_S:
                 break
         return Measurement(empty_s, size, sent_s, await self._took_s(peer_id, size, back=True))
 
