@@ -145,6 +145,7 @@ class OwnRelease:
         """Keeps the held and the expected model on the disk, and returns their ids."""
         manifests = await self.held_manifest(), self._expected
         self._serving.stays_on_disk = ids = [network_id_of(each) for each in manifests if each]
+        self._serving.verified = ids[0] if manifests[0] else ""
         self._blobs.own_release = ids[0] if ids else ""
         # A member that returns after weeks may find its release pruned, or moved.
         policy = self._swarm.policy()

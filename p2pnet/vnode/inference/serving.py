@@ -114,6 +114,7 @@ class Serving:
         networks: the ids of the loaded networks. Other threads read it, so it is replaced, never
             modified.
         stays_on_disk: the ids of the networks whose states are not deleted after loading.
+        verified: the id of a release whose pinned states are known to have its model digest.
         read_log: reads the log of a network, given its id.
         loaded: called whenever a network is found to be loaded at its latest commit.
     """
@@ -128,6 +129,7 @@ class Serving:
     def __post_init__(self) -> None:
         self.networks: tuple[str, ...] = ()
         self.stays_on_disk: Collection[str] = ()
+        self.verified = ""
         self.read_log: Callable[[str, Log], Awaitable[History]] = lambda _, log: log.history()
         self.loaded: Callable[[History, HostedNetwork], Awaitable[None]] | None = None
         self._leases = Leases()
@@ -324,7 +326,7 @@ class Serving:
             fetched = await self.blobs.prefetch(refs, net.manifest, is_public=net.guard is None)
 
         try:
-            if is_release:
+            if is_release and net.network_id != self.verified:
                 await check_digest(self.blobs, net, states)
             loaded = self.load(net, lambda network_id, vnode: states.get(vnode))
             with urgent():  # or each VNode would wait for a training pass

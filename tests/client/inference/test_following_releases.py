@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from community_answers import OWNER, Club, a_club, factor, router_of
@@ -17,6 +18,7 @@ from p2pnet.client.inference.chat_lookup import find_for_chat
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.vnode.hosting.reservations import Use
+from p2pnet.vnode.inference import serving
 from p2pnet.vnode.inference.release_follower import RELEASE_EVERY_S
 from p2pnet.vnode.inference.serving import IDLE_MODEL_S
 
@@ -60,6 +62,17 @@ async def test_old_release_answers_and_says_so_during_a_slow_download(tmp_path: 
         await asyncio.sleep(25)
         assert await factor(await chatting(club)) == 3
         assert (club.saw_inputs(), stored(club, "m")) == ({"m"}, 2)
+
+
+async def test_a_held_release_is_not_hashed_again_when_it_is_loaded(tmp_path: Path) -> None:
+    async with a_club(tmp_path) as club:
+        member = await member_with_release(club)
+        member.host.pause()  # unloads it
+        member.host.accept_again()
+        with mock.patch.object(serving, "check_digest") as check_digest:
+            assert await factor(await chatting(club)) == 2
+        assert loaded(club, "m") == ["model-2"]
+        check_digest.assert_not_called()
 
 
 async def test_chat_waits_for_a_quick_download(tmp_path: Path) -> None:
