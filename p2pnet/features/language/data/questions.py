@@ -68,7 +68,8 @@ def take_question(row: dict[str, Any], key: str) -> Question:
         turns = row.pop(key)
         others = (*_QUESTION_KEYS, *DETAIL_KEYS)
         return Question(turns, None, check_messages(row, turns, others))
-    text = _with_details(row, key, _with_instruction(row, key))
+    instruction = row.get("instruction")
+    text = _with_details(row, key, _with_subject(row, instruction, _with_instruction(row, key)))
     options = take_options(row)
     if options is None:
         text = "\n\n".join([text, *_options_as_text(row, text)])
@@ -122,12 +123,18 @@ def _with_instruction(row: dict[str, Any], key: str) -> str:
     return text
 
 
+def _with_subject(row: dict[str, Any], instruction: Any, question: str) -> str:
+    """Adds the `text` that an instruction is about. Alpaca's is the whole record in a template."""
+    text: Any = row.get("text")
+    if not (_is_text(instruction) and _is_text(text)):
+        return question
+    if _contains(text, instruction) or _either_contains(text, question):
+        return question
+    return f"{question}\n\n{row.pop('text')}"
+
+
 def _with_details(row: dict[str, Any], key: str, text: str) -> str:
     paragraphs = [text]
-    # Alpaca's `text` is the whole record in a template. Any other is what the instruction is about.
-    has_text = key == "instruction" and _is_text(row.get("text"))
-    if has_text and not _either_contains(row["text"], text):
-        paragraphs.append(row.pop("text"))
     for name in DETAIL_KEYS:
         given = row.get(name)
         if name in ("passage", "article") and str(given).isdecimal():
