@@ -22,6 +22,7 @@ from pyarrow import parquet
 from record_samples import assistant, user
 from rounding_emulation import emulate_rounding
 from virtual_time import InlineCompute
+from workbook_files import WORKBOOK_WRITERS
 
 from p2pnet.cli.data import _preview_lines
 from p2pnet.client.training.data_sources import TrainingData
@@ -124,7 +125,8 @@ def objective_formats():
 def file_types():
     plain = quoted(documented("training_data", r"texts from (.*?) files"))
     compressions = quoted(documented("training_data", r"may be compressed \((.*?)\)"))
-    return plain + [kind + end for kind in plain if kind != ".parquet" for end in compressions]
+    texts = [kind for kind in plain if kind not in (".parquet", *WORKBOOK_WRITERS)]
+    return plain + [kind + end for kind in texts for end in compressions]
 
 
 FORMATS, FILE_TYPES = [*supervised_formats(), *objective_formats()], file_types()
@@ -138,11 +140,14 @@ def write(path, row):
     if kind == ".parquet":
         parquet.write_table(pyarrow.Table.from_pylist([row]), path)
         return str(path)
+    cells = [each if isinstance(each, str) else json.dumps(each) for each in row.values()]
+    if kind in WORKBOOK_WRITERS:
+        WORKBOOK_WRITERS[kind](path, [list(row), cells])
+        return str(path)
     text = io.StringIO()
     if kind in (".json", ".jsonl"):
         json.dump([row] if kind == ".json" else row, text)
     else:
-        cells = [each if isinstance(each, str) else json.dumps(each) for each in row.values()]
         csv.writer(text, delimiter={".csv": ",", ".tsv": "\t"}[kind]).writerows([row, cells])
     data = text.getvalue().encode()
     for compression in compressions:
