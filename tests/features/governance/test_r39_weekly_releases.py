@@ -176,6 +176,22 @@ async def test_r39_weekly_releases(community: Any) -> None:
             assert adapters <= (7 * club.weeks if name in club.trusted else 4)
 
 
+@pytest.mark.release
+async def test_r39_releases_that_build_on_each_other(community: Any) -> None:
+    """From the second week on, a disk has the imported model and the last two releases."""
+    async with community() as club:
+        await ordinary_week(club)
+        sizes = []
+        for _ in range(4):
+            await club.release(start="club")
+            await club.check_followed(MEMBERS)
+            club.check_traffic(STEADY)
+            sizes.append(await disk_bytes(club))
+        for name, size_bytes in sizes[-1].items():
+            assert size_bytes - sizes[0][name] <= 3 * 7 * club.adapter_bytes, sizes
+        await club.check_alone()
+
+
 async def test_mutant_without_patches_sends_whole_models(community: Any) -> None:
     async with community() as club:
         with (

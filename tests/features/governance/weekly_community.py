@@ -104,13 +104,13 @@ class WeeklyCommunity(Club):
         signed = await self.bob.sign(proposal["id"], compare=False, fingerprints=confirmed)
         assert signed["stage"] == "decided"
 
-    async def release(self) -> None:
+    async def release(self, start: str = "lm") -> None:
         """Accepts two contributions with one signature, trains an adapter, and releases it."""
         self.weeks += 1
         await self.founder.propose(add_data=await self._contribute())
         await self.decide(add_data=await self._contribute())
         assert set((await self.bob.charter())["datasets"]) == self.accepted
-        base, name = await self.founder.network("lm"), f"week{self.weeks}"
+        base, name = await self.founder.network(start), f"week{self.weeks}"
         adapter = await base.adapter(2, lr=0.002 * self.weeks, rounds=1, name=name)
         await adapter.begin_job((TOKENS[:4], TOKENS[:4]), batch_size=4)
         assert (await asyncio.wait_for(ended(adapter), 300))["state"] == "done"
