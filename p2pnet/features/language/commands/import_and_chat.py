@@ -275,7 +275,14 @@ def _progress_events(event: str) -> Callable[[int, int], None]:
     return report
 
 
-@click.command()
+_CHAT_SECTIONS = {
+    "The conversation": "--system --message --continue",
+    "The model and its replies": "--step --local --tokens --temperature --seed",
+    "Training examples": "--keep --correct",
+}
+
+
+@click.command(cls=SectionedCommand, sections=_CHAT_SECTIONS)
 @click.argument("name")
 @click.option("--system", default="", metavar="TEXT", help="The system prompt.")
 @click.option("--message", default=None, metavar="TEXT", help="Send one message and exit.")
