@@ -15,7 +15,7 @@ from safetensors.numpy import load_file, save_file
 from scripted_model import tokenizer_files
 
 from p2pnet.errors import SpecError
-from p2pnet.features.language.commands.import_and_chat import import_model
+from p2pnet.features.language.commands.import_model import import_model
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 from test_kept_replies import FakeNetwork
 
 from p2pnet.cli.options import CommonOptions
-from p2pnet.features.language.commands import import_and_chat
+from p2pnet.features.language.commands import chat
 
 
 def test_a_message_is_held_back_when_the_model_has_left_the_machine(tmp_path, monkeypatch):
@@ -22,9 +22,9 @@ def test_a_message_is_held_back_when_the_model_has_left_the_machine(tmp_path, mo
 
     monkeypatch.setattr(CommonOptions, "connect", lambda self: nullcontext(client))
     terminal = SimpleNamespace(isatty=lambda: True)
-    monkeypatch.setattr(import_and_chat, "sys", SimpleNamespace(stdin=terminal))
-    monkeypatch.setattr(import_and_chat, "_read_line", lambda terminal: next(lines))
-    monkeypatch.setattr(import_and_chat, "_stream_reply", reply)
-    done = CliRunner().invoke(import_and_chat.chat, ["lm", "--data-dir", str(tmp_path)])
+    monkeypatch.setattr(chat, "sys", SimpleNamespace(stdin=terminal))
+    monkeypatch.setattr(chat, "_read_line", lambda terminal: next(lines))
+    monkeypatch.setattr(chat, "_stream_reply", reply)
+    done = CliRunner().invoke(chat.chat, ["lm", "--data-dir", str(tmp_path)])
     assert "Not sent." in done.stderr
     assert sent == [(local, ["first"]), (network, ["first", "Yes", "third"])]

@@ -3,7 +3,7 @@
 import pytest
 from click.testing import CliRunner
 
-from p2pnet.features.language.commands.import_and_chat import import_model
+from p2pnet.features.language.commands.import_model import import_model
 
 
 @pytest.mark.parametrize(

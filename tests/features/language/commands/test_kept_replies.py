@@ -9,7 +9,7 @@ from chat_models import ALTERNATING, tokenizer_with
 from click.testing import CliRunner
 
 from p2pnet.cli.options import CommonOptions
-from p2pnet.features.language.commands.import_and_chat import chat
+from p2pnet.features.language.commands.chat import chat
 from p2pnet.features.language.feedback.saved_examples import SavedExamples
 
 
