@@ -15,7 +15,12 @@ import click
 
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.text import cell, counted, listed
-from p2pnet.cli.input_options import apply_table_options, release_option, table_options
+from p2pnet.cli.input_options import (
+    apply_table_options,
+    local_option,
+    release_option,
+    table_options,
+)
 from p2pnet.cli.options import CommonOptions, Integer, NewFile, client_options, traced
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import UnreachableError, UsageError
@@ -49,10 +54,7 @@ _NAMED = re.compile(r"\w+=")
     "--reply-length", type=Integer(1), metavar="TOKENS", show_default="256",
     help="The most tokens in a language model's reply, unless that is a label.",
 )  # fmt: skip
-@click.option(
-    "--local", is_flag=True,
-    help="Never send the inputs to another machine: fail if your own node cannot run the model.",
-)  # fmt: skip
+@local_option
 @table_options
 @traced
 @release_option

@@ -1,4 +1,4 @@
-"""The options that choose a table's columns, and a model's release."""
+"""The options that choose a table's columns, a model's release, and where it runs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,12 @@ import click
 from p2pnet.cli.options import F, Integer
 
 _CHOICE = "p2pnet.choice"
+
+local_option = click.option(
+    "--local", is_flag=True, envvar="P2PNET_LOCAL", show_envvar=True,
+    help="Never let a prompt or input leave this machine: fail if its node cannot run the "
+    "model.",
+)  # fmt: skip
 
 
 def table_options(command: F) -> F:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from p2pnet.base import source_code
+from p2pnet.cli.input_options import local_option
 from p2pnet.cli.options import CommonOptions, allow_origin_option, client_options
 from p2pnet.cli.terminal import stop_event
 from p2pnet.errors import LocalError, UsageError
-from p2pnet.features.language.commands.options import local_option
 
 
 @click.command()

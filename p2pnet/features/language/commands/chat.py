@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.cli import still_working
-from p2pnet.cli.input_options import release_option
+from p2pnet.cli.input_options import local_option, release_option
 from p2pnet.cli.options import (
     CommonOptions,
     FiniteFloat,
@@ -21,7 +21,6 @@ from p2pnet.cli.options import (
 )
 from p2pnet.cli.output import print_generated, print_json
 from p2pnet.errors import NotFoundError, RemoteError, ResourceError, TooLongError, UsageError
-from p2pnet.features.language.commands.options import local_option
 from p2pnet.features.language.commands.saved_conversation import (
     Conversation,
     History,

@@ -7,10 +7,9 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.input_options import release_option
+from p2pnet.cli.input_options import local_option, release_option
 from p2pnet.cli.options import CommonOptions, FiniteFloat, Integer, client_options, traced
 from p2pnet.cli.output import print_generated, print_json
-from p2pnet.features.language.commands.options import local_option
 
 
 @click.command()
