@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import ast
 import re
+import shlex
+from pathlib import Path
 
 import click
+import pytest
 from click.testing import CliRunner
 from manual import ROOT, all_commands, commands, inline
 
+from p2pnet.bootstrap.link import Link
 from p2pnet.cli import cli
-from p2pnet.cli.options import UNGROUPED_OPTIONS_MAX, SectionedCommand
+from p2pnet.cli.help_layout import UNGROUPED_OPTIONS_MAX
+from p2pnet.cli.options import SectionedCommand
+from p2pnet.net import identity
 
 MANUAL_PAGE = re.compile(r"docs/\w+\.md|SECURITY\.md")
 
@@ -45,6 +51,36 @@ def test_each_flag_is_listed_once_and_long_lists_are_grouped() -> None:
         listed = [flag for section in sections for flag in section if flag != "--help"]
         assert sorted(listed) == sorted(each.opts[0] for each in visible_options(command)), name
         assert max(map(len, sections)) <= UNGROUPED_OPTIONS_MAX, name
+
+
+def test_help_begins_with_an_example_that_parses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("P2PNET_DATA_DIR", str(tmp_path))
+    for file in ("ticket.txt", "club.json"):
+        Path(file).touch()
+    peer_id = identity.load_or_create(tmp_path / "key").peer_id
+    values = {"PEER": peer_id, "KEY": peer_id, "LINK": str(Link("0" * 32, ()))}
+    for name, _ in [("", cli), *all_commands()]:
+        shown = CliRunner().invoke(cli, [*name.split(), "--help"]).output
+        line = shown.split("\n\n")[0].splitlines()[-1]
+        assert line.startswith(f"Example: p2pnet {name}")
+        assert len(line) <= 80
+        # bash, zsh and Windows's Command Prompt all read these words alike.
+        assert re.fullmatch(r'(?:[\w./:= -]|"[^"$`!%\\]*")+', line)
+        command, words = cli, [values.get(word, word) for word in shlex.split(line)[2:]]
+        while isinstance(command, click.Group):
+            command = command.commands[words.pop(0)]
+        command.make_context(name, words).close()
+
+
+def test_only_help_all_has_the_json_keys() -> None:
+    for name, command in all_commands():
+        shown = CliRunner().invoke(cli, [*name.split(), "--help"]).output
+        assert not re.search(r'\{"|JSON[:,]|JSON (of|with)', shown), name
+        keys = set(re.findall(r'"\w+"', command.help))
+        assert keys <= set(re.findall(r'"\w+"', full_help(name, command))), name
 
 
 def test_sections_name_only_existing_flags() -> None:

@@ -44,42 +44,20 @@ _DOING = {
 }
 COMMANDS: Slot[click.Command] = Slot("command")
 
-#: The commands that --help lists, by who needs them. Each summary must fit on one line.
-_COMMON = {
-    "Volunteer your machine": "join status top pause resume leave doctor",
-    "Found a community and train its model": "community invite data import train propose",
-    "Use a model": "chat api export",
-    "Try a swarm without a community": "demo members submit whereis infer dashboard",
-}
-#: The commands that --help-all lists.
-_ALL = {
-    "Run a swarm": "demo join members top dashboard doctor",
-    "Manage the local node": "pause resume drain leave config service-file purge",
-    "Train": "plan submit train status whereis evaluate jobs attach stop revert cancel",
-    "Data and weights": "data export merge state",
-    "Run inference": "infer import chat api generate serve",
-    "Inspect": "networks explain events trace dht audit credits",
-    "Permissions and trust": "access ticket trust quarantine service",
-    "Governance": "community invite charter propose proposals sign object releases prune fork",
-    "Other": "gateway sim",
-}
-
 
 class _Root(CommandGroup):
     """The `p2pnet` command. It imports a subcommand only to list or run it."""
 
     def sections(self, context: click.Context) -> Mapping[str, Sequence[str]]:
-        installed = set(COMMANDS)
-        return {
-            heading: listed
-            for heading, names in (_ALL if shows_all(context) else _COMMON).items()
-            if (listed := [name for name in names.split() if name in installed])
-        }
+        from p2pnet.cli.help_layout import main_sections
+
+        return main_sections(set(COMMANDS), with_all=shows_all(context))
 
 
 @click.group(
     cls=_Root,
-    params=[help_all_option("commands")],
+    example="join",
+    params=[help_all_option("all commands")],
     commands=COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )

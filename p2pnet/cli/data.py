@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _DAY = "%Y-%m-%d"
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="data register club.csv --name club")
 def data() -> None:
     """Register, list and preview training data.
 
@@ -43,7 +43,7 @@ def data() -> None:
     """
 
 
-@data.command()
+@data.command(example="data register club.csv --name club")
 @click.argument("name", metavar="[NAME]", default="")
 @click.argument("ref", metavar="REF", required=False)
 @click.option(
@@ -115,7 +115,7 @@ def _contribution_lines(row: dict[str, Any]) -> Iterator[str]:
         )
 
 
-@data.command("list")
+@data.command("list", example="data list")
 @client_options
 def list_(common: CommonOptions) -> None:
     """List the datasets that the swarm's members store."""
@@ -125,7 +125,7 @@ def list_(common: CommonOptions) -> None:
     common.print(rows, map(_line, rows), none)
 
 
-@data.command()
+@data.command(example="data show club")
 @click.argument("name", callback=apply_table_options)
 @table_options
 @client_options
@@ -150,7 +150,7 @@ def show(name: str, common: CommonOptions) -> None:
     common.print(row, lines + [f"on {peer_id}" for peer_id in row["keepers"]])
 
 
-@data.command()
+@data.command(example='data read "club[:20]"')
 @click.argument("ref", metavar="NAME[START:STOP]")
 @client_options
 def read(ref: str, common: CommonOptions) -> None:
@@ -185,7 +185,7 @@ def _sample_lines(found: dict[str, Any]) -> Iterator[str]:
         yield f"To train on exactly this data: p2pnet propose --add-data {found['dataset_id']}"
 
 
-@data.command()
+@data.command(example="data preview smol chats.jsonl")
 @click.argument("model")
 @click.argument("ref", nargs=-1, callback=apply_table_options)
 @click.option(
@@ -359,7 +359,7 @@ def _escaped(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
-@data.command()
+@data.command(example="data drop club")
 @click.argument("name")
 @client_options
 def drop(name: str, common: CommonOptions) -> None:

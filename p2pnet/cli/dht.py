@@ -12,7 +12,7 @@ from p2pnet.base.units import format_size
 from p2pnet.cli.options import PEER, CommandGroup, CommonOptions, client_options
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="dht get digits/fc1")
 def dht() -> None:
     """Look up peers, records and providers in the DHT.
 
@@ -21,7 +21,7 @@ def dht() -> None:
     """
 
 
-@dht.command("find-peer")
+@dht.command("find-peer", example="dht find-peer PEER")
 @click.argument("peer_id", type=PEER)
 @client_options
 def find_peer(peer_id: str, common: CommonOptions) -> None:
@@ -35,7 +35,7 @@ def find_peer(peer_id: str, common: CommonOptions) -> None:
     common.print(found, _peer_text(found))
 
 
-@dht.command()
+@dht.command(example="dht get digits/fc1")
 @click.argument("key", metavar="NAME|NAME/VNODE|CID")
 @client_options
 def get(key: str, common: CommonOptions) -> None:
@@ -69,7 +69,7 @@ def _records_text(records: list[dict[str, Any]]) -> Iterator[str]:
             yield f"    {name:12}  {shown}"
 
 
-@dht.command()
+@dht.command(example="dht providers digits/fc1")
 @click.argument("key", metavar="CID|NAME/VNODE")
 @client_options
 def providers(key: str, common: CommonOptions) -> None:
@@ -84,7 +84,7 @@ def providers(key: str, common: CommonOptions) -> None:
     common.print(peers, lines, f"No peer provides {key}.")
 
 
-@dht.command()
+@dht.command(example="dht stats")
 @client_options
 def stats(common: CommonOptions) -> None:
     """Show the local node's DHT counters.

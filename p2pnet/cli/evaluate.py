@@ -10,7 +10,7 @@ import click
 from p2pnet import wiring
 from p2pnet.base.text import counted, printable
 from p2pnet.cli.input_options import apply_table_options, release_option, table_options
-from p2pnet.cli.options import CommonOptions, Integer, client_options
+from p2pnet.cli.options import Command, CommonOptions, Integer, client_options
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.cli.training import max_length_option
 from p2pnet.errors import UsageError
@@ -24,7 +24,7 @@ COMPARISON_TEXT: wiring.Hook[Callable[[Mapping[str, Any]], Iterator[str]]] = wir
 )
 
 
-@click.command()
+@click.command(cls=Command, example="evaluate tuned --data held-out.jsonl")
 @click.argument("name")
 @click.option(
     "--data", "refs", multiple=True, metavar="REF", callback=apply_table_options,

@@ -9,14 +9,21 @@ from pathlib import Path
 import click
 
 from p2pnet.base.text import printable
-from p2pnet.cli.options import CommonOptions, NewFile, client_options, data_dir_option, query
+from p2pnet.cli.options import (
+    Command,
+    CommonOptions,
+    NewFile,
+    client_options,
+    data_dir_option,
+    query,
+)
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 
 _CLOCK_MS = 1000  # smaller clock differences are not reported
 
 
-@click.command()
+@click.command(cls=Command, example="events --follow")
 @click.option("--follow", is_flag=True, help="Continue with new events until Ctrl-C.")
 @click.option(
     "--since", default="", metavar="T",
@@ -31,8 +38,10 @@ _CLOCK_MS = 1000  # smaller clock differences are not reported
 def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool) -> None:
     """Show the local node's events in causal order.
 
+    --network also accepts a cancelled network.
+
     JSON: one {"event", "at", "wall_ms", ...} per line. With --follow, the event `following`
-    separates past events from new ones. --network also accepts a cancelled network.
+    separates past events from new ones.
     """
     from p2pnet.base.clock import wall_ms
     from p2pnet.base.keys import short
@@ -72,7 +81,7 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
         click.echo(f"p2pnet: this node has no events of a network {network!r}", err=True)
 
 
-@click.command()
+@click.command(cls=Command, example="trace digits --output trace.json")
 @click.argument("name", metavar="NETWORK")
 @click.option(
     "--output", type=NewFile(), help="Write a trace for ui.perfetto.dev or chrome://tracing."

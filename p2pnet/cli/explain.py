@@ -8,14 +8,14 @@ from typing import Any
 import click
 
 from p2pnet.base.text import counted, printable
-from p2pnet.cli.options import CommonOptions, client_options
+from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.cli.output import print_json
 
 _MOVES_SHOWN = 6
 _WIDTH = 160
 
 
-@click.command()
+@click.command(cls=Command, example="explain digits/fc1")
 @click.argument("name", metavar="NETWORK[/VNODE]")
 @client_options
 def explain(name: str, common: CommonOptions) -> None:

@@ -21,7 +21,7 @@ from p2pnet.cli.input_options import (
     release_option,
     table_options,
 )
-from p2pnet.cli.options import CommonOptions, Integer, NewFile, client_options, traced
+from p2pnet.cli.options import Command, CommonOptions, Integer, NewFile, client_options, traced
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import UnreachableError, UsageError
 
@@ -36,7 +36,7 @@ MISSING_SHOWN = 8
 _NAMED = re.compile(r"\w+=")
 
 
-@click.command()
+@click.command(cls=Command, example="infer tuned --input questions.csv --output replies.csv")
 @click.argument("name")
 @click.option(
     "--input", "sources", required=True, multiple=True, metavar="[NAME=]REF",

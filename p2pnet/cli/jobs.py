@@ -9,10 +9,10 @@ from typing import Any
 import click
 
 from p2pnet.base.text import printable
-from p2pnet.cli.options import AnyPath, CommonOptions, client_options
+from p2pnet.cli.options import AnyPath, Command, CommonOptions, client_options
 
 
-@click.command()
+@click.command(cls=Command, example="jobs")
 @client_options
 def jobs(common: CommonOptions) -> None:
     """List the swarm's training jobs: the last one of each network.
@@ -73,7 +73,7 @@ def scores_of(job: dict[str, Any]) -> Iterator[str]:
         yield f"the best weights: {command}"
 
 
-@click.command()
+@click.command(cls=Command, example="attach tuned")
 @click.argument("name")
 @click.option(
     "--log", type=AnyPath(path_type=Path), metavar="FILE.csv|DIRECTORY",
@@ -112,7 +112,7 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     common.print(event, text)
 
 
-@click.command()
+@click.command(cls=Command, example="stop tuned")
 @click.argument("name")
 @client_options
 def stop(name: str, common: CommonOptions) -> None:

@@ -13,6 +13,7 @@ from p2pnet.base.units import parse_duration
 from p2pnet.cli.options import (
     WEIGHT_FORMAT,
     AnyPath,
+    Command,
     CommonOptions,
     Integer,
     Parsed,
@@ -57,7 +58,7 @@ _SUBMIT_SECTIONS = {
 }
 
 
-@click.command(cls=SectionedCommand, sections=_SUBMIT_SECTIONS)
+@click.command(cls=SectionedCommand, sections=_SUBMIT_SECTIONS, example="submit digits")
 @click.argument("spec", type=AnyPath(path_type=Path))
 @click.option("--name", default=None, show_default="as in the spec", help="The network's name.")
 @option(
@@ -134,7 +135,7 @@ def _who_may(access: Mapping[str, str | list[str]], network: NetworkInfo) -> Ite
         yield f"May {what}: {who if isinstance(who, str) else ', '.join((owner, *who))}."
 
 
-@click.command()
+@click.command(cls=Command, example="access digits")
 @click.argument("name")
 @access_options
 @client_options
@@ -169,7 +170,7 @@ def _what_next(graph: CompiledGraph) -> str:
     return f"Train it with `p2pnet train {graph.name} --data {example}`."
 
 
-@click.command()
+@click.command(cls=Command, example="revert digits --list")
 @click.argument("name")
 @click.option(
     "--to", type=Integer(1), default=None, metavar="STEP", show_default="the one before the last",
@@ -208,7 +209,7 @@ def _commit_line(row: dict[str, Any]) -> str:
     return f"step {row['step']}{loss}{feeder}"
 
 
-@click.command()
+@click.command(cls=Command, example="export tuned --output tuned.gguf")
 @click.argument("name")
 @click.option(
     "--output", required=True, type=AnyPath(path_type=Path),
@@ -284,7 +285,7 @@ def export(
     common.print(row, lines)
 
 
-@click.command()
+@click.command(cls=Command, example="cancel digits")
 @click.argument("name")
 @click.option(
     "--reason", default="", metavar="TEXT",

@@ -1,4 +1,4 @@
-"""Options, parameter types and help formatting that several commands share."""
+"""Options, parameter types and command classes that several commands share."""
 
 from __future__ import annotations
 
@@ -56,7 +56,6 @@ def _peer(text: str) -> str:
 
 PEER = Parsed("peer", _peer)
 WEIGHT_FORMAT = click.Choice(["float32", "bfloat16", "int8", "int4"])
-UNGROUPED_OPTIONS_MAX = 15  # a longer list in a help text needs headings
 _SHOW_ALL = "p2pnet.help_all"
 
 
@@ -66,7 +65,7 @@ def shows_all(context: click.Context) -> bool:
 
 
 def help_all_option(subject: str) -> click.Option:
-    """Returns --help-all, which also lists the `subject` ("options", "commands") --help omits."""
+    """Returns --help-all, which also shows the `subject` that --help omits."""
 
     def show(context: click.Context, _: click.Parameter, given: bool) -> None:
         if given and not context.resilient_parsing:
@@ -76,7 +75,7 @@ def help_all_option(subject: str) -> click.Option:
 
     return click.Option(
         ["--help-all"], is_flag=True, is_eager=True, expose_value=False, callback=show,
-        help=f"Show all {subject} and exit.",
+        help=f"Show this message with {subject}.",
     )  # fmt: skip
 
 
@@ -92,7 +91,7 @@ def option(*names: str, advanced: bool = False, alias: str = "", **attrs: Any) -
 
     Args:
         names: as for click.
-        advanced: list the option only in --help-all, which is added to the command.
+        advanced: list the option only in --help-all, which a `Command` then has.
         alias: an older spelling that still works, but is not listed or completed.
         attrs: as for click.
     """
@@ -106,14 +105,37 @@ def option(*names: str, advanced: bool = False, alias: str = "", **attrs: Any) -
             old.opts, old.secondary_opts, old.hidden = [alias], [], True
             old.expose_value, old.required, old.callback = False, False, None
             params.insert(-1, old)
-        if advanced and not any(param.name == "help_all" for param in params):
-            params.insert(0, help_all_option("options"))
         return command
 
     return decorate
 
 
-class SectionedCommand(click.Command):
+class Command(click.Command):
+    """A command whose help begins with an example.
+
+    Only --help-all shows its description from the sentence that begins with "JSON" on.
+
+    Args:
+        example: a typical command line, without the leading `p2pnet`.
+    """
+
+    def __init__(self, *args: Any, example: str = "", **attrs: Any) -> None:
+        super().__init__(*args, **attrs)
+        self.example = example
+        omitted = (
+            ["all options"] if any(isinstance(p, _AdvancedOption) for p in self.params) else []
+        )
+        omitted += ["JSON keys"] if "JSON" in f"{self.help} {self.epilog}" else []
+        if omitted:
+            self.params.append(help_all_option(" and ".join(omitted)))
+
+    def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        from p2pnet.cli.help_layout import write_description
+
+        write_description(formatter, self.example, self.help or "", with_json=shows_all(ctx))
+
+
+class SectionedCommand(Command):
     """A command whose help lists its options under headings, unless it shows only a few.
 
     Args:
@@ -125,24 +147,15 @@ class SectionedCommand(click.Command):
         self.sections = {heading: flags.split() for heading, flags in sections.items()}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        rows = {
-            param.opts[0]: row
-            for param in self.get_params(ctx)
-            if (row := param.get_help_record(ctx)) is not None
-        }
-        if len(rows) <= UNGROUPED_OPTIONS_MAX:
-            super().format_options(ctx, formatter)
-            return
-        for heading, flags in self.sections.items():
-            if listed := [rows.pop(flag) for flag in flags if flag in rows]:
-                with formatter.section(heading):
-                    formatter.write_dl(listed)
-        with formatter.section("Other options"):
-            formatter.write_dl(list(rows.values()))
+        from p2pnet.cli.help_layout import write_options
+
+        write_options(formatter, ctx, self.sections)
 
 
-class CommandGroup(click.Group):
+class CommandGroup(Command, click.Group):
     """A command group that refuses repeated options, and lists untruncated summaries."""
+
+    command_class = Command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -157,16 +170,9 @@ class CommandGroup(click.Group):
         return {"Commands": self.list_commands(context)}
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
-        sections = self.sections(context)
-        width = max(len(name) for names in sections.values() for name in names)
-        for heading, names in sections.items():
-            with formatter.section(heading):
-                formatter.write_dl(
-                    [
-                        (name.ljust(width), self.commands[name].get_short_help_str(limit=1000))
-                        for name in names
-                    ]
-                )
+        from p2pnet.cli.help_layout import write_commands
+
+        write_commands(formatter, self.commands, self.sections(context))
 
 
 def refuse_repeats(context: click.Context, args: list[str]) -> None:

@@ -11,7 +11,14 @@ import click
 from p2pnet.base.memory_advice import FitsWithError, refusal_text
 from p2pnet.base.text import counted
 from p2pnet.cli.input_options import apply_table_options, table_options
-from p2pnet.cli.options import WEIGHT_FORMAT, AnyPath, CommonOptions, Integer, client_options
+from p2pnet.cli.options import (
+    WEIGHT_FORMAT,
+    AnyPath,
+    Command,
+    CommonOptions,
+    Integer,
+    client_options,
+)
 from p2pnet.cli.output import Styled
 from p2pnet.errors import UsageError
 
@@ -22,7 +29,7 @@ _ROWS_MAX = 20  # rejections printed without --json
 _HELPS_MIN = 0.9  # a speed-up below this is more than the estimate's error
 
 
-@click.command()
+@click.command(cls=Command, example="plan smol --adapter r=8 --data chats.jsonl")
 @click.argument("spec", type=AnyPath(path_type=Path))
 @click.option(
     "--adapter", default="", metavar="r=N,...",

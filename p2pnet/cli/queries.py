@@ -16,7 +16,14 @@ from p2pnet import wiring
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.jobs import scores_of
-from p2pnet.cli.options import CommonOptions, client_options, data_dir_option, json_option, query
+from p2pnet.cli.options import (
+    Command,
+    CommonOptions,
+    client_options,
+    data_dir_option,
+    json_option,
+    query,
+)
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
 from p2pnet.node.timings import DRAIN_WAIT_S
@@ -35,7 +42,7 @@ COMMUNITY_STATUS: wiring.Hook[
 ] = wiring.Hook("community status")
 
 
-@click.command()
+@click.command(cls=Command, example="members")
 @client_options
 def members(common: CommonOptions) -> None:
     """List the members of the swarm.
@@ -87,7 +94,7 @@ def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
         )
 
 
-@click.command("networks")
+@click.command("networks", cls=Command, example="networks")
 @client_options
 def list_networks(common: CommonOptions) -> None:
     """List the networks of the swarm.
@@ -113,7 +120,7 @@ def _network_line(row: dict[str, Any]) -> str:
     return f"{row['name']:24} {row['network_id']}  {vnodes}"
 
 
-@click.command()
+@click.command(cls=Command, example="whereis digits/fc1")
 @click.argument("name", metavar="NAME[/VNODE]")
 @client_options
 def whereis(name: str, common: CommonOptions) -> None:
@@ -138,7 +145,7 @@ def whereis(name: str, common: CommonOptions) -> None:
     common.print(rows, lines)
 
 
-@click.command()
+@click.command(cls=Command, example="status")
 @click.argument("name", required=False)
 @client_options
 def status(name: str | None, common: CommonOptions) -> None:
@@ -344,7 +351,7 @@ def _shards(numbers: list[int]) -> str:
     return f", shard{'s' if numbers[1:] else ''} {' '.join(map(str, numbers))}"
 
 
-@click.command()
+@click.command(cls=Command, example="drain")
 @data_dir_option
 @json_option
 def drain(data_dir: Path, as_json: bool) -> None:

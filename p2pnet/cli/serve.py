@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from p2pnet.cli.input_options import release_option
-from p2pnet.cli.options import CommonOptions, Parsed, client_options, option
+from p2pnet.cli.options import Command, CommonOptions, Parsed, client_options, option
 from p2pnet.errors import UsageError
 
 _AUTO = "auto"
@@ -21,7 +21,7 @@ def _parse_replicas(text: str) -> int:
     return int(text)
 
 
-@click.command()
+@click.command(cls=Command, example="serve digits --replicas 2")
 @click.argument("name")
 @option(
     "--replicas", alias="--copies", type=Parsed("number", _parse_replicas), default=_AUTO,

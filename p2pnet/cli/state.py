@@ -8,12 +8,12 @@ from p2pnet.cli.options import CommandGroup, CommonOptions, client_options, json
 from p2pnet.cli.output import print_result
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="state list file:///mnt/shared")
 def state() -> None:
     """Manage network states stored in a directory or bucket (`join --state URL`)."""
 
 
-@state.command("list")
+@state.command("list", example="state list file:///mnt/shared")
 @click.argument("url")
 @json_option
 def list_(url: str, as_json: bool) -> None:
@@ -43,7 +43,7 @@ def list_(url: str, as_json: bool) -> None:
     print_result(rows, as_json, lines, f"There are no networks in {url}.")
 
 
-@state.command()
+@state.command(example="state verify file:///mnt/shared")
 @click.argument("url")
 @json_option
 def verify(url: str, as_json: bool) -> None:
@@ -66,7 +66,7 @@ def verify(url: str, as_json: bool) -> None:
         raise click.exceptions.Exit(1)
 
 
-@state.command()
+@state.command(example="state clean file:///mnt/shared")
 @click.argument("url")
 @json_option
 def clean(url: str, as_json: bool) -> None:
@@ -81,7 +81,7 @@ def clean(url: str, as_json: bool) -> None:
     print_result({"deleted": deleted}, as_json, f"{deleted} states were no longer needed.")
 
 
-@state.command()
+@state.command(example="state copy digits file:///mnt/shared")
 @click.argument("name")
 @click.argument("to")
 @click.option("--as", "new_name", metavar="NAME", help="The copy's name. Default: NAME-copy.")

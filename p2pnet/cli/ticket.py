@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 TICKET_FILE_BYTES_MAX = 1 << 16
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="ticket issue digits PEER --may infer --for 7d")
 def ticket() -> None:
     """Grant a peer time-limited access to your network."""
 
 
-@ticket.command()
+@ticket.command(example="ticket issue digits PEER --may infer --for 7d")
 @click.argument("name")
 @click.argument("peer_id", type=PEER, metavar="PEER")
 @click.option(
@@ -62,7 +62,7 @@ def issue(
     common.print(row, text)
 
 
-@ticket.command()
+@ticket.command(example="ticket revoke digits PEER")
 @click.argument("name")
 @click.argument("peer_id", type=PEER, metavar="PEER")
 @client_options
@@ -77,7 +77,7 @@ def revoke(name: str, peer_id: str, common: CommonOptions) -> None:
     common.print(row, f"The tickets of {peer_id} for {name} are revoked.")
 
 
-@ticket.command()
+@ticket.command(example="ticket use ticket.txt")
 @click.argument("file", type=AnyPath(dir_okay=False, exists=True, path_type=Path))
 @data_dir_option
 @json_option
@@ -95,7 +95,7 @@ def use(file: Path, data_dir: Path, as_json: bool) -> None:
     print_result(found, as_json, _line(found))
 
 
-@ticket.command("list")
+@ticket.command("list", example="ticket list")
 @data_dir_option
 @json_option
 def list_(data_dir: Path, as_json: bool) -> None:

@@ -97,7 +97,11 @@ _SECTIONS = {
 }
 
 
-@click.command(cls=SectionedCommand, sections=_SECTIONS)
+@click.command(
+    cls=SectionedCommand,
+    sections=_SECTIONS,
+    example="train smol --adapter r=8 --name tuned --data chats.jsonl",
+)
 @click.argument("name")
 @partial(training_options, needs_data=False)
 @click.option(

@@ -13,7 +13,7 @@ import click
 
 from p2pnet.cli.node import supervisor
 from p2pnet.cli.node.join import join
-from p2pnet.cli.options import AnyPath, data_dir_option
+from p2pnet.cli.options import AnyPath, Command, data_dir_option
 from p2pnet.node.timings import SERVICE_STOP_S
 from p2pnet.platforms.permissions import current_user
 
@@ -63,7 +63,7 @@ _HOW = {
 }
 
 
-@click.command("service-file")
+@click.command("service-file", cls=Command, example="service-file systemd")
 @click.argument("kind", type=click.Choice(list(_HOW)))
 @data_dir_option
 @click.option(

@@ -11,12 +11,12 @@ from p2pnet.cli.options import CommandGroup, refuse_repeats
 from p2pnet.cli.output import print_result
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="config show")
 def config() -> None:
     """Show the node's configuration."""
 
 
-@config.command(context_settings={"ignore_unknown_options": True})
+@config.command(context_settings={"ignore_unknown_options": True}, example="config show")
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED, metavar="[FLAGS OF JOIN]")
 def show(flags: tuple[str, ...]) -> None:
     """Show the value of each `join` flag, and its source.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pnet import wiring
-from p2pnet.cli.options import CommonOptions, client_options, query
+from p2pnet.cli.options import Command, CommonOptions, client_options, query
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 MACHINE_BENCHMARK: wiring.Hook[Callable[[], list[Finding]]] = wiring.Hook("machine benchmark")
 
 
-@click.command()
+@click.command(cls=Command, example="doctor")
 @click.option(
     "--benchmark", is_flag=True,
     help="Skip the checks, and measure training on the CPU and the GPU, and whether other machines "

@@ -122,7 +122,9 @@ _SECTIONS = {
 }
 
 
-@click.command(cls=ConfigurableCommand, sections=_SECTIONS, epilog=_DETAILS)
+@click.command(
+    cls=ConfigurableCommand, sections=_SECTIONS, epilog=_DETAILS, example="join LINK --memory 4GiB"
+)
 @click.argument(
     "link", required=False, expose_value=False, is_eager=True,
     callback=lambda _, __, text: text is None or _parse_link(text),  # its error names no flag

@@ -12,7 +12,7 @@ import click
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.text import printable
 from p2pnet.cli import still_working
-from p2pnet.cli.options import data_dir_option, query
+from p2pnet.cli.options import Command, data_dir_option, query
 from p2pnet.errors import ResourceError, UsageError
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
-@click.command()
+@click.command(cls=Command, example="leave")
 @data_dir_option
 def leave(data_dir: Path) -> None:
     """Stop the local node gracefully, after relocating its VNodes.

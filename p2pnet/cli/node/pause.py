@@ -8,13 +8,13 @@ from pathlib import Path
 import click
 
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.options import Parsed, data_dir_option, json_option, query
+from p2pnet.cli.options import Command, Parsed, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
 from p2pnet.node.timings import DRAIN_WAIT_S
 
 
-@click.command()
+@click.command(cls=Command, example="pause --for 2h")
 @click.option(
     "--for", "for_s", type=Parsed("duration", parse_duration), metavar="DURATION",
     show_default="until `p2pnet resume`",
@@ -43,7 +43,7 @@ def pause(for_s: float | None, data_dir: Path, as_json: bool) -> None:
     print_result(drained, as_json, text)
 
 
-@click.command()
+@click.command(cls=Command, example="resume")
 @data_dir_option
 @json_option
 def resume(data_dir: Path, as_json: bool) -> None:

@@ -12,14 +12,14 @@ from p2pnet import wiring
 from p2pnet.cli.node.config_file import CONFIG_FILE, read_config
 from p2pnet.cli.node.join import join
 from p2pnet.cli.node.leave import confirm, membership_or_warn, warn, yes_option
-from p2pnet.cli.options import data_dir_option, json_option
+from p2pnet.cli.options import Command, data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
 
 GATEWAY_CHECK: wiring.Hook[Callable[[Path], None]] = wiring.Hook("gateway check")
 
 
-@click.command()
+@click.command(cls=Command, example="purge")
 @yes_option
 @data_dir_option
 @json_option

@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import Integer, NewFile, json_option, option
+from p2pnet.cli.options import Command, Integer, NewFile, json_option, option
 from p2pnet.cli.output import print_result
 
 
-@click.command()
+@click.command(cls=Command, example="demo --community")
 @click.option("--nodes", type=Integer(3, 32), default=5, show_default=True, help="Number of nodes.")
 @click.option("--no-kill", is_flag=True, help="Do not kill any nodes.")
 @option(

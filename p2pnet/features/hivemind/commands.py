@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 COMPRESSION_NAMES = ("NONE", "FLOAT16", "MEANSTD_16BIT", "QUANTILE_8BIT", "UNIFORM_8BIT")
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="gateway hivemind --network digits")
 def gateway() -> None:
     """Connect the local node to another system, such as hivemind."""
 
 
-@gateway.command()
+@gateway.command(example="gateway hivemind --network digits")
 @option(
     "--initial-peers", multiple=True, metavar="MULTIADDR",
     help="A peer of the hivemind swarm to join; repeatable. Default: start a new swarm.",

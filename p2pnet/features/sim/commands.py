@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from p2pnet.cli.options import Integer, NewFile, json_option
+from p2pnet.cli.options import Command, Integer, NewFile, json_option
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 
@@ -25,7 +25,7 @@ def _list_scenarios(context: click.Context, _: click.Parameter, wanted: bool) ->
     context.exit()
 
 
-@click.command()
+@click.command(cls=Command, example="sim --scenario takeover")
 @click.option(
     "--scenario", "name", default="churn", show_default=True,
     help="The scenario to run; --list describes them.",

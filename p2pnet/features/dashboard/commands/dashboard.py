@@ -7,12 +7,12 @@ from pathlib import Path
 import click
 
 from p2pnet.base import source_code
-from p2pnet.cli.options import data_dir_option, json_option
+from p2pnet.cli.options import Command, data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import stop_event
 
 
-@click.command()
+@click.command(cls=Command, example="dashboard")
 @click.option(
     "--listen", "address", default="127.0.0.1:0", show_default="a free port", metavar="HOST:PORT",
     help="The address to serve the dashboard on, if the node does not serve it already.",

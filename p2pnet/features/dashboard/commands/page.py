@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from p2pnet.cli.options import AnyPath, CommonOptions, Parsed, client_options
+from p2pnet.cli.options import AnyPath, Command, CommonOptions, Parsed, client_options
 from p2pnet.errors import ResourceError, UsageError, file_errors
 
 logger = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ def _parse_source(text: str) -> str:
     return text
 
 
-@click.command()
+@click.command(cls=Command, example="community page --output site")
 @click.option(
     "--output", required=True, type=AnyPath(file_okay=False, path_type=Path), metavar="DIR",
     help="Where to write the page: a new or empty directory, or one with an earlier page.",

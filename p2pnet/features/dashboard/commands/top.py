@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pnet.cli.options import data_dir_option, json_option
+from p2pnet.cli.options import Command, data_dir_option, json_option
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 from p2pnet.platforms.processes import on_signal
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 VIEW_TIMEOUT_S = 15.0  # for networks whose orchestrator does not answer
 
 
-@click.command()
+@click.command(cls=Command, example="top")
 @data_dir_option
 @json_option
 def top(data_dir: Path, as_json: bool) -> None:

@@ -10,6 +10,7 @@ import click
 from p2pnet.cli.networks import AccessLists, access_options
 from p2pnet.cli.options import (
     AnyPath,
+    Command,
     CommandGroup,
     CommonOptions,
     Integer,
@@ -39,7 +40,7 @@ why_option = click.option(
 )
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="charter show")
 def charter() -> None:
     """Govern a model: m of n governors must sign each decision.
 
@@ -47,7 +48,7 @@ def charter() -> None:
     """
 
 
-@charter.command()
+@charter.command(example="charter key")
 @data_dir_option
 @json_option
 def key(data_dir: Path, as_json: bool) -> None:
@@ -58,7 +59,7 @@ def key(data_dir: Path, as_json: bool) -> None:
     show_key(data_dir / "owner", "governor", as_json)
 
 
-@charter.command()
+@charter.command(example="charter fingerprint")
 @data_dir_option
 @json_option
 def fingerprint(data_dir: Path, as_json: bool) -> None:
@@ -89,7 +90,7 @@ def fingerprint(data_dir: Path, as_json: bool) -> None:
     print_result(row, as_json, lines)
 
 
-@charter.command()
+@charter.command(example="charter new club --governor KEY --threshold 1")
 @click.argument("name")
 @click.option(
     "--governor", "governors", multiple=True, required=True, metavar="KEY",
@@ -127,7 +128,7 @@ def new(
     common.print(row, lines)
 
 
-@charter.command()
+@charter.command(example="charter show")
 @click.argument("charter_id", metavar="[ID]", default="")
 @click.option(
     "--release-key", "only_key", is_flag=True,
@@ -171,7 +172,7 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
     common.print(row, lines)
 
 
-@charter.command()
+@charter.command(example="charter history")
 @charter_option
 @client_options
 def history(charter_id: str, common: CommonOptions) -> None:
@@ -193,7 +194,7 @@ def history(charter_id: str, common: CommonOptions) -> None:
     common.print(rows, lines)
 
 
-@charter.command()
+@charter.command(example="charter verify")
 @click.argument("path", metavar="[FILE|DIRECTORY]", required=False,
                 type=AnyPath(exists=True, path_type=Path))  # fmt: skip
 @click.option(
@@ -217,7 +218,7 @@ def verify(path: Path | None, step: str | None, charter_id: str, common: CommonO
     )
 
 
-@charter.command()
+@charter.command(example="charter apply digits")
 @click.argument("name")
 @charter_option
 @client_options
@@ -234,7 +235,7 @@ def apply(name: str, charter_id: str, common: CommonOptions) -> None:
     common.print(access, (f"{WORDS[use]}: {term_text(use, who)}" for use, who in access.items()))
 
 
-@charter.command()
+@charter.command(example="charter migrate")
 @click.option(
     "--accept-loss", is_flag=True,
     help="Finish without what is missing, if the former trusted nodes are gone for good.",
@@ -256,7 +257,7 @@ def migrate(accept_loss: bool, common: CommonOptions) -> None:
     common.print(rows, migrated_text(rows), "No network has to move.")
 
 
-@click.command()
+@click.command(cls=Command, example="fork my-atlas")
 @click.argument("name")
 @click.option(
     "--of", default="", metavar="NETWORK",

@@ -12,7 +12,15 @@ import click
 
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, Parsed, client_options, query
+from p2pnet.cli.options import (
+    Command,
+    CommandGroup,
+    CommonOptions,
+    Integer,
+    Parsed,
+    client_options,
+    query,
+)
 from p2pnet.cli.output import date_text
 from p2pnet.features.governance.commands.invitations import (
     ask_as_governor,
@@ -43,7 +51,7 @@ _ROLES = {
 }
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="community create atlas")
 def community() -> None:
     """Found a community, or show, publish or leave yours."""
 
@@ -56,7 +64,7 @@ community.add_command(ban)
 community.commands = ChainMap(community.commands, Slot("community command"))  # type: ignore[arg-type]
 
 
-@community.command()
+@community.command(example="community create atlas")
 @click.argument("name")
 @click.option(
     "--by", default="", metavar="NAME",
@@ -99,7 +107,7 @@ def create(name: str, common: CommonOptions, **terms: Any) -> None:
     _warn_beside_json(common, *warnings, *_scope_text(row))
 
 
-@community.command()
+@community.command(example="community show")
 @client_options
 def show(common: CommonOptions) -> None:
     """Show whose community this node is in, its model, and what this machine does for it.
@@ -116,7 +124,7 @@ def show(common: CommonOptions) -> None:
     common.print(row, [*_community_text(row), *row["warnings"]])
 
 
-@click.command()
+@click.command(cls=Command, example="invite --machines 20 --name lab")
 @click.option(
     "--machines", type=Integer(1), metavar="N",
     help="As a governor, invite a lab or class: up to N machines that join by this link can all "

@@ -9,11 +9,11 @@ import click
 
 from p2pnet.base.keys import short
 from p2pnet.base.text import counted
-from p2pnet.cli.options import CommonOptions, client_options
+from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.errors import UsageError
 
 
-@click.command()
+@click.command(cls=Command, example="credits --call-me Ann")
 @click.argument("name", required=False)
 @click.option(
     "--call-me", "called", metavar="TEXT",

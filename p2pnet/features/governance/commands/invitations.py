@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from p2pnet.base.text import counted
-from p2pnet.cli.options import CommonOptions, client_options
+from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.cli.output import date_text
 from p2pnet.errors import UsageError
 
@@ -32,7 +32,7 @@ def ask_as_governor(
     return common.ask(question, key, *args)
 
 
-@click.command("invitations")
+@click.command("invitations", cls=Command, example="community invitations")
 @client_options
 def list_invitations(common: CommonOptions) -> None:
     """List the invitations of `invite --machines`, with the machines that have their seats.
@@ -63,7 +63,7 @@ def _invitation_lines(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
             yield "    " + "  ".join(filter(None, (machine["peer_id"], machine["name"], state)))
 
 
-@click.command("revoke")
+@click.command("revoke", cls=Command, example="community revoke lab")
 @click.argument("invitation")
 @client_options
 def revoke_invitation(invitation: str, common: CommonOptions) -> None:
@@ -82,7 +82,7 @@ def revoke_invitation(invitation: str, common: CommonOptions) -> None:
         common.print(row, f"The invitation {row['name']} was revoked already: nothing has changed.")
 
 
-@click.command()
+@click.command(cls=Command, example="community ban attic")
 @click.argument("machine", required=False)
 @click.option("--lift", is_flag=True, help="End the machine's ban instead.")
 @client_options

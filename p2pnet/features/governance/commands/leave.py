@@ -12,7 +12,7 @@ from p2pnet.base.datadir import DataDir
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.node.leave import confirm, warn, yes_option
-from p2pnet.cli.options import data_dir_option, json_option, query
+from p2pnet.cli.options import Command, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError, ResourceError, UsageError
 from p2pnet.node.timings import DRAIN_WAIT_S
@@ -21,7 +21,7 @@ from p2pnet.platforms.permissions import why_inaccessible
 EXIT_POLL_S = 0.2
 
 
-@click.command("leave")
+@click.command("leave", cls=Command, example="community leave")
 @yes_option
 @data_dir_option
 @json_option

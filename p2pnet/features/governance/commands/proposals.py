@@ -19,6 +19,7 @@ from p2pnet.cli.networks import AccessLists, access_options
 from p2pnet.cli.options import (
     PEER,
     AnyPath,
+    Command,
     CommonOptions,
     Integer,
     Parsed,
@@ -81,7 +82,9 @@ _PROPOSE_SECTIONS = {
 }
 
 
-@click.command(cls=SectionedCommand, sections=_PROPOSE_SECTIONS)
+@click.command(
+    cls=SectionedCommand, sections=_PROPOSE_SECTIONS, example="propose --release latest --of tuned"
+)
 @click.option("--release", type=Parsed("step", _parse_step), metavar="STEP|best|latest|vN",
               help="Release the weights of this step or of the best validation score (without "
               "one, the latest), or roll back to a release.")  # fmt: skip
@@ -225,7 +228,7 @@ def propose(
     common.print(row, proposal_text(row))
 
 
-@click.command()
+@click.command(cls=Command, example="proposals")
 @charter_option
 @click.option(
     "--all",
@@ -260,7 +263,7 @@ def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
     common.print(rows, chain(lines, *map(proposal_text, rows)))
 
 
-@click.command()
+@click.command(cls=Command, example="sign 1c99a292")
 @click.argument("proposal", metavar="[ID]", default="")
 @fingerprint_option
 @comparison_options
@@ -320,7 +323,7 @@ def sign(
     common.print(row, proposal_text(row))
 
 
-@click.command("object")
+@click.command("object", cls=Command, example='object 1c99a292 --why "its answers are worse"')
 @click.argument("proposal", metavar="ID")
 @click.option(
     "--why", required=True, metavar="TEXT",

@@ -10,7 +10,7 @@ import click
 
 from p2pnet.base.text import listed, printable
 from p2pnet.cli.fingerprints import is_interactive
-from p2pnet.cli.options import CommonOptions, client_options
+from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.cli.output import date_text
 from p2pnet.features.governance.commands.charter import charter_option
 from p2pnet.features.governance.commands.charter_text import score_text
@@ -20,7 +20,7 @@ T = TypeVar("T")
 CONTRIBUTORS_SHOWN = 5
 
 
-@click.command()
+@click.command(cls=Command, example="releases")
 @click.argument("name", default="")
 @client_options
 def releases(name: str, common: CommonOptions) -> None:
@@ -83,7 +83,7 @@ def _release_text(row: Mapping[str, Any]) -> Iterator[str]:
     yield f"    digest: {row['digest']}"
 
 
-@click.command()
+@click.command(cls=Command, example="prune v1")
 @click.argument("numbers", metavar="[vNUMBER]...", nargs=-1)
 @charter_option
 @client_options

@@ -24,7 +24,7 @@ from p2pnet.errors import NotFoundError, UsageError, reraised
 _FILE = AnyPath(dir_okay=False, path_type=Path)
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="service show")
 def service() -> None:
     """Create, sign, publish and show services: signed lists of networks to host.
 
@@ -36,7 +36,7 @@ def service() -> None:
     """
 
 
-@service.command()
+@service.command(example="service key")
 @click.option(
     "--key", "file", type=_FILE,
     help="The file with the governor's key. Default: `governor` in --data-dir.",
@@ -51,7 +51,7 @@ def key(file: Path | None, data_dir: Path, as_json: bool) -> None:
     show_key(file or data_dir / "governor", "governor", as_json)
 
 
-@service.command()
+@service.command(example="service new club.json --name club --governor KEY --threshold 1")
 @click.argument("file", type=_FILE)
 @click.option("--name", required=True, help="The service's name.")
 @click.option(
@@ -113,7 +113,7 @@ def new(
     print_result(shown, as_json, _text(shown))
 
 
-@service.command()
+@service.command(example="service sign club.json")
 @click.argument("file", type=_FILE)
 @click.option(
     "--key", "key_file", type=_FILE,
@@ -136,7 +136,7 @@ def sign(file: Path, key_file: Path | None, data_dir: Path, as_json: bool) -> No
     print_result(shown, as_json, _text(shown))
 
 
-@service.command()
+@service.command(example="service publish club.json")
 @click.argument("file", type=_FILE)
 @client_options
 def publish(file: Path, common: CommonOptions) -> None:
@@ -157,7 +157,7 @@ def publish(file: Path, common: CommonOptions) -> None:
     common.print(published, _text(published))
 
 
-@service.command()
+@service.command(example="service show")
 @click.argument("what", metavar="[ID|FILE]", default="")
 @client_options
 def show(what: str, common: CommonOptions) -> None:

@@ -6,12 +6,12 @@ import click
 
 from p2pnet.base import source_code
 from p2pnet.cli.input_options import local_option
-from p2pnet.cli.options import CommonOptions, allow_origin_option, client_options
+from p2pnet.cli.options import Command, CommonOptions, allow_origin_option, client_options
 from p2pnet.cli.terminal import stop_event
 from p2pnet.errors import LocalError, UsageError
 
 
-@click.command()
+@click.command(cls=Command, example="api --listen 127.0.0.1:8000")
 @click.option(
     "--listen", "address", default="127.0.0.1:8000", show_default=True, metavar="HOST:PORT",
     help="The address to listen on; port 0 picks a free one.",

@@ -38,7 +38,11 @@ _CHAT_SECTIONS = {
 }
 
 
-@click.command(cls=SectionedCommand, sections=_CHAT_SECTIONS)
+@click.command(
+    cls=SectionedCommand,
+    sections=_CHAT_SECTIONS,
+    example='chat smol --message "Why is the sky blue?"',
+)
 @click.argument("name")
 @click.option("--system", default="", metavar="TEXT", help="The system prompt.")
 @click.option("--message", default=None, metavar="TEXT", help="Send one message and exit.")
@@ -83,12 +87,13 @@ def chat(
 
     Each line is a message. Ctrl-C stops a reply or clears the line, and Ctrl-D ends the
     conversation. When it exceeds the model's context, the oldest messages are dropped. The last
-    conversation with each model is saved in the data dir, for --continue. JSON: {"message",
-    "answer", "cut_off"}. A reply that was cut off or stopped can be corrected, but not kept.
+    conversation with each model is saved in the data dir, for --continue. A reply that was cut off
+    or stopped can be corrected, but not kept.
 
     In a terminal, the lines `/keep` and `/correct TEXT` do what those flags do, and the
     conversation goes on. Review and contribute the examples in the chat page of `p2pnet api`.
-    JSON of a saved example: {"example", "folder"}.
+
+    JSON: {"message", "answer", "cut_off"}; for a saved example {"example", "folder"}.
     """
     only_saves = keep or correction is not None
     if keep and correction is not None:

@@ -8,11 +8,11 @@ from typing import Any
 import click
 
 from p2pnet.cli.input_options import local_option, release_option
-from p2pnet.cli.options import CommonOptions, FiniteFloat, Integer, client_options, traced
+from p2pnet.cli.options import Command, CommonOptions, FiniteFloat, Integer, client_options, traced
 from p2pnet.cli.output import print_generated, print_json
 
 
-@click.command()
+@click.command(cls=Command, example='generate smol --prompt "Once upon a time"')
 @click.argument("name")
 @click.option("--prompt", required=True, metavar="TEXT", help="The text to continue.")
 @click.option(

@@ -46,7 +46,12 @@ _IMPORT_SECTIONS = {
 }
 
 
-@click.command("import", cls=SectionedCommand, sections=_IMPORT_SECTIONS)
+@click.command(
+    "import",
+    cls=SectionedCommand,
+    sections=_IMPORT_SECTIONS,
+    example="import HuggingFaceTB/SmolLM2-135M-Instruct --name smol",
+)
 @click.argument("path", type=AnyPath(path_type=Path))
 @click.option("--name", required=True, help="The network's name.")
 @click.option(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from p2pnet.cli.options import WEIGHT_FORMAT, CommonOptions, Integer, client_options
+from p2pnet.cli.options import WEIGHT_FORMAT, Command, CommonOptions, Integer, client_options
 from p2pnet.cli.progress_bar import ProgressBar
 
 
-@click.command()
+@click.command(cls=Command, example="merge tuned --name smol2")
 @click.argument("network")
 @click.option("--name", required=True, help="The new network's name.")
 @click.option(

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.units import parse_step_range
-from p2pnet.cli.options import CommonOptions, Integer, Parsed, client_options
+from p2pnet.cli.options import Command, CommonOptions, Integer, Parsed, client_options
 from p2pnet.cli.training import training_options
 
 if TYPE_CHECKING:
     from p2pnet.client.training.audits import Audit
 
 
-@click.command()
+@click.command(cls=Command, example="audit digits --data digits:train")
 @click.argument("name")
 @training_options
 @click.option(

@@ -10,12 +10,12 @@ from p2pnet.cli.options import PEER, CommandGroup, CommonOptions, client_options
 from p2pnet.cli.output import date_text
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="quarantine list")
 def quarantine() -> None:
     """Show hosts that are barred from a network for wrong results."""
 
 
-@quarantine.command("list")
+@quarantine.command("list", example="quarantine list")
 @click.argument("name", required=False)
 @client_options
 def list_(name: str | None, common: CommonOptions) -> None:
@@ -40,7 +40,7 @@ def _penalty(row: dict[str, Any]) -> str:
     return f"false update, quarantined with its subnet until {date_text(row['until_ms'])}"
 
 
-@quarantine.command()
+@quarantine.command(example="quarantine show digits PEER")
 @click.argument("name")
 @click.argument("peer_id", type=PEER)
 @client_options
@@ -59,7 +59,7 @@ def show(name: str, peer_id: str, common: CommonOptions) -> None:
     common.print(rows, lines)
 
 
-@quarantine.command()
+@quarantine.command(example="quarantine lift digits PEER")
 @click.argument("name")
 @click.argument("peer_id", type=PEER)
 @client_options

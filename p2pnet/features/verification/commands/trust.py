@@ -41,12 +41,12 @@ key_option = click.option(
 )  # fmt: skip
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, example="trust issue PEER --days 30")
 def trust() -> None:
     """Give known hosts a credential, so that they are verified less often."""
 
 
-@trust.command()
+@trust.command(example="trust keygen")
 @key_option
 @data_dir_option
 @json_option
@@ -58,7 +58,7 @@ def keygen(file: Path | None, data_dir: Path, as_json: bool) -> None:
     show_key(file or data_dir / "authority", "authority", as_json)
 
 
-@trust.command()
+@trust.command(example="trust issue PEER --days 30")
 @click.argument("peer_id", type=PEER, metavar="PEER")
 @click.option(
     "--days", type=Integer(1, 3650), default=365, show_default=True,
@@ -113,7 +113,7 @@ def issue(
         )
 
 
-@trust.command()
+@trust.command(example="trust revoke PEER")
 @click.argument("peer_id", type=PEER, metavar="PEER")
 @key_option
 @client_options
@@ -165,7 +165,7 @@ def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
     common.print(row, text)
 
 
-@trust.command("list")
+@trust.command("list", example="trust list")
 @click.argument("authority", required=False)
 @key_option
 @client_options
