@@ -1,7 +1,8 @@
-"""Reports long waits to the user, with their reason.
+"""Reports long waits to the user, with their reason, and long work.
 
 Code that may wait for a peer, a store or a server does so inside `waiting`, or keeps a `Wait`.
 Reports go to this module's logger at level INFO, which the command line shows on standard error.
+What takes long even when all is well runs inside `working`, and appears in the status line instead.
 A web page gets those of its own request with `reported_to`.
 """
 
@@ -12,11 +13,12 @@ import logging
 import re
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 
 from p2pnet.base import clock
 from p2pnet.base.core import keep_latest
+from p2pnet.base.current_work import StatusLine, WorkStatus, doing
 
 logger = logging.getLogger(__name__)
 
@@ -71,27 +73,12 @@ def announce(text: str) -> None:
 
 
 def report(what: str, why: str, since: float) -> None:
-    """Reports a long wait that its caller times, such as one across several downloads."""
+    """Reports long work that its caller times, such as a series of downloads."""
     if clock.now() >= since + REPORT_AFTER_S:
-        text = f"waiting for {what}: {why}"
+        text = f"{what}: {why}"
         tell_listener(text)
         if logger.isEnabledFor(logging.INFO):
             _LOGGED.report(text)
-
-
-class WorkCount:
-    """Reports now and then how many parts of some long work are done."""
-
-    def __init__(self, what: str, total: int) -> None:
-        self._what, self._total, self._done = what, total, 0
-        self._reported_at = clock.now()
-
-    def advance(self) -> None:
-        """Counts a part as done."""
-        self._done += 1
-        if clock.now() >= self._reported_at + REPORT_AFTER_S:
-            self._reported_at = clock.now()
-            announce(f"{self._what}: {self._done} of {self._total}")
 
 
 class Wait:
@@ -104,6 +91,7 @@ class Wait:
 
     Attributes:
         why: the current reason; may be empty.
+        share: how much is done, from 0 to 1, if that is known.
     """
 
     def __init__(
@@ -113,33 +101,50 @@ class Wait:
         explain: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
         self.why = ""
+        self.share: float | None = None
         self._what = what
         self._explain = explain
         self._reporter = _LOGGED if say is None else Reporter(say)
         self._listener = _LISTENER.get()  # the watching thread has another context
         self._is_enabled = bool(say or self._listener) or logger.isEnabledFor(logging.INFO)
-        self._due = 0.0
-        self._stop: Callable[[], object] | None = None
+        self._since = self._due = 0.0
+        self._watching: ExitStack | None = None
+
+    def work_text(self) -> str:
+        """Describes the ordinary work that this waits for; "" if something may be wrong."""
+        return ""
 
     def restart(self) -> None:
         """Starts the timer, or resets it after progress."""
         if not self._is_enabled:
             return
-        self._due = clock.now() + REPORT_AFTER_S
-        if self._stop is not None:
+        self._since = clock.now()
+        self._due = self._since + REPORT_AFTER_S
+        if self._watching is not None:
             return
+        self._watching = watching = ExitStack()
+        if StatusLine.is_on:
+            watching.enter_context(doing(self._status))
         try:
-            self._stop = asyncio.get_running_loop().create_task(self._watch_on_loop()).cancel
+            watching.callback(asyncio.get_running_loop().create_task(self._watch_on_loop()).cancel)
         except RuntimeError:  # no loop runs in this thread, which is about to block
             stopped = threading.Event()
             threading.Thread(target=self._watch_in_thread, args=(stopped,), daemon=True).start()
-            self._stop = stopped.set
+            watching.callback(stopped.set)
 
     def end(self) -> None:
         """Stops reporting until the next `restart`."""
-        stop, self._stop = self._stop, None
-        if stop is not None:
-            stop()
+        watching, self._watching = self._watching, None
+        if watching is not None:
+            watching.close()
+
+    def _status(self) -> WorkStatus:
+        if self._is_worth_showing(REPORT_AFTER_S):
+            return WorkStatus(self.work_text(), self.share)
+        return WorkStatus()
+
+    def _is_worth_showing(self, after_s: float) -> bool:
+        return self.share is not None or clock.now() >= self._since + after_s
 
     async def _watch_on_loop(self) -> None:
         while True:
@@ -155,12 +160,26 @@ class Wait:
 
     def _report_if(self, due: float) -> None:
         """Reports the wait, unless there was progress since `due` was set."""
-        if due == self._due:
-            self._due = clock.now() + REPORT_AFTER_S
-            text = f"waiting for {self._what}{self.why and ': '}{self.why}"
+        if due != self._due:
+            return
+        self._due = clock.now() + REPORT_AFTER_S
+        work = self.work_text()
+        text = work or f"waiting for {self._what}{self.why and ': '}{self.why}"
+        if not work or (not StatusLine.is_on and self._is_worth_showing(REPEAT_AFTER_S)):
             self._reporter.report(text)
-            if self._listener:
-                self._listener(text)
+        if self._listener:
+            self._listener(text)
+
+
+class Work(Wait):
+    """Ordinary work. Its `what` stands alone, such as "uploading the data"."""
+
+    def work_text(self) -> str:
+        return f"{self._what}{self.why and ': '}{self.why}"
+
+    def count(self, done: int, total: int) -> None:
+        """Records how many of its parts are done."""
+        self.why, self.share = f"{done} of {total}", done / max(1, total)
 
 
 @contextmanager
@@ -172,3 +191,14 @@ def waiting(what: str, say: Callable[[str], object] | None = None) -> Iterator[W
         yield wait
     finally:
         wait.end()
+
+
+@contextmanager
+def working(what: str, say: Callable[[str], object] | None = None) -> Iterator[Work]:
+    """`Work` that lasts as long as the block."""
+    work = Work(what, say)
+    work.restart()
+    try:
+        yield work
+    finally:
+        work.end()

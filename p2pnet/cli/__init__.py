@@ -33,10 +33,12 @@ _LONG_RUNNING = (*_SERVERS, "top", "demo", "sim")
 _UNWATCHED = (*_LONG_RUNNING, "events", "serve")
 #: What a command says while it has no other output.
 _DOING = {
-    "chat": "waiting for the model",
+    "chat": "running the model",
     "data": "working on the data",
+    "evaluate": "evaluating the model",
     "export": "exporting the model",
     "import": "importing the model",
+    "infer": "running the model",
     "plan": "measuring and planning",
     "propose": "preparing the proposal",
     "sign": "checking the proposal",

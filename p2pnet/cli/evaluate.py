@@ -106,7 +106,7 @@ def evaluate(
     if reward and confusion:
         raise UsageError("--reward scores texts, which have no classes: leave out --confusion")
     data = TrainingData(refs, max_length=max_length, held_out=True)
-    with common.connect() as client, ProgressBar(not common.as_json, "evaluating") as bar:
+    with common.connect() as client, ProgressBar("evaluating") as bar:
         found = client.network(name).evaluate(
             data, reward=reward, reply_length=reply_length, progress=bar.show
         )

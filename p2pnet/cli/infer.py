@@ -135,7 +135,7 @@ def _write_replies(
         bar.show(rows, total)
 
     try:
-        with ProgressBar(not common.as_json, "rows") as bar:
+        with ProgressBar("rows") as bar:
             found = network.infer_table(sources[0], output, progress=show, **options)
     except BaseException:
         if done:
@@ -185,14 +185,14 @@ def _write_outputs(network: Network, x: Any, output: Path, common: CommonOptions
     spec = graph.tensor(graph.output)
     result = np.full((samples, *spec.shape), np.nan, spec.dtype)
     started = time.monotonic()
-    with ProgressBar(not common.as_json, "samples", samples) as bar:
+    with ProgressBar("samples", samples) as bar:
         for item in network.infer(given):
             if isinstance(item, Missing):
                 missing.append(item)
-                bar.update(advance=item.last - item.first + 1)
+                bar.show(bar.done + item.last - item.first + 1, samples)
             else:
                 result[item.first : item.first + len(item.output)] = item.output
-                bar.update(advance=len(item.output))
+                bar.show(bar.done + len(item.output), samples)
     seconds = time.monotonic() - started
     if as_table:
         classifies = graph.loss.type in CLASS_LOSSES

@@ -96,7 +96,7 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     logs = [log_to(log)] if log else []
     with common.connect() as client:
         network = client.network(name)
-        with Progress(not common.as_json, "training", stays=True) as progress:
+        with Progress(as_json=common.as_json) as progress:
             handle = NetworkHandle(client, network.info)
             dataset = last["dataset"] if (last := network.job()) else ""
             tokens = client.wait(tokens_per_sample(client.session, dataset))

@@ -261,7 +261,7 @@ def export(
         from p2pnet.client.onnx_file import check_onnx
 
         check_onnx()
-    with common.connect() as client, ProgressBar(not common.as_json, "Writing tensors") as bar:
+    with common.connect() as client, ProgressBar("writing tensors") as bar:
         network = client.network(name)
         if step and network.info.charter:
             network, step = client.network(f"{name}@{step}"), None

@@ -1,12 +1,12 @@
-"""Keeps a command from being silent: after a few seconds without output, it says what it does.
+"""A command's status line: after a few seconds without output, it shows `base.current_work`.
 
-A terminal gets one line, which is updated and then erased. A file or pipe gets a line each time.
+A terminal gets one line, with a bar if the work can be measured, which is updated and then erased.
+A file or pipe gets new lines, at intervals that double up to a minute.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 import threading
 import time
@@ -16,6 +16,8 @@ from typing import TextIO
 
 import click
 
+from p2pnet.base.current_work import StatusLine, current_status
+from p2pnet.base.text import printable
 from p2pnet.base.units import format_duration
 from p2pnet.cli.terminal import ForwardingStream, follow_stderr
 from p2pnet.platforms.terminal import is_foreground
@@ -23,23 +25,26 @@ from p2pnet.platforms.terminal import is_foreground
 PROGRESS_SWITCH = "P2PNET_PROGRESS"  # 0 turns these lines off
 # The limit is 5 s, which must also cover Python's start, and a thread that wakes up late.
 FIRST_OUTPUT_GAP_S, OUTPUT_GAP_S = 2.0, 3.5
+LOG_GAP_FIRST_S, LOG_GAP_MAX_S = 5.0, 60.0
 WATCHDOG_TICK_S = 0.25
+_BAR_COLUMNS = 10
 
 
 class Watchdog:
     """Passes a command's output on, and fills its pauses. Thread-safe.
 
     Attributes:
-        describe: returns what the command does now; while that is empty, nothing is shown.
+        is_paused: nothing is shown.
     """
 
     def __init__(self, err: TextIO, what: str, clock: Callable[[], float] = time.monotonic) -> None:
-        self.describe: Callable[[], str] = lambda: what
-        self._err, self._clock = err, clock
+        self.is_paused = False
+        self._err, self._what, self._clock = err, what, clock
         self._lock = threading.RLock()  # reentrant, since finalizers may print
         self._began = clock()
         self._due = self._began + FIRST_OUTPUT_GAP_S
-        self._is_mid_line = False  # as after a prompt, a bar or a part of a reply
+        self._log_due, self._log_gap_s = self._due, LOG_GAP_FIRST_S
+        self._is_mid_line = False  # as after a prompt or a part of a reply
         self._drawn = ""  # on a terminal
 
     def write(self, stream: TextIO, text: str) -> None:
@@ -56,22 +61,29 @@ class Watchdog:
         with self._lock:
             self._began, self._is_mid_line = self._clock(), False
             self._due = self._began + OUTPUT_GAP_S
+            self._log_due, self._log_gap_s = self._due, LOG_GAP_FIRST_S
 
     def tick(self) -> None:
         """Says what the command does, if that is due."""
         with self._lock:
-            now = self._clock()
-            if now < self._due or self._is_mid_line or not (what := self.describe()):
+            now, (text, share) = self._clock(), current_status()
+            if self.is_paused or self._is_mid_line or not (text := printable(text or self._what)):
+                self.erase()
                 return
-            text = f"p2pnet: {what} [{_elapsed_text(now - self._began)}]"
+            elapsed = f"[{_elapsed_text(now - self._began)}]"
             if not self._err.isatty():
-                self._due = now + OUTPUT_GAP_S
-                self._show(f"{text}\n")
-            elif is_foreground(self._err):
-                text = text[: shutil.get_terminal_size().columns - 1].ljust(len(self._drawn))
-                if text != self._drawn:
-                    self._drawn = text
-                    self._show(f"\r{text}")
+                if now >= max(self._due, self._log_due):
+                    self._log_due = now + self._log_gap_s
+                    self._log_gap_s = min(2 * self._log_gap_s, LOG_GAP_MAX_S)
+                    self._show(f"p2pnet: {text} {elapsed}\n")
+            elif (now >= self._due or share is not None) and is_foreground(self._err):
+                self._due = now  # the line stays when its bar ends
+                columns = _columns_of(self._err) - 3  # leaves room for ^C
+                line = _terminal_line(text, share, elapsed, columns)
+                line = line.ljust(min(len(self._drawn), columns))
+                if line != self._drawn:
+                    self._drawn = line
+                    self._show(f"\r{line}")
 
     def erase(self) -> None:
         """Removes its line from a terminal."""
@@ -84,6 +96,23 @@ class Watchdog:
         with suppress(OSError, ValueError):  # the command's own output will report that
             self._err.write(text)
             self._err.flush()
+
+
+def _terminal_line(text: str, share: float | None, elapsed: str, columns: int) -> str:
+    """Shortens the text, since a line that wraps could not be erased."""
+    start = "p2pnet:"
+    if share is not None:
+        start = ("█" * int(_BAR_COLUMNS * min(1.0, share))).ljust(_BAR_COLUMNS, "░")
+    line, room = f"{start} {text}", columns - len(elapsed) - 1
+    if len(line) > room:
+        line = line[: max(0, room - 2)].rpartition(" ")[0].rstrip(",;:") + "..."
+    return f"{line} {elapsed}"[:columns]
+
+
+def _columns_of(terminal: TextIO) -> int:
+    with suppress(OSError, ValueError):
+        return os.get_terminal_size(terminal.fileno()).columns or 80
+    return 80
 
 
 def _elapsed_text(seconds: float) -> str:
@@ -130,6 +159,7 @@ def watching(what: str) -> Iterator[None]:
     sys.stdout, sys.stderr = _WatchedStream(out, watchdog), _WatchedStream(err, watchdog)
     follow_stderr(err)
     _active.append(watchdog)
+    StatusLine.is_on = True
     threading.Thread(target=keep_ticking, name="p2pnet-still-working", daemon=True).start()
     try:
         yield
@@ -144,23 +174,8 @@ def stop() -> None:
     """Lets the command be silent from now on: it prints JSON, or is a server that has started."""
     while _active:
         watchdog = _active.pop()
-        watchdog.describe = lambda: ""
+        watchdog.is_paused, StatusLine.is_on = True, False
         watchdog.erase()
-
-
-@contextmanager
-def doing(describe: Callable[[], str]) -> Iterator[None]:
-    """Says more exactly what the command does in a block, whenever `describe` is not empty."""
-    if not _active:
-        yield
-        return
-    watchdog = _active[0]
-    before = watchdog.describe
-    watchdog.describe = lambda: describe() or before()
-    try:
-        yield
-    finally:
-        watchdog.describe = before
 
 
 @contextmanager
@@ -170,13 +185,13 @@ def awaiting_user() -> Iterator[None]:
         yield
         return
     watchdog = _active[0]
-    before, watchdog.describe = watchdog.describe, lambda: ""
+    watchdog.is_paused = True
     watchdog.erase()
     try:
         yield
     finally:
         watchdog.restart()
-        watchdog.describe = before
+        watchdog.is_paused = False
 
 
 def confirm(question: str) -> bool:

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Unpack
 import click
 from click.core import ParameterSource
 
+from p2pnet.base.current_work import WorkStatus, doing
 from p2pnet.base.pace import Pace
 from p2pnet.base.redaction import public_name
 from p2pnet.base.text import printable
 from p2pnet.base.units import format_duration
-from p2pnet.cli import still_working
 from p2pnet.cli.input_options import apply_table_options, table_options
 from p2pnet.cli.options import (
     AnyPath,
@@ -253,14 +253,14 @@ def train(
         except UsageError as error:
             raise click.UsageError(f"Missing option '--data': {error}") from None
         if adapter and has_separator(name):
-            network = _import_base(client, Path(name), common.as_json)
+            network = _import_base(client, Path(name))
         else:
             network = client.network(name)
         if detach:
             network = network.fine_tune(data, detach=True, after=after, **request)
             _print_detached(client, network, common, after)
             return
-        with Progress(not common.as_json, "training", stays=True) as progress:
+        with Progress(as_json=common.as_json) as progress:
             if network.graph.tokenizer and not options.get("objective"):
                 progress.accuracy_name = "token accuracy"
             network = network.fine_tune(
@@ -272,7 +272,7 @@ def train(
                 **request,
             )
         name = network.name
-        with still_working.doing(lambda: "reading the result"):
+        with doing(lambda: WorkStatus("reading the result")):
             done = {
                 "event": "done",
                 "steps": network.status().committed_step,
@@ -329,11 +329,11 @@ def _print_detached(client: Client, network: Network, common: CommonOptions, aft
     common.print(row, text)
 
 
-def _import_base(client: Client, path: Path, quiet: bool) -> Network:
+def _import_base(client: Client, path: Path) -> Network:
     """Imports a checkpoint under the last part of its path, or finds that import."""
     name = re.sub(r"[^a-z0-9_.-]+", "-", public_name(str(path)).lower())
     name = name.lstrip(".-")[:_BASE_NAME_CHARS_MAX]
-    with ProgressBar(not quiet, "Sending weights (MiB)") as bar:
+    with ProgressBar("sending weights") as bar:
         network = client.import_model(path.expanduser(), name=name or "model", stored=bar.show_mib)
     click.echo(f"The base model is imported as {network.name}.", err=True)
     return network
@@ -354,29 +354,24 @@ def _digest_of(client: Client, network: Network) -> str | None:
 
 
 class Progress(ProgressBar, Callback):
-    """Shows training progress: a bar and text lines, or JSON.
+    """Shows training progress: a bar and text lines, or JSON."""
 
-    Without a terminal the bar is not drawn until the end, so `still_working` prints `_line`.
-    """
-
-    def __init__(self, shown: bool, what: str = "", *, stays: bool = False) -> None:
-        super().__init__(shown, what, stays=stays, note=self._speed)
+    def __init__(self, *, as_json: bool) -> None:
+        super().__init__("training")
+        self._as_json = as_json
         self._pace = Pace(None, 0, 0.0)
         self.accuracy_name = "accuracy"
-        self._reward = ""
-        self._done = 0
-        self._total: int | None = None
+        self._reward = self._loss = ""
         self._is_job = False  # then the estimate is its orchestrator's
         self._job_left_s: float | None = None
 
     def on_begin(self, steps: int | None, done: int) -> None:
-        self._pace, self._total = Pace(steps, done, time.monotonic()), steps
-        self._done = done
-        self.update(total=steps, completed=done)
+        self._pace, self.total = Pace(steps, done, time.monotonic()), steps
+        self.done = done
 
     def on_step(self, step: int, loss: float) -> None:
-        self._done = max(self._done, self.steps_done)  # later rounds may be under way already
-        self.update(completed=self._done, description=self._reward or f"loss {loss:.4f}")
+        self.done = max(self.done, self.steps_done)  # later rounds may be under way already
+        self._loss = f"loss {loss:.4f}"
 
     def on_estimate(self, seconds_left: float | None) -> None:
         self._is_job, self._job_left_s = True, seconds_left
@@ -390,8 +385,7 @@ class Progress(ProgressBar, Callback):
 
     def on_progress(self, done: float, tokens: float) -> None:
         self._pace.advance(done, tokens, time.monotonic())
-        self._done = int(done)
-        self.update(completed=self._done)
+        self.done = int(done)
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
         self._print({"event": "validated", **score}, score_line(score, self.accuracy_name))
@@ -401,26 +395,17 @@ class Progress(ProgressBar, Callback):
 
     def notice(self, text: str) -> None:
         """Prints a message for the user."""
-        text = printable(text)
-        if self._bar is None:
-            click.echo(f"p2pnet: {text}", err=True)
-        else:
-            self._bar.console.print(
-                f"p2pnet: {text}", highlight=False, markup=False, soft_wrap=True
-            )
+        click.echo(f"p2pnet: {printable(text)}", err=True)
 
-    def _line(self) -> str:
+    def status(self) -> WorkStatus:
         from p2pnet.client.inspection.progress_view import progress_text
 
-        if self._total is None and not self._done:
-            return ""
-        text = progress_text(self._done, self._total, self._seconds_left())
-        return ", ".join(filter(None, (text, self._rate())))
-
-    def _speed(self) -> str:
-        from p2pnet.client.inspection.progress_view import time_left_text
-
-        return ", ".join(filter(None, (self._rate(), time_left_text(self._seconds_left()))))
+        done, total = self.done, self.total
+        if total is None and not done:
+            return WorkStatus()
+        steps = progress_text(done, total, self._seconds_left())
+        text = ", ".join(filter(None, (steps, self._reward or self._loss, self._rate())))
+        return WorkStatus(text, done / total if total else None)
 
     def _rate(self) -> str:
         rate = self._pace.tokens_per_s
@@ -430,7 +415,7 @@ class Progress(ProgressBar, Callback):
         return self._job_left_s if self._is_job else self._pace.seconds_left(time.monotonic())
 
     def _print(self, row: Mapping[str, Any], text: str) -> None:
-        if self._bar is None:
+        if self._as_json:
             print_json(row)
         else:
-            self._bar.console.print(text, highlight=False, soft_wrap=True)
+            click.echo(text, err=True)

@@ -13,7 +13,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256, short
 from p2pnet.base.progress_shell import timeouts_paused
 from p2pnet.base.tasks import ask_each, call_each, cancellable
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.client.connection import online_trusted, raise_refusal
 from p2pnet.client.inspection.dataset_json import descriptor_json
 from p2pnet.client.replicated_logs import QUERIED_MAX
@@ -120,7 +120,7 @@ async def sign(
 ) -> OpenDataset:
     """Signs a dataset's description, which fixes its id. Raises UsageError if it is too large."""
     source = public_source(source)
-    with waiting("the data to be divided into shards"):
+    with working("dividing the data into shards"):
         fields, now_ms = await cancellable(_describe, samples, source, tokenizer), wall_ms()
     fields["source"] = with_license(fields["source"], license)
     expires_at_ms = 0 if name else now_ms + NAMELESS_KEPT_MS
@@ -234,9 +234,9 @@ async def _send_shards(
     else:
         shards = encode_shards(samples.x, samples.y, dataset.about.part_samples, samples.names)
     put = partial(session.put_blob, network_id=dataset.dataset_id, timeout_s=UPLOAD_TIMEOUT_S)
-    with waiting("the upload of the data") as wait:
+    with working("uploading the data's shards") as work:
         for number, digest in enumerate(dataset.about.parts):
-            wait.why = f"{number} of {len(dataset.about.parts)} shards are sent"
+            work.count(number, len(dataset.about.parts))
             shard = await asyncio.to_thread(next, shards)
             if to_trusted:
                 await session.put_shard(peer_id, dataset.signed, shard, digest)
@@ -436,7 +436,7 @@ async def download(
         raise UnreachableError(f"none of {len(holders)} peers sends a shard of the dataset: {why}")
 
     wanted = shards or range(len(dataset.about.parts))
-    with waiting("the download of a dataset") as wait:
+    with working("downloading a dataset") as wait:
         return await assemble(dataset.about, wanted, fetch_shard)
 
 

@@ -11,14 +11,14 @@ import asyncio
 import io
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from pathlib import Path
 from typing import IO
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import SHARED_DIRECTORY_ADVICE
 from p2pnet.base.keys import KeyPair, sha256, short
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import Wait, waiting, working
 from p2pnet.client import network_lookup, network_peers, releases
 from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, raise_refusal
 from p2pnet.client.network_peers import find_orchestrator
@@ -81,18 +81,21 @@ _DOWNLOADS_BYTES_MAX = 8 << 30
 
 _STALLED_STATES = ("waiting", "uncommitted")  # network states that a log without a quorum can cause
 # What slow calls are doing, by method, for messages about long waits.
+# These calls take long even when all is well.
+_LONG_CALLS = {
+    "Commit": "committing the network's weights",
+    "Drain": "moving the VNodes away",
+    "Keep": "storing the dataset",
+    "Pause": "moving the VNodes away",
+    "Submit": "placing and loading the network",
+}
 _PURPOSES = {
     "Access": "write the network's log",
     "Cancel": "close the network",
-    "Commit": "commit the network's weights",
-    "Drain": "move its VNodes away",
     "FindNetwork": "look up the network in the DHT",
     "GetRecords": "look up records in the DHT",
     "Job": "write the network's log",
-    "Keep": "fetch the dataset",
     "Members": "find the swarm's members",
-    "Pause": "move its VNodes away",
-    "Submit": "place the network and have its hosts load it",
 }
 
 
@@ -142,7 +145,7 @@ class Session(Transfers):
         """
         method, reply_type = method_of(request)
         try:
-            with waiting(f"the local node to {_purpose_of(method)}"):
+            with _reported("the local node", method):
                 reply = await self._control.call(method, request, reply_type, timeout_s=timeout_s)
         except UnreachableError as error:
             why = f"the local node does not answer: {error}"
@@ -226,7 +229,7 @@ class Session(Transfers):
         """Calls a peer. Raises the same errors as `p2pnet.net.rpc.dialer.Dialer.call`."""
         contact, (method, reply_type) = await self.contact(peer_id), method_of(request)
         try:
-            with waiting(f"peer {short(peer_id)} to {_purpose_of(method)}"):
+            with _reported(f"peer {short(peer_id)}", method):
                 return await self._dialer.call(
                     contact, method, request, reply_type, timeout_s=timeout_s
                 )
@@ -447,5 +450,9 @@ class Session(Transfers):
         raise denied or failed
 
 
-def _purpose_of(method: str) -> str:
-    return _PURPOSES.get(method.rpartition("/")[2], f"answer ({method})")
+def _reported(callee: str, method: str) -> AbstractContextManager[Wait]:
+    name = method.rpartition("/")[2]
+    if name in _LONG_CALLS:
+        return working(_LONG_CALLS[name])
+    purpose = _PURPOSES.get(name, f"answer ({method})")
+    return waiting(f"{callee} to {purpose}")

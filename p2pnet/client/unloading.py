@@ -9,7 +9,7 @@ from functools import partial
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import loop_time
 from p2pnet.base.tasks import ask_each, call_each
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import waiting, working
 from p2pnet.client.connection import Connection, online_trusted
 from p2pnet.client.network_lookup import describe
 from p2pnet.orchestrator import making_room
@@ -31,7 +31,7 @@ async def unload_idle(connection: Connection) -> bool:
         for record in await connection.hosting_member_records()
         if policy.may_compute(record.peer_id, record.capabilities.credentials, wall_ms())
     ]
-    with waiting("the hosts to unload idle networks"), suppress(TimeoutError):
+    with working("unloading idle networks"), suppress(TimeoutError):
         async with asyncio.timeout(UNLOAD_TIMEOUT_S):
             while hosts:
                 await asyncio.sleep(UNLOAD_POLL_S)

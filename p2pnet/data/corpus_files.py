@@ -26,7 +26,7 @@ import numpy as np
 
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.text import counted, listed, printable
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.files import read_errors
 from p2pnet.data.record_files import (
@@ -174,7 +174,7 @@ class Corpus:
             yield from self._texts(file, map(text_of, json_lines(name, raw)))
             return
         is_large = os.fstat(raw.fileno()).st_size > _QUICK_BYTES
-        with waiting(f"the check that {name} is text") if is_large else nullcontext():
+        with working(f"checking that {name} is text") if is_large else nullcontext():
             _check_text(name, raw)  # first, so that no part of a bad file is used
         if suffix in _TABLES and self._has_tables:
             with self._syntax_errors("CSV"):

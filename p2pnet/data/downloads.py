@@ -24,7 +24,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit, urlunsplit
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.tasks import check_cancelled
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.errors import ResourceError, UsageError, file_errors
 from p2pnet.net.object_store import open_bucket
 from p2pnet.platforms.paths import file_name
@@ -181,7 +181,7 @@ def _retrying(url: str, attempt: Callable[[], T], progress: Callable[[], int] = 
         ResourceError: the tries are used up.
     """
     tries, backoff = 0, Backoff(DOWNLOAD_RETRY_S, DOWNLOAD_RETRY_MAX_S)
-    with waiting(f"the download of {name_in(url)} from {urlsplit(url).hostname}") as wait:
+    with working(f"downloading {name_in(url)} from {urlsplit(url).hostname}") as wait:
         while True:
             check_cancelled()
             before = progress()

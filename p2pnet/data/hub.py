@@ -18,11 +18,12 @@ from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 from urllib.parse import unquote
 
+from p2pnet.base.current_work import StatusLine
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.redaction import redacted
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.units import format_size
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import waiting, working
 from p2pnet.data.downloads import DOWNLOAD_BYTES_MAX, DOWNLOAD_TIMEOUT_S, DOWNLOAD_TRIES
 from p2pnet.data.hub_cache import OnProgress, Repository, fetch
 from p2pnet.errors import NotFoundError, P2PNetError, ResourceError, UsageError
@@ -293,11 +294,12 @@ def _shown_progress(repo: Repository) -> Iterator[OnProgress]:
         bar.update(done - bar.n)
 
     def report(done: int, total: int) -> None:
-        wait.why = f"{format_size(done)} of {format_size(total)}"
+        work.why = f"{format_size(done)} of {format_size(total)}"
+        work.share = done / max(1, total)
 
-    if sys.stderr.isatty():
+    if sys.stderr.isatty() and not StatusLine.is_on:
         with tqdm(desc=repo.name, unit="B", unit_scale=True, leave=False) as bar:  # type: ignore[no-untyped-call]
             yield draw
     else:
-        with waiting(f"the download of {repo.name}") as wait:
+        with working(f"downloading {repo.name}") as work:
             yield report

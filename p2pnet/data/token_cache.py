@@ -21,10 +21,11 @@ from pathlib import Path
 from typing import IO, Any
 
 from p2pnet.base import clock
+from p2pnet.base.current_work import StatusLine, WorkStatus, doing
 from p2pnet.base.datadir import open_locked
 from p2pnet.base.source_code import installed_build
 from p2pnet.base.tasks import cancellable, check_cancelled
-from p2pnet.base.units import format_size
+from p2pnet.base.units import format_duration, format_size
 from p2pnet.base.waits import waiting
 from p2pnet.data.token_samples import Array, TokenFile, TokenWriter
 from p2pnet.data.token_shards import TOKENS_BYTES_MAX, too_large
@@ -35,7 +36,7 @@ log = logging.getLogger(__name__)
 
 TOKEN_CACHE_BYTES_MAX = 16 << 30  # of entries but the newest; less if less is free on the disk
 CACHED_ENTRIES_MAX = 64
-REPORT_S, REPORT_MAX_S = 2.0, 30.0
+REPORT_S, REPORT_MAX_S = 2.0, 60.0
 FORECAST_BYTES = 16 << 20  # enough tokens to extrapolate from
 FORECAST_MARGIN = 1.25
 _LOCK_POLL_S = 0.2
@@ -71,13 +72,16 @@ class CacheWriter(TokenWriter):
         check_cancelled()
         if self.size_bytes >= FORECAST_BYTES:
             self._check_size(self.size_bytes / (share or 1))
-        if (now := clock.now()) >= self._due:
-            spent_s = now - self._began
-            self._due = now + min(spent_s, REPORT_MAX_S)
-            left_s = spent_s * (1 - share) / (share or 1)
-            left = f"{left_s:.0f} s" if left_s < 100 else f"{left_s / 60:.0f} min"
-            rest = f", {share:.0%}, {left} left" if share else ""
-            log.warning("tokenizing %s: %s tokens%s", self._what, f"{self.tokens:,}", rest)
+        if (now := clock.now()) >= self._due and not StatusLine.is_on:
+            self._due = now + min(now - self._began, REPORT_MAX_S)
+            log.warning("%s", self.status().text)
+
+    def status(self) -> WorkStatus:
+        """The progress, with an estimate of the time left."""
+        share = self._share
+        left_s = (clock.now() - self._began) * (1 - share) / (share or 1)
+        rest = f", {share:.0%}, {format_duration(left_s)} left" if share else ""
+        return WorkStatus(f"tokenizing {self._what}: {self.tokens:,} tokens{rest}", share or None)
 
     def _check_size(self, expected_bytes: float) -> None:
         at_least = max(self.size_bytes, expected_bytes / FORECAST_MARGIN)
@@ -115,7 +119,8 @@ async def cached(
 
     def write(file: IO[bytes] | None) -> TokenFile:
         writer = CacheWriter(vocabulary, file, what)
-        return writer.finish(fill(writer))
+        with doing(writer.status):
+            return writer.finish(fill(writer))
 
     try:
         if folder is None:

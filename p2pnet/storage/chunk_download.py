@@ -250,7 +250,7 @@ class ChunkDownload:
                 self._start(tracker)
             arrived = min(file.size_bytes, file.have.bit_count() * transfers.CHUNK_BYTES)
             history.advance(self._digest, arrived, file.size_bytes, now)
-            waits.report("the download of weights or data", history.progress(), history.began)
+            waits.report("downloading weights or data", history.progress(), history.began)
             await wait_until_set(self._ended, TICK_S)
         if self._error is not None:
             raise self._error

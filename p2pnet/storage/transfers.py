@@ -23,7 +23,7 @@ from p2pnet.base.keys import sha256, short
 from p2pnet.base.progress import BYTES_PER_S_MIN
 from p2pnet.base.progress_shell import progress_timeout, report_progress, timeouts_paused
 from p2pnet.base.units import format_size
-from p2pnet.base.waits import Wait, waiting
+from p2pnet.base.waits import Wait, working
 from p2pnet.errors import ForgedError, P2PNetError, RefusedError, UnreachableError, file_errors
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, clip
 from p2pnet.net.rpc.channel import GRPC_BYTES_MAX, Stream
@@ -204,18 +204,18 @@ class Transfers(ABC):
         """A `stream` that is reported if it takes long, and ends for lack of progress."""
         is_download = method == "Blob/Get"
         direction = "from" if is_download else "to"
-        what = f"the transfer of weights or data {direction} peer {short(peer_id)}"
+        what = f"weights or data {direction} peer {short(peer_id)}"
         # A download continues in further calls, but an upload is a single one.
         call_s = CALL_S_MAX if is_download else transfer_s(BLOB_BYTES_MAX)
         try:
-            with waiting(what) as wait:
+            with working(f"transferring {what}") as wait:
                 async with (
                     progress_timeout(stall_s, BLOB_BYTES_PER_S_MIN),
                     self.stream(peer_id, method, reply_type, timeout_s=call_s) as stream,
                 ):
                     yield stream, wait
         except TimeoutError:
-            raise UnreachableError(f"{what} has stalled") from None
+            raise UnreachableError(f"the transfer of {what} has stalled") from None
 
     async def put_blob(
         self,

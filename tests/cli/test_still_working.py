@@ -1,4 +1,4 @@
-"""No command is silent for five seconds, and saying so never garbles its output."""
+"""The status line keeps a terminal alive and a log short, and never garbles other output."""
 
 import io
 import sys
@@ -10,6 +10,8 @@ import pytest
 from click.testing import CliRunner
 from needs import needs
 
+from p2pnet.base import current_work
+from p2pnet.base.current_work import WorkStatus, current_status, doing
 from p2pnet.cli import cli, still_working
 from p2pnet.cli.options import CommonOptions
 from p2pnet.cli.progress_bar import ProgressBar
@@ -41,16 +43,45 @@ class Screen(io.StringIO):
 @pytest.fixture(autouse=True)
 def switched_on(monkeypatch):
     monkeypatch.delenv(PROGRESS_SWITCH)
+    monkeypatch.setattr(current_work, "_sources", {})
     monkeypatch.setattr(still_working, "is_foreground", lambda _: True)
 
 
-@pytest.mark.parametrize("is_terminal", [False, True])
-def test_no_gap_reaches_five_seconds(is_terminal):
-    screen = Screen(is_terminal=is_terminal)
+def test_terminal_has_one_line_that_keeps_changing():
+    screen = Screen(is_terminal=True)
     screen.wait(130)
     assert max(late - early for early, late in pairwise([*screen.times, screen.now])) < 4
     assert "p2pnet: importing [2 min 8 s]" in screen.getvalue()
-    assert ("\n" in screen.getvalue()) != is_terminal
+    assert "\n" not in screen.getvalue()
+
+
+def test_log_backs_off_to_a_line_a_minute():
+    screen = Screen()
+    with doing(lambda: WorkStatus(f"step {screen.now}", 0.5)):
+        screen.wait(40 * 60)
+    gaps = [late - early for early, late in pairwise(screen.times)]
+    assert gaps == [2, 5, 10, 20, 40] + [60] * 38
+
+
+def test_other_output_neither_hides_progress_in_a_log_nor_repeats_it():
+    screen = Screen()
+    for _ in range(120):
+        screen.wait(20)
+        screen.watchdog.write(screen, "epoch\n")
+    assert screen.getvalue().count("importing") == 43
+
+
+def test_bar_fits_the_terminal_and_returns_after_other_output():
+    screen = Screen(is_terminal=True)
+    with ProgressBar("rows") as bar, doing(lambda: WorkStatus("a peer's\n\x1b[2J text " * 9)):
+        bar.show(3, 10)
+        screen.watchdog.write(screen, "epoch\n")
+        screen.wait(WATCHDOG_TICK_S)
+    _, line = screen.getvalue().split("\r")
+    assert line.startswith("███░░░░░░░ rows: 3 of 10; a peer's")
+    assert line.endswith("... [0 s]")
+    assert line.isprintable()
+    assert len(line) < 80
 
 
 def test_terminal_line_is_erased_before_other_output():
@@ -82,13 +113,15 @@ def test_blocked_command_speaks_only_on_standard_error(monkeypatch):
 
 
 def test_bar_gives_its_count_and_a_prompt_is_quiet():
-    with watching("exporting"), ProgressBar(True, "Writing tensors") as bar:
+    with watching("exporting"), ProgressBar("writing tensors") as bar:
         (watchdog,) = still_working._active
-        assert watchdog.describe() == "exporting"
-        bar.show(3, 28)
+        assert current_status() == WorkStatus()
+        bar.show(7, 28)
         with still_working.awaiting_user():
-            assert watchdog.describe() == ""
-        assert watchdog.describe() == "Writing tensors: 3 of 28"
+            assert watchdog.is_paused
+        assert not watchdog.is_paused
+        assert current_status() == ("writing tensors: 7 of 28", 0.25)
+    assert current_status() == WorkStatus()
 
 
 @pytest.mark.parametrize("flags", [(), ("--json",)])

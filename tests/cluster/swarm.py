@@ -37,8 +37,9 @@ START_S = 60.0  # deadlines that are only reached if something hangs, even under
 STOP_S = 30.0
 CLI_S = 90.0
 _POLL_S = 0.05
-# What `WorkCount` and `train` print as they advance.
+# What `Work.count` and `train` print as they advance.
 _WORK_COUNT = re.compile(r": \d+ of \d+$|^epoch \d+|^validation after step \d+", re.MULTILINE)
+_REPORT = re.compile(r"p2pnet: (waiting for |(down|up)loading |.*: \d+ of \d+$)")
 
 Figure = Callable[[str], None]  # the `figure` fixture, which reports a measurement
 
@@ -125,7 +126,7 @@ class Result:
         assert self.rc == 1, self
         assert self.out == "", self
         *waits, last = self.err.splitlines() or [""]
-        lines = [line for line in waits if not line.startswith("p2pnet: waiting for ")] + [last]
+        lines = [line for line in waits if not _REPORT.match(line)] + [last]
         assert len(lines) == 1, self
         assert lines[0].startswith("p2pnet: "), self
         assert "Traceback" not in lines[0], self

@@ -111,12 +111,12 @@ def test_a_hanging_download_is_reported_and_not_awaited_for_ever(
     stalled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: queue.Queue[str] = queue.Queue()
-    monkeypatch.setattr(hub, "waiting", partial(waits.waiting, say=said.put))
+    monkeypatch.setattr(hub, "working", partial(waits.working, say=said.put))
     monkeypatch.setattr(waits, "REPORT_AFTER_S", 0.01)
     monkeypatch.setattr(waits, "REPEAT_AFTER_S", 0.0)
     with ThreadPoolExecutor() as pool:
         first = pool.submit(download)
-        while said.get(timeout=30) != "waiting for the download of ann/model: 4.0 KiB of 8.0 KiB":
+        while said.get(timeout=30) != "downloading ann/model: 4.0 KiB of 8.0 KiB":
             pass
         monkeypatch.setattr(hub_cache, "LOCK_TIMEOUT_S", 0.0)
         with pytest.raises(UsageError, match="another program is downloading weights"):

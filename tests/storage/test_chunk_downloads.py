@@ -223,7 +223,7 @@ async def test_progress_counts_consecutive_downloads(
             ref = await swarm["a"].blobs.store(DATA[at : at + 6 * CHUNK_BYTES], NET, (), "")
             await swarm["x"].blobs.hold(ref, NET)
     (message,) = caplog.messages
-    assert message.startswith("waiting for the download of weights or data: 4")
+    assert message.startswith("downloading weights or data: 4")
 
 
 async def test_volunteer_refuses_to_be_a_tracker(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.client.connection import Connection
 from p2pnet.client.networks import NetworkInfo, info_of
 from p2pnet.client.replicated_logs import ReplicatedLog
@@ -28,7 +28,7 @@ async def ask_own_node(connection: Connection, tokenizer: str = "") -> HeldRelea
 async def is_updating(connection: Connection) -> bool:
     """Whether the user's node is fetching the current release. Waits if that has just begun."""
     request = HeldReleaseRequest(await_update=True)
-    with waiting("this machine to fetch the community's new release"):
+    with working("fetching the community's new release"):
         return (await _ask(connection, request, AWAIT_UPDATE_TIMEOUT_S)).updating
 
 

@@ -9,7 +9,7 @@ from functools import partial
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.driver import loop_time
 from p2pnet.base.units import format_size
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.inference.serving import ask_to_serve
 from p2pnet.client.network_lookup import describe
@@ -133,9 +133,9 @@ class LocalRelease:
         # Once prompts go elsewhere, they do not wait for the node again.
         until = loop_time() + (0.0 if self.why_not else LOADING_S)
         size = format_size(sum(node.param_bytes for node in self._graph.nodes))
-        what = f"this machine to load {self._network.name} ({size}), so prompts stay here"
+        what = f"loading {self._network.name} ({size}) on this machine, so prompts stay here"
         load = partial(load_here, self._session, self._network, hold=self._hold)
-        with waiting(what) as wait:
+        with working(what) as wait:
             while not (places := await load(may_host=may_host)):
                 if loop_time() >= until:
                     raise RefusedError("it is still loading the release")

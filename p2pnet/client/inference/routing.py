@@ -20,7 +20,7 @@ from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short
 from p2pnet.base.progress_shell import report_progress
 from p2pnet.base.tasks import all_of, call_each
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer, SessionBalancer
 from p2pnet.client.inference.own_node import STANDBY, LocalRelease, Place
@@ -115,7 +115,7 @@ async def send_to_vnode(
         else:
             request.epoch = term
         try:
-            with waiting(f"peer {short(host)} to compute an answer"):
+            with working(f"computing on peer {short(host)}"):
                 answer = await session.hop(host, request, payload, timeout_s=timeout_s)
         except UnreachableError as error:
             raise TransientError(str(error), vnode, host) from None

@@ -7,7 +7,7 @@ import math
 from contextlib import suppress
 
 from p2pnet.base.driver import loop_time
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.client.inference.own_node import Place
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.session import NetworkInfo, Session
@@ -56,7 +56,7 @@ class OnDemand:
             await self._recipients.check_any_is_up()
             request = orchestrator_pb2.ResolveRequest(network_id=network.network_id)
             try:
-                with waiting(f"the trusted nodes to load {network.name}"):
+                with working(f"loading {network.name} on the trusted nodes"):
                     rows = (await self._session.ask(network, request)).locations
             except RefusedError as error:
                 if error.code == NO_ACCESS:

@@ -15,13 +15,13 @@ from typing import Any, TypeVar
 
 from p2pnet.base.driver import Driver, TaskSet
 from p2pnet.base.tasks import cancel_all, fail
-from p2pnet.base.waits import Wait
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import feeder_events as ev
 from p2pnet.client.training.batch_sender import BatchSender
 from p2pnet.client.training.batches import PartsBatch, digests, validate_batch
 from p2pnet.client.training.feeder import FeederCore
+from p2pnet.client.training.training_wait import COMPUTING_STEP, TrainingWait
 from p2pnet.data.batching import StepBatch
 from p2pnet.errors import (
     LocalError,
@@ -94,7 +94,7 @@ class TrainingRun:
         self._stream_task: asyncio.Task[None] | None = None
         self._sender: BatchSender | None = None
         self._tasks = TaskSet(f"training {network.name}")
-        self._wait = Wait(f"the training of {network.name}", explain=self._why_waiting)
+        self._wait = TrainingWait(f"the training of {network.name}", explain=self._why_waiting)
         self._wait.restart()
         newest = session.newest(network)
         self._driver.feed(ev.OrchestratorFound(newest.orchestrator, newest.term))
@@ -196,9 +196,7 @@ class TrainingRun:
             raise_refusal(status)
         except P2PNetError as error:
             return f"its orchestrator does not answer: {error}"
-        usual = (
-            "its hosts compute a step" if status.state == "training" else f"it is {status.state}"
-        )
+        usual = COMPUTING_STEP if status.state == "training" else f"it is {status.state}"
         return status.detail or usual
 
     def _progressed(self) -> None:

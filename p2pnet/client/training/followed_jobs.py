@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from p2pnet.base.waits import Wait
 from p2pnet.client.callbacks import Callback, report_step, run_callbacks
 from p2pnet.client.inspection.progress_view import with_names
 from p2pnet.client.machine_names import machine_names
@@ -14,6 +13,12 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import LocalNodeError
 from p2pnet.client.training.jobs import RUNNING, WAITING, epochs_json, job_json, progress_of
 from p2pnet.client.training.rollout_figures import advice_on
+from p2pnet.client.training.training_wait import (
+    BETWEEN_ROUNDS,
+    COMPUTING_STEP,
+    PREPARING_DATA,
+    TrainingWait,
+)
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.log.jobs import FAILED, INTERRUPTED, begun
 from p2pnet.log.moved_jobs import NOT_RESUMED
@@ -22,11 +27,7 @@ from p2pnet.v1 import orchestrator_pb2
 # A status costs the orchestrator milliseconds, so the interval grows to a share of the time so far.
 FOLLOW_S, FOLLOW_S_MAX, LATE_SHARE = 0.3, 2.0, 0.02
 ADVICE_EVERY_S = 60.0  # at most; none is given on a job that ends sooner
-_BETWEEN_ROUNDS = "the model is being saved or tested"
-_USUAL_REASONS = {
-    RUNNING: "its hosts compute a step",
-    WAITING: "its orchestrator fetches the data, or validates",
-}
+_USUAL_REASONS = {RUNNING: COMPUTING_STEP, WAITING: PREPARING_DATA}
 
 
 async def _status_of(network: NetworkHandle) -> orchestrator_pb2.StatusReply:
@@ -62,7 +63,7 @@ async def follow(
     Returns a row of metrics per epoch, and whether a callback has asked to stop. A job outlasts any
     outage, so this waits for as long as one lasts.
 
-    `on_notice` is called with the reason whenever the network makes no progress, once if
+    `on_notice` is called with the reason whenever the network stalls, once if
     its rounds cannot use all peers fully, when its step count goes back, and once with each piece
     of advice on its speed or its rollouts.
     `epochs_before`: the epochs of the same run that earlier jobs have trained.
@@ -82,7 +83,7 @@ async def follow(
     progress: tuple[float, ...] = ()
     is_noted, setback, advice_at = False, "", now()
     governors_note = ""
-    wait = Wait(f"the training of {network.name}", on_notice)
+    wait = TrainingWait(f"the training of {network.name}", on_notice)
     wait.restart()
     began = now()
     try:
@@ -100,7 +101,10 @@ async def follow(
                 how = f"`p2pnet train {reply.name} --data REF --detach` begins one"
                 raise NotFoundError(f"{reply.name} has no job: {how}")
             usual = _USUAL_REASONS.get(job["state"], "")
-            wait.why = job["detail"] or (_BETWEEN_ROUNDS if reply.HasField("round") else usual)
+            detail = job["detail"]
+            if reply.round.note:  # which is reported once, below
+                detail = detail.replace(f"; {reply.round.note}", "")
+            wait.why = detail or (BETWEEN_ROUNDS if reply.HasField("round") else usual)
             before, progress = progress, _counters_of(reply)
             if progress != before:
                 wait.restart()

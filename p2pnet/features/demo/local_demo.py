@@ -11,8 +11,9 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from importlib import resources
-from typing import Any
+from typing import Any, Self
 
+import click
 import yaml
 
 from p2pnet.api.blocking import Client, Network
@@ -20,6 +21,7 @@ from p2pnet.base.datadir import DataDir
 from p2pnet.base.keys import short
 from p2pnet.cli.output import print_json
 from p2pnet.cli.progress_bar import ProgressBar
+from p2pnet.cli.still_working import watching
 from p2pnet.client.session import Session
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.errors import LocalError, P2PNetError
@@ -42,17 +44,22 @@ class Reporter(ProgressBar):
     """Shows progress on standard error or, with --json, as one JSON line per event on stdout."""
 
     def __init__(self, as_json: bool) -> None:
-        super().__init__(not as_json)
+        super().__init__("training")
         self.phase = "starting"
         self.phases: list[tuple[str, float]] = []
         self._json = as_json
+
+    def __enter__(self) -> Self:
+        if not self._json:
+            self._contexts.enter_context(watching(""))
+        return super().__enter__()
 
     def say(self, text: str) -> None:
         """Shows a message."""
         if self._json:
             print_json({"event": "said", "text": text})
         else:
-            self._bar.console.print(text, highlight=False, markup=False, soft_wrap=True)
+            click.echo(text, err=True)
 
     @contextmanager
     def timed(self, name: str) -> Iterator[None]:
@@ -182,7 +189,8 @@ class _Demo:
 
         def on_step(step: int, loss: float) -> None:
             self._note_recovery()
-            self._report.update(total=total, completed=step, description=f"loss {loss:.4f}")
+            self._report.what = f"training, loss {loss:.4f}"
+            self._report.show(step, total)
 
         def on_epoch(row: dict[str, Any]) -> None:
             self._report.say(

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pnet.api.async_network import AsyncNetwork
-from p2pnet.base.waits import announce, waiting
+from p2pnet.base.waits import announce, working
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.releases import find_release
@@ -284,7 +284,7 @@ async def _network_of(client: Connected, state: Governed, release: Release) -> N
 async def _evaluate(
     client: Connected, info: NetworkInfo, data: TrainingData, terms: Objective
 ) -> dict[str, Any]:
-    with waiting(f"the score of {info.name} on held-out data"):
+    with working(f"scoring {info.name} on held-out data"):
         network = AsyncNetwork(client, info)
         if terms.kind != GRPO:
             return await network.evaluate(data, mistakes=0)

@@ -13,7 +13,7 @@ import numpy as np
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.base.tasks import cancellable
 from p2pnet.base.text import counted
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.client.session import Session
 from p2pnet.client.training.language_data import Fields, MixedPart, Records
 from p2pnet.data.arrays import Samples
@@ -166,7 +166,7 @@ async def varied_copies(
     """See `question_variants.varied_copies`."""
     if (chat := ChatFormat.of(await tokenizer_of(session, graph))) is None:
         return None
-    with waiting("the variants of the questions"):
+    with working("making variants of the questions"):
         return await cancellable(
             question_variants.varied_copies, chat, samples, counts, graph.max_length
         )
@@ -182,7 +182,7 @@ async def with_newest_replies(
         newest_replies.Part(part.name, cast("_Records", part.records).source, part.samples)
         for part in parts
     ]
-    with waiting("the search for corrected replies"):
+    with working("searching for corrected replies"):
         rules = Rules(tokenizer, max_length)
         newest, replaced = await cancellable(newest_replies.replace_older, opened, rules)
     for line in newest_replies.summary_lines(replaced):

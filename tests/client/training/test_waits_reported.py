@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import queue
+import re
 from pathlib import Path
 
 import pytest
 from job_swarm import FedSwarm, ended, submitted
 from memory_swarm import MemorySwarm
+from needs import needs
 from round_jobs import BATCH, data
 
+import p2pnet
 from p2pnet.base import waits
+from p2pnet.base.current_work import StatusLine, current_status
 from p2pnet.base.keys import short
-from p2pnet.base.waits import REPEAT_AFTER_S, REPORT_AFTER_S, Reporter, waiting
+from p2pnet.base.waits import REPEAT_AFTER_S, REPORT_AFTER_S, Reporter, waiting, working
 from p2pnet.client import datasets
-from p2pnet.client.training import jobs
+from p2pnet.client.training import jobs, training_wait
 from p2pnet.client.training.followed_jobs import follow
 from p2pnet.errors import UnreachableError
 from p2pnet.log.jobs import DONE
@@ -51,6 +55,38 @@ async def test_only_new_reasons_are_reported_and_progress_is_silent() -> None:
         assert len(messages) == 3
     await asyncio.sleep(2 * REPEAT_AFTER_S)
     assert len(messages) == 3
+
+
+async def test_work_goes_to_the_status_line_and_to_pages(
+    logged: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(StatusLine, "is_on", True)
+    page: list[str] = []
+    with waits.reported_to(page.append), working("asking") as work, working("loading"):
+        work.count(1, 4)
+        assert current_status() == ("asking: 1 of 4", 0.25)
+        await asyncio.sleep(3 * REPEAT_AFTER_S)
+        assert current_status() == ("asking: 1 of 4; loading", 0.25)
+    assert (logged, set(page)) == ([], {"asking: 1 of 4", "loading"})
+    assert not current_status().text
+
+
+async def test_without_a_status_line_work_is_logged_once_a_minute(logged: list[str]) -> None:
+    with working("asking") as work, working("loading"):
+        for done in range(33):
+            work.count(done, 320)
+            await asyncio.sleep(3)
+    assert sorted(line.partition(":")[0] for line in logged) == ["asking", "asking", "loading"]
+
+
+@needs("diloco")
+def test_ordinary_reasons_are_those_that_orchestrators_give() -> None:
+    files = Path(p2pnet.__file__).with_name("features").glob("diloco/**/*.py")
+    source = "".join(file.read_text("utf-8") for file in files)
+    own = {training_wait.COMPUTING_STEP, training_wait.PREPARING_DATA, training_wait.BETWEEN_ROUNDS}
+    for reason in training_wait._ORDINARY_REASONS - own:
+        for part in re.split("(?<=waits for )|(?<=is being )", reason):
+            assert f'"{part}' in source, reason
 
 
 def test_wait_that_blocks_its_thread_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,8 +128,9 @@ async def test_attached_training_reports_why_it_stalls(tmp_path: Path, logged: l
         swarm["a"].host.compute.paused = True
         step = asyncio.ensure_future(network.train_step(x[:BATCH], y[:BATCH]))
         await asyncio.sleep(REPORT_AFTER_S + 1)
-        assert len(logged) == 1
-        assert logged[0].startswith("waiting for the training of small: ")
+        assert logged == []  # a step may take this long
+        await asyncio.sleep(REPEAT_AFTER_S)
+        assert logged == [training_wait.COMPUTING_STEP]
         swarm["a"].host.compute.paused = False
         await step
         await network.finish()

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.api.async_network import AsyncNetwork
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.errors import NotFoundError, UsageError
@@ -145,7 +145,7 @@ class ReleaseMethods(CharterMethods):
                 f"a release is of a step from 1 on, 'best', 'latest' or 'v1', not {step!r}"
             )
         work = releases.release(session, me, trained, step, access, name, as_list(allow))
-        with waiting("the release's weights to be stored and verified"):
+        with working("storing and verifying the release's weights"):
             release = await with_timeout(work, WEIGHTS_TIMEOUT_S)
         await self.apply_charter(release.network_id, state.charter_id)
         await release_pruning.prune_abandoned(session, me, state, release)

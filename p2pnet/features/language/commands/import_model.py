@@ -188,7 +188,7 @@ def import_model(
         path = hub.download(path.as_posix(), downloaded)
     with (
         common.connect() as client,
-        ProgressBar(not common.as_json, "Sending weights (MiB)") as bar,
+        ProgressBar("sending weights") as bar,
     ):
         if base_model:
             network = client.network(base_model).adapter(

@@ -31,7 +31,7 @@ def merge(
 
     JSON: {"network_id", "name", "weights"}.
     """
-    with common.connect() as client, ProgressBar(not common.as_json, "Merging layers") as bar:
+    with common.connect() as client, ProgressBar("merging layers") as bar:
         trained = client.network(network)
         if step and trained.info.charter:
             trained, step = client.network(f"{network}@{step}"), None

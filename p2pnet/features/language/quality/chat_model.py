@@ -7,7 +7,7 @@ from contextlib import aclosing
 from typing import TypeVar
 
 from p2pnet.base.tasks import for_each
-from p2pnet.base.waits import WorkCount
+from p2pnet.base.waits import working
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.scoring import SampleScorer
 from p2pnet.features.language.data.preferences import Completion
@@ -117,11 +117,13 @@ async def in_batches(
     what: str, items: Sequence[T], ask: Callable[[T], Awaitable[R]], at_once: int = TEXTS_MAX
 ) -> list[R]:
     """Returns each item's result, and reports the progress of `what`."""
-    count, results = WorkCount(what, len(items)), dict[int, R]()
+    results: dict[int, R] = {}
 
     async def ask_one(number: int) -> None:
         results[number] = await ask(items[number])
-        count.advance()
+        work.count(len(results), len(items))
 
-    await for_each(range(len(items)), ask_one, at_once)
+    with working(what) as work:
+        work.count(0, len(items))
+        await for_each(range(len(items)), ask_one, at_once)
     return [results[number] for number in range(len(items))]
