@@ -63,7 +63,8 @@ def _read() -> dict[str, tuple[str, bytes]]:
 
 def _digest(sources: Mapping[str, tuple[str, bytes]]) -> str:
     digest = hashlib.sha256()
-    for name, (_, source) in sources.items():
+    for name, (_, stored) in sources.items():
+        source = stored.replace(b"\r\n", b"\n")  # Git for Windows checks out CRLF
         digest.update(f"{name} {len(source)}\n".encode() + source)
     return digest.hexdigest()[:16]
 

@@ -115,6 +115,7 @@ GPU_ENVIRONMENT = {
     "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # numbers GPUs like `nvidia-smi`, not by speed
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # makes cuBLAS deterministic
     "PYTORCH_ENABLE_MPS_FALLBACK": "1",  # the CPU computes what Apple's GPUs lack
+    "TORCH_DISABLE_NATIVE_JIT": "1",  # it crashes without a compiler: pytorch issue 196977
 }
 _CUDA = re.compile(r"cuda(:\d{1,2})?")
 

@@ -79,13 +79,12 @@ def cannot_load(error: str) -> str:
     error = error.replace(sys.prefix, "…")
     if (home := Path.home()).name:
         error = error.replace(str(home), "~")
-    if lacks_redistributable(error):
-        advice = INSTALL_REDISTRIBUTABLE
-    else:
-        advice = "reinstall it with the command that `p2pnet doctor` prints"
+    advice = windows_advice(error) or "reinstall it with the command that `p2pnet doctor` prints"
     return f"torch cannot be loaded ({error}): {advice}"
 
 
-def lacks_redistributable(error: str) -> bool:
-    """Whether an error looks like that of a fresh Windows, which lacks torch's msvcp140.dll."""
-    return "dll" in error.lower()
+def windows_advice(error: str) -> str:
+    """What to do if Windows blocks torch's unsigned DLLs, or lacks msvcp140.dll; otherwise ""."""
+    if "WinError 4551" in error or "Application Control" in error:
+        return "run p2pnet in WSL, or turn off Smart App Control in Windows Security"
+    return INSTALL_REDISTRIBUTABLE if "dll" in error.lower() else ""

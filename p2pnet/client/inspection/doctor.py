@@ -32,6 +32,7 @@ from p2pnet.node.hardware import choose_device, find_devices, local_capabilities
 from p2pnet.node.nat.dial_back import accepts
 from p2pnet.platforms import system
 from p2pnet.platforms.file_systems import why_exposed
+from p2pnet.platforms.firewall import firewall_advice
 from p2pnet.platforms.permissions import why_inaccessible
 from p2pnet.platforms.routes import default_route
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
@@ -183,9 +184,7 @@ def _device() -> Finding:
     if not torch_check.has_torch():
         return Finding("device", "a light install cannot compute", how_to_complete())
     if error := torch_check.import_error(thorough=True):
-        if torch_check.lacks_redistributable(error):
-            advice = torch_check.INSTALL_REDISTRIBUTABLE
-        else:
+        if not (advice := torch_check.windows_advice(error)):
             backend = "auto" if len(find_devices()) > 1 else CPU
             advice = f"run `{torch_command(backend)}`"
         return Finding("device", f"torch cannot be loaded ({error})", advice, fatal=True)
@@ -326,7 +325,7 @@ def of_reach(checked: CheckReachReply) -> Iterator[Finding]:
             "allow incoming connections in this machine's firewall and any upstream; --listen "
             "and --grpc-port fix the ports"
         )
-        yield Finding("firewall", detail, advice)
+        yield Finding("firewall", detail, ". ".join(filter(None, (advice, firewall_advice()))))
     elif tried and not closed:
         yield Finding("firewall", f"members can dial TCP {_ports([port.port for port in tried])}")
     for route in checked.relays:

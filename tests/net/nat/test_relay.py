@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -71,6 +72,7 @@ async def test_a_caller_reaches_a_peer_through_a_relay() -> None:
             assert caller_too.connected() == (other.peer_id,)
 
 
+@pytest.mark.skipif(sys.platform == "darwin", reason="its loopback has only 127.0.0.1")
 async def test_a_connection_that_is_passed_on_keeps_its_ip_group() -> None:
     async def tell_group(stream: trio.SocketStream) -> None:
         await stream.receive_some()

@@ -92,11 +92,14 @@ def create(name: str, common: CommonOptions, **terms: Any) -> None:
     only for the community. Only governors may train; anyone may ask and export, unless it is
     --private. JSON: as `invite`.
     """
+    from p2pnet.platforms.firewall import firewall_advice
     from p2pnet.records.charter_risks import governor_risks, trusted_risks
 
     with common.connect() as client:
         row = client.create_community(name, **terms)
     warnings = [*governor_risks(1, 1), *trusted_risks(1), *_outsiders_text(row)]
+    if row["scope"] != "loopback" and (advice := firewall_advice()):
+        warnings.append(f"{advice}.")
     lines = [
         f"Created the community {name} ({row['charter']}). You are its governor: back up your key, "
         f"{common.data_dir / 'owner'}.",
