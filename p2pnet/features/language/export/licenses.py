@@ -1,7 +1,7 @@
-"""What the usual licences of language models ask of those who share one. Sans-I/O.
+"""What the usual licences of language models ask of those who use or share one. Sans-I/O.
 
-The sources are section 4 of the Apache License 2.0, 3.1 of the Gemma Terms of Use, and 1.b of each
-Llama Community License.
+The sources are section 4 of the Apache License 2.0, 3.1 of the Gemma Terms of Use, 1.b of each
+Llama Community License, and 2 to 4 of the Qwen Research License.
 """
 
 from __future__ import annotations
@@ -32,14 +32,16 @@ class LicenseTerms:
     """A summary of one licence.
 
     Attributes:
-        duties: completes "whoever shares the model must".
+        duties: completes "whoever uses or shares the model must".
         notice: the sentence that a notice file must have, if any.
         attribution: what must be displayed with the model, if anything.
+        binds: "shares" if it sets no conditions for use alone.
     """
 
     duties: str
     notice: str = ""
     attribution: str = ""
+    binds: str = "uses or shares"
 
 
 def _llama(model: str, attribution: str = "Built with Llama", name: str = "Llama") -> LicenseTerms:
@@ -54,7 +56,9 @@ def _llama(model: str, attribution: str = "Built with Llama", name: str = "Llama
 
 #: By the Hub's identifiers.
 LICENSE_TERMS = {
-    "apache-2.0": LicenseTerms("include the licence and any notice file, and state their changes"),
+    "apache-2.0": LicenseTerms(
+        "include the licence and any notice file, and state their changes", binds="shares"
+    ),
     "gemma": LicenseTerms(
         "include the terms and the notice file, state their changes, and bind all users, also "
         "those of an API, to Google's Prohibited Use Policy",
@@ -68,4 +72,11 @@ LICENSE_TERMS = {
     ),
     "llama3": _llama("Meta Llama 3", "Built with Meta Llama 3", "Llama 3"),
     **{f"llama{version}": _llama(f"Llama {version}") for version in ("3.1", "3.2", "3.3", "4")},
+    "qwen-research": LicenseTerms(
+        "keep to non-commercial research or evaluation; sharing also needs the licence, the notice "
+        'file, a statement of changes, and the words "Built with Qwen"',
+        "Qwen is licensed under the Qwen RESEARCH LICENSE AGREEMENT, Copyright (c) Alibaba Cloud. "
+        "All Rights Reserved.",
+        "Built with Qwen",
+    ),
 }

@@ -127,7 +127,7 @@ class ModelCard:
         yield "## Licence"
         yield "These files are modified from the base model's, by conversion and by any training."
         if terms:
-            yield f"Whoever shares them must {terms.duties}."
+            yield f"Whoever {terms.binds} them must {terms.duties}."
         if files:
             yield f"The base model's conditions are in {', '.join(map(_code, files))}."
 

@@ -147,11 +147,11 @@ class Provenance:
         if not (is_named or self.license_files):
             return ""
         which = f"the licence {self.license_shown}" if is_named else "a licence"
-        duties = self.terms.duties if self.terms else "follow that licence"
+        terms = self.terms or LicenseTerms("follow that licence")
         where = f"see {self.license_file}" if self.license_file else "its text is not included"
         return (
-            f"{self.base_model} has {which} ({where}): whoever shares it or a model derived from "
-            f"it must {duties}"
+            f"{self.base_model} has {which} ({where}): whoever {terms.binds} it or a model "
+            f"derived from it must {terms.duties}"
         )
 
     def report_conditions(self) -> None:

@@ -41,11 +41,13 @@ def exported(model: Path, provenance: Provenance, name: str) -> Path:
         ("gemma", "also those of an API", "Gemma is provided under"),
         ("llama3.2", 'name with "Llama"', "Llama 3.2 is licensed under"),
         ("other\nlicense_name: llama3", 'name with "Llama 3"', "Meta Llama 3 is licensed"),
+        ("other\nlicense_name: qwen-research", "non-commercial", "Qwen is licensed under"),
     ],
 )
 def test_usual_conditions_are_stated(license: str, duty: str, notice: str, tmp_path: Path) -> None:
     found = provenance_of(tmp_path, license, {})
     assert duty in found.conditions
+    assert ("uses or shares" in found.conditions) == (license != "Apache-2.0")
     assert "its text is not included" in found.conditions
     assert found.license_files.get("NOTICE", "").startswith(notice)
     card = card_with("atlas", found)
