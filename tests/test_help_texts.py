@@ -112,3 +112,11 @@ def test_no_message_cites_the_manual() -> None:
         for node in nodes:
             if isinstance(node, ast.Constant) and node not in docstrings:
                 assert not MANUAL_PAGE.search(str(node.value)), f"{file}:{node.lineno}"
+
+
+def test_commands_in_messages_can_be_pasted_into_zsh() -> None:
+    """Interactive zsh has no comments, and refuses an unquoted pattern that matches no file."""
+    command = re.compile(r"(?:`|\"    )(?:p2pnet|pip|uv|sudo|\w+ctl) [^`\"\n]*")
+    for file in (ROOT / "p2pnet").rglob("*.py"):
+        for line in command.findall(re.sub(r"\{.*?\}", "", file.read_text())):
+            assert not re.search(r"[#\[*?!]", re.sub("'.*?'", "", line)), (file, line)

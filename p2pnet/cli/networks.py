@@ -23,6 +23,7 @@ from p2pnet.cli.options import (
 )
 from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.errors import UsageError
+from p2pnet.platforms.terminal import command_line
 
 if TYPE_CHECKING:
     from p2pnet.client.networks import NetworkInfo
@@ -280,7 +281,7 @@ def export(
             f"have the digest that {whose}: {signed}."
         ]
     if written.modelfile:
-        lines += [f"For Ollama: ollama create NAME --file {written.modelfile}"]
+        lines += [f"For Ollama: ollama create NAME --file {command_line(str(written.modelfile))}"]
     row = {"tensors": written.tensors, "model_digest": digest, "release_digest": signed or None}
     common.print(row, lines)
 

@@ -32,6 +32,7 @@ from p2pnet.cli.progress_bar import ProgressBar
 from p2pnet.client.callbacks import Callback, epoch_line, format_rate, rollouts_line, score_line
 from p2pnet.errors import UsageError
 from p2pnet.platforms.paths import has_separator
+from p2pnet.platforms.terminal import command_line
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client, Network
@@ -244,7 +245,7 @@ def train(
     if detach and log:
         raise UsageError(
             f"--log writes on this machine, which --detach does not need: `p2pnet attach {name} "
-            f"--log {log}` follows the job"
+            f"--log {command_line(str(log))}` follows the job"
         )
     data = TrainingData(refs, max_length=max_length) if refs else None
     with common.connect() as client:

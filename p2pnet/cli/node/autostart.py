@@ -53,7 +53,8 @@ _TASK = """\
 _HOW = {
     "systemd": f"Save this as ~/.config/systemd/user/{SERVICE_NAME}.service, then run:\n"
     f"    systemctl --user daemon-reload && systemctl --user enable --now {SERVICE_NAME}\n"
-    "    loginctl enable-linger    # also while you are not logged in",
+    "To keep it running while you are not logged in:\n"
+    "    loginctl enable-linger",
     "launchd": f"Save this as ~/Library/LaunchAgents/{SERVICE_NAME}.plist, then run:\n"
     f"    launchctl bootstrap gui/$UID ~/Library/LaunchAgents/{SERVICE_NAME}.plist\n"
     "If macOS asks whether Python may find devices on the local network, allow it.",

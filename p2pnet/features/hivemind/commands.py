@@ -15,6 +15,7 @@ from p2pnet.base import source_code
 from p2pnet.cli.options import CommandGroup, FiniteFloat, data_dir_option, json_option, option
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last, stop_event
+from p2pnet.platforms.terminal import command_line
 
 if TYPE_CHECKING:
     import asyncio
@@ -122,7 +123,8 @@ def _introduction(info: GatewayInfo, name: str) -> Iterator[str]:
     if info.addrs:
         named = "" if name == MAIN else f"#{name}"
         yield "Other machines join this p2pnet swarm through it with:"
-        yield f"    p2pnet join --bootstrap hivemind:{info.addrs[-1]}{named}"
+        source = command_line(f"hivemind:{info.addrs[-1]}{named}")
+        yield f"    p2pnet join --bootstrap {source}"
     yield "It offers this swarm's networks to them as experts. Ctrl-C stops it."
 
 

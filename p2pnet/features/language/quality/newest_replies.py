@@ -103,7 +103,7 @@ def summary_lines(replaced: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     for (winner, loser), asked in questions.items():
         yield f"newer replies in {winner} replace {len(asked)} in {loser}, as to {asked[0][:80]!r}"
     if replaced:
-        yield "`p2pnet data preview MODEL [DATA]... --replaced` lists them"
+        yield "`p2pnet data preview MODEL --replaced`, with any data after MODEL, lists them"
 
 
 def _disputed_questions(sources: Sequence[RecordSource]) -> set[bytes]:
