@@ -78,8 +78,10 @@ def register(
     """Store the data REF (as for `train --data`) on peers, under a name.
 
     The limit is 16 GiB, or 8 billion tokens. Your machine reads the files and URLs, and sends their
-    contents to peers. In a community the data is public, a member's limit is lower, and a governor
-    decides whether the model is trained on it. Columns that are not read stay on your machine.
+    contents to peers. In a community, a member's limit is lower, a governor decides whether the
+    model is trained on the data, and the data is public unless the community is private. Columns
+    that are not read stay on your machine.
+
     JSON: the dataset.
     """
     from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData

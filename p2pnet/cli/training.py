@@ -318,6 +318,10 @@ def _print_detached(client: Client, network: Network, common: CommonOptions, aft
     needs = ", and no longer needs this machine."
     if me in policy.trusted:
         needs = ". Keep this node running: training needs a majority of the trusted nodes."
+    elif not policy.trusted:
+        hosts = {each.peer_id for each in client.run(session.hosting_member_records())}
+        if me in hosts and len(hosts) < 3:  # the others are no majority
+            needs = ". Keep this node running: so small a swarm may not go on without it."
     row: dict[str, Any] = {"network": name, "steps": job["steps"]}
     takes = ""
     if (seconds := client.wait(expected_s(session, network.info)) or 0) >= ESTIMATE_S_MIN:
