@@ -27,7 +27,7 @@ def test_blocked_dll_is_told_from_a_missing_one(error, advice):
 @pytest.mark.parametrize("name", ["Windows", "Linux"])
 def test_doctor_names_the_firewall_rule_only_on_windows(name, monkeypatch):
     monkeypatch.setattr(system, "NAME", name)
-    (finding,) = of_reach(CheckReachReply(public=True, ports=[{"port": 4001, "tried": 2}]))
+    finding, _ = of_reach(CheckReachReply(public=True, ports=[{"port": 4001, "tried": 2}]))
     assert ("wf.msc" in finding.advice) == (name == "Windows")
 
 

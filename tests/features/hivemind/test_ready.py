@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,4 +18,5 @@ def test_startup_message_has_the_join_command(name: str, ending: str) -> None:
     info: Any = SimpleNamespace(addrs=ADDRS, peer_id="Qm", node="12D3")
     messages = list(_introduction(info, name))
     assert [line.strip() for line in messages if line.strip() in ADDRS] == list(ADDRS)
-    assert f"    p2pnet join --bootstrap hivemind:{ADDRS[1]}{ending}" in messages
+    source = shlex.quote(f"hivemind:{ADDRS[1]}{ending}")
+    assert f"    p2pnet join --bootstrap {source}" in messages
