@@ -52,7 +52,7 @@ def test_usual_conditions_are_stated(license: str, duty: str, notice: str, tmp_p
     assert found.license_files.get("NOTICE", "").startswith(notice)
     card = card_with("atlas", found)
     assert duty in card
-    assert ("**Built with" in card) == ("llama" in license)
+    assert ("**Built with" in card) == ("llama" in license or "qwen" in license)
     assert provenance_of(tmp_path, license, TEXTS).license_files == TEXTS
 
 
