@@ -6,10 +6,8 @@ is instant.
 
 from __future__ import annotations
 
-import errno
 import logging
 import sys
-import traceback
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -21,8 +19,7 @@ from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
 from p2pnet.cli.output_queue import queued_output
 from p2pnet.cli.still_working import watching
 from p2pnet.cli.terminal import accept_any_locale, print_last
-from p2pnet.errors import P2PNetError
-from p2pnet.platforms.terminal import command_line, is_broken_pipe
+from p2pnet.platforms.terminal import is_broken_pipe
 from p2pnet.wiring import Slot
 
 # Others depend on these commands, so they must go on while their output is not being read.
@@ -107,41 +104,8 @@ def main() -> None:
             sys.exit(1)
         if Debug.on:
             raise
+        from p2pnet.cli.error_messages import message_of
+
         print_last("", end="")  # discards output that cannot be written
-        print_error(_message(error))
+        print_error(message_of(error))
         sys.exit(1)
-
-
-def _message(error: Exception) -> str:
-    from p2pnet.base.command_advice import UnclearColumnsError
-    from p2pnet.base.memory_advice import FitsWithError  # an idle node does not load it
-
-    if isinstance(error, UnclearColumnsError) and (words := error.corrected(sys.argv[1:])):
-        return error.for_command(command_line("p2pnet", *words))
-    if isinstance(error, FitsWithError):
-        return error.beginning_with(command_line("p2pnet", *error.corrected(sys.argv[1:])))
-    if isinstance(error, P2PNetError):
-        return str(error)
-    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return (
-            f"cannot write {error.filename or 'the output'}: the disk is full, so free some space"
-        )
-    library = (error.name or "").split(".")[0] if isinstance(error, ModuleNotFoundError) else ""
-    if library not in ("", "p2pnet"):  # as in a light install
-        from p2pnet.base.installation import how_to_complete
-
-        return f"this command needs {library}: {how_to_complete()}"
-    if _is_from_importing_torch(error):
-        from p2pnet.node.torch_check import cannot_load
-
-        return cannot_load(f"{type(error).__name__}: {error}")
-    return (
-        f"internal error ({type(error).__name__}: {error}); run `p2pnet --debug …` for a traceback"
-    )
-
-
-def _is_from_importing_torch(error: Exception) -> bool:
-    return any(
-        frame.f_globals.get("__name__") == "torch" and frame.f_code.co_name == "<module>"
-        for frame, _ in traceback.walk_tb(error.__traceback__)
-    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
 from pathlib import Path
@@ -16,7 +16,7 @@ import click
 from p2pnet.base.datadir import default_data_dir
 from p2pnet.cli import still_working
 from p2pnet.cli.output import print_result
-from p2pnet.errors import NotFoundError, P2PNetError, SpecError, UsageError
+from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client
@@ -122,9 +122,8 @@ class Command(click.Command):
     def __init__(self, *args: Any, example: str = "", **attrs: Any) -> None:
         super().__init__(*args, **attrs)
         self.example = example
-        omitted = (
-            ["all options"] if any(isinstance(p, _AdvancedOption) for p in self.params) else []
-        )
+        has_advanced = any(isinstance(param, _AdvancedOption) for param in self.params)
+        omitted = ["all options"] if has_advanced else []
         omitted += ["JSON keys"] if "JSON" in f"{self.help} {self.epilog}" else []
         if omitted:
             self.params.append(help_all_option(" and ".join(omitted)))
@@ -327,6 +326,7 @@ class CommonOptions:
     def connect(self) -> Iterator[Client]:
         """Opens a client, for use in a `with` statement."""
         from p2pnet.api.blocking import Client
+        from p2pnet.cli.error_messages import advising_restart
 
         client = Client(self.bootstrap, data_dir=self.data_dir, kad_protocol=self.kad_protocol)
         with client, advising_restart(client):
@@ -346,26 +346,11 @@ class CommonOptions:
 
 
 @contextmanager
-def advising_restart(client: Client | QueryClient) -> Iterator[None]:
-    """Appends advice to an error's message if the local node needs a restart."""
-    try:
-        yield
-    except (NotFoundError, SpecError):
-        raise
-    except P2PNetError as error:
-        from p2pnet.client.inspection.node_health import RESTART, why_restart
-
-        with suppress(P2PNetError):
-            if why := why_restart(client.run(client.session.info(), timeout_s=2.0)):
-                error.args = (f"{error}; {why}: {RESTART}",)
-        raise
-
-
-@contextmanager
 def query(
     data_dir: Path, bootstrap: tuple[str, ...] = (), kad_protocol: str | None = None
 ) -> Iterator[QueryClient]:
     """Opens a client for commands that handle no tensors, and so work in a light install."""
+    from p2pnet.cli.error_messages import advising_restart
     from p2pnet.client.query_client import open_query_client
 
     with open_query_client(data_dir, bootstrap, kad_protocol) as client, advising_restart(client):

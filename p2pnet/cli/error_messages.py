@@ -1,0 +1,68 @@
+"""Turns an error into a sentence with advice. Imported on demand: a running node needs none."""
+
+from __future__ import annotations
+
+import errno
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+from p2pnet.base.command_advice import UnclearColumnsError
+from p2pnet.base.memory_advice import FitsWithError
+from p2pnet.errors import NotFoundError, P2PNetError, SpecError
+from p2pnet.platforms.terminal import command_line
+
+if TYPE_CHECKING:
+    from p2pnet.api.blocking import Client
+    from p2pnet.client.query_client import QueryClient
+
+
+def message_of(error: Exception) -> str:
+    """What a command prints when it ends with this error."""
+    if isinstance(error, UnclearColumnsError) and (words := error.corrected(sys.argv[1:])):
+        return error.for_command(command_line("p2pnet", *words))
+    if isinstance(error, FitsWithError):
+        return error.beginning_with(command_line("p2pnet", *error.corrected(sys.argv[1:])))
+    if isinstance(error, P2PNetError):
+        return str(error)
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return (
+            f"cannot write {error.filename or 'the output'}: the disk is full, so free some space"
+        )
+    library = (error.name or "").split(".")[0] if isinstance(error, ModuleNotFoundError) else ""
+    if library not in ("", "p2pnet"):  # as in a light install
+        from p2pnet.base.installation import how_to_complete
+
+        return f"this command needs {library}: {how_to_complete()}"
+    if _is_from_importing_torch(error):
+        from p2pnet.node.torch_check import cannot_load
+
+        return cannot_load(f"{type(error).__name__}: {error}")
+    return (
+        f"internal error ({type(error).__name__}: {error}); run `p2pnet --debug …` for a traceback"
+    )
+
+
+def _is_from_importing_torch(error: Exception) -> bool:
+    return any(
+        frame.f_globals.get("__name__") == "torch" and frame.f_code.co_name == "<module>"
+        for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
+
+
+@contextmanager
+def advising_restart(client: Client | QueryClient) -> Iterator[None]:
+    """Appends advice to an error's message if the local node needs a restart."""
+    try:
+        yield
+    except (NotFoundError, SpecError):
+        raise
+    except P2PNetError as error:
+        from p2pnet.client.inspection.node_health import RESTART, why_restart
+
+        with suppress(P2PNetError):
+            if why := why_restart(client.run(client.session.info(), timeout_s=2.0)):
+                error.args = (f"{error}; {why}: {RESTART}",)
+        raise
