@@ -30,7 +30,11 @@ from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
 from p2pnet.features.dashboard import metrics, view_model
 from p2pnet.features.dashboard.community_poller import CommunityPoller, waiting_datasets
 from p2pnet.features.dashboard.controls import Controls, token_of
-from p2pnet.features.dashboard.governing.files import SPREADSHEET_BYTES_MAX, Files
+from p2pnet.features.dashboard.governing.files import (
+    SPREADSHEET_BYTES_MAX,
+    Files,
+    delete_abandoned_folders,
+)
 from p2pnet.features.dashboard.governing.routes import GoverningRoutes, Join
 from p2pnet.features.dashboard.governing.runner import ActionRunner
 from p2pnet.features.dashboard.watcher import Board, Watcher, node_session
@@ -144,6 +148,7 @@ class Dashboard:
             await self._runner.close()
             self._files.close()
 
+        app.on_startup.append(lambda _: asyncio.to_thread(delete_abandoned_folders))
         app.on_cleanup.append(close)
         return app
 

@@ -136,7 +136,7 @@ class Story:
         self.roll_back()
         assert self.known_by("v2") == 0
         self.ban()
-        self.bob.node.kill(signal.SIGTERM)  # a killed node would leave its temporary GGUF file
+        self.bob.node.kill(signal.SIGTERM)  # so that it deletes its temporary GGUF file
         assert self.bob.node.process.wait(START_S) == 0
 
     def found(self, model: str, context: int | None) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -127,3 +129,16 @@ async def test_folders_are_limited_in_number_and_time(temporary) -> None:
     assert not list(temporary.iterdir())
     with pytest.raises(NotFoundError, match="gone"):
         folders.file(newest, "a")
+
+
+@on_asyncio
+async def test_a_start_deletes_only_a_killed_dashboards_files(
+    tmp_path, temporary, monkeypatch
+) -> None:
+    with closing(TemporaryFolders(1, "gone")) as running:
+        with running.new() as (_, folder):
+            (folder / "atlas-v1.gguf").touch()
+        shutil.copytree(folder.parent, f"{folder.parent}-killed")  # a copy is not locked
+        unrelated = shutil.copytree(folder.parent, temporary / "p2pnet-other")
+        async with served(tmp_path, monkeypatch):
+            assert set(temporary.iterdir()) == {folder.parent, unrelated}

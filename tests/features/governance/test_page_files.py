@@ -42,7 +42,7 @@ async def test_a_contribution_has_what_its_preview_showed(tmp_path: Path) -> Non
         assert [each["fields"] for each in reviewed] == [each["fields"] for each in shown]
         dataset, holders = await datasets.existing(session, waiting["id"])
         shared = (await datasets.download(session, dataset, holders)).x.tobytes()
-        for private in ("example.org", folder.name):
+        for private in ("example.org", folder.parent.name):
             assert private.encode() not in shared + dataset.signed.payload
 
         await club.propose(add_data=f"{waiting['id']}#without=0")

@@ -3,17 +3,56 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from p2pnet.errors import NotFoundError, file_errors
+from p2pnet.platforms.files import lock, open_shared
 
 FOLDER_KEPT_S = 3600.0
 SPREADSHEET_BYTES_MAX = 16 << 20  # a workbook is unpacked in the node's memory
+_FOLDER_PREFIX = "p2pnet-dashboard-"
+
+
+@contextmanager
+def _locked_folder() -> Iterator[Path]:
+    """A temporary folder, beside a file whose lock shows that this process is alive."""
+    with (
+        tempfile.TemporaryDirectory(prefix=_FOLDER_PREFIX, ignore_cleanup_errors=True) as parent,
+        open_shared(Path(parent, "lock"), "a+b") as file,
+    ):
+        with suppress(OSError):  # without locks, `delete_abandoned_folders` skips it too
+            lock(file.fileno())
+        folder = Path(parent, "files")
+        folder.mkdir()  # only now can other processes find it
+        yield folder
+
+
+def delete_abandoned_folders() -> None:
+    """Deletes what this user's killed dashboards have left, which may be gigabytes."""
+    with suppress(OSError):  # there is no temporary directory
+        for parent in Path(tempfile.gettempdir()).glob(f"{_FOLDER_PREFIX}*"):
+            if _is_abandoned(parent):
+                shutil.rmtree(parent, ignore_errors=True)
+
+
+def _is_abandoned(parent: Path) -> bool:
+    try:
+        # On Windows, each user has their own temporary directory.
+        is_ours = sys.platform == "win32" or parent.lstat().st_uid == os.getuid()
+        if not is_ours or not (parent / "files").is_dir():
+            return False
+        with open_shared(parent / "lock", "r+b") as file:
+            lock(file.fileno())
+    except OSError:
+        return False
+    return True
 
 
 class TemporaryFolders:
@@ -21,20 +60,18 @@ class TemporaryFolders:
 
     def __init__(self, count_max: int, when_gone: str) -> None:
         self._count_max, self._when_gone = count_max, when_gone
-        self._folders: dict[str, tuple[Path, asyncio.TimerHandle]] = {}
+        self._folders: dict[str, tuple[Path, ExitStack]] = {}
 
     @contextmanager
     def new(self) -> Iterator[tuple[str, Path]]:
         """Yields an empty folder and its id. It is kept only if the block succeeds."""
-        with file_errors("a temporary folder cannot be made"):
-            folder_id, folder = secrets.token_hex(16), Path(tempfile.mkdtemp(prefix="p2pnet-"))
-        try:
+        with ExitStack() as cleanup:
+            with file_errors("a temporary folder cannot be made"):
+                folder_id, folder = secrets.token_hex(16), cleanup.enter_context(_locked_folder())
             yield folder_id, folder
-        except BaseException:
-            shutil.rmtree(folder, ignore_errors=True)
-            raise
-        timer = asyncio.get_running_loop().call_later(FOLDER_KEPT_S, self.delete, folder_id)
-        self._folders[folder_id] = folder, timer
+            timer = asyncio.get_running_loop().call_later(FOLDER_KEPT_S, self.delete, folder_id)
+            cleanup.callback(timer.cancel)
+            self._folders[folder_id] = folder, cleanup.pop_all()
         for older in list(self._folders)[: -self._count_max]:
             self.delete(older)
 
@@ -48,9 +85,8 @@ class TemporaryFolders:
     def delete(self, folder_id: str) -> None:
         """Deletes a folder, if it is still there."""
         if folder_id in self._folders:
-            folder, timer = self._folders.pop(folder_id)
-            timer.cancel()
-            shutil.rmtree(folder, ignore_errors=True)
+            _, cleanup = self._folders.pop(folder_id)
+            cleanup.close()
 
     def close(self) -> None:
         """Deletes all folders."""
