@@ -59,7 +59,9 @@ VIEWERS_MAX = 16  # concurrent event streams
 HEALTH_S = 2.0
 HEALTH_BYTES_MAX = 4096
 FIRST_VIEW_S = 30.0
-PING_EVERY_S = 10.0  # heartbeat interval, to detect closed pages
+PING_EVERY_S = 10.0  # heartbeat interval, to detect closed pages and a frozen node
+# Browsers hide an event stream's comments from scripts.
+_HEARTBEAT = b'data: {"name": "heartbeat", "value": null}\n\n'
 
 _SCRIPTS = (
     "actions", "changes", "common", "community", "comparison", "dashboard", "fields", "forms",
@@ -216,7 +218,7 @@ class Dashboard:
                     while True:
                         done, _ = await asyncio.wait([next_part], timeout=PING_EVERY_S)
                         if not done:
-                            await response.write(b":\n\n")
+                            await response.write(_HEARTBEAT)
                             continue
                         await response.write(f"data: {next_part.result()}\n\n".encode())
                         next_part = asyncio.ensure_future(anext(parts))

@@ -359,3 +359,30 @@ def test_a_dropped_table_stays_text_and_a_large_one_is_refused(page: browsers.Pa
     browsers.expect(dialog.locator("dd")).to_have_text(TEXT)
     assert page.locator("img").count() == 0
     assert dialog.evaluate("it => it.scrollWidth == it.clientWidth")
+
+
+def test_an_action_ends_when_its_node_has_restarted(page: browsers.Page) -> None:
+    run = {"id": "1", "kind": "export", "subject": "v1", "state": "running", "values": {}}
+    run |= {"warnings": [], "seconds": 9, "command": ""}
+    replies = {"owner": {"key": A}, "governing/runs": [run]}
+    show(page, community("club"), replies)
+    page.get_by_role("button", name="Show").click()
+    del replies["governing/runs"]
+    dialog = page.get_by_role("dialog")
+    browsers.expect(dialog).to_contain_text("Preparing v1 as a GGUF file failed")
+    browsers.expect(dialog.get_by_role("alert")).to_contain_text("The node has restarted")
+
+
+def test_a_silent_node_is_not_shown_as_live(page: browsers.Page) -> None:
+    heartbeat = """stream.onmessage({data: '{"name": "heartbeat", "value": null}'})"""
+    with page.context.browser.new_context() as context:  # it has its own clock
+        silent = context.new_page()
+        silent.clock.install(time=0)
+        silent.clock.pause_at(3600)
+        silent.add_init_script("EventSource = function () { window.stream = this; }")
+        show(silent, {})
+        silent.wait_for_function("window.stream")
+        for silence_ms, text in ((11_000, "Live"), (30_000, "does not answer"), (1000, "Live")):
+            silent.evaluate(heartbeat)
+            silent.clock.run_for(silence_ms)
+            assert text in silent.inner_text("#live")

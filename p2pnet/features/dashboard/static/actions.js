@@ -7,7 +7,8 @@ import {inputFor, valuesIn} from "./fields.js";
 import {FORMS} from "./forms.js";
 import {isGovernor, owner, readAsOwner} from "./owner.js";
 
-const POLL_EVERY_MS = 1000;
+const POLL_EVERY_MS = 1000, POLL_TIMEOUT_MS = 25_000;
+const RESTARTED = "The node has restarted. To use all of this page's buttons, open the address that it printed, or run `p2pnet dashboard`.";
 
 export let runs = [];
 let changes = 0;  // that this page has made to `runs`; an older listing lacks them
@@ -122,7 +123,7 @@ function statusOf(run) {
   return run.state == "done" ? form.done(run.result) : run.state == "failed" ? `${form.doing} failed.` : `${form.doing}…`;
 }
 
-const progressOf = ({progress, waiting, seconds}) =>
+const progressOf = ({progress, waiting, seconds}) => problem ||
   [progress?.[0], waiting && withNames(waiting), `running for ${duration(seconds)}`].filter(Boolean).map(sentence).join(" ");
 
 /** The notice that a job has begun is wrong once that has ended. */
@@ -151,13 +152,13 @@ function drawRun(run) {
   setText($("action-status"), statusOf(run));
   $("action-status").className = `status ${state}`;
   setText($("action-detail"), state == "running" ? progressOf(run) : (result && form.details?.(result)) || "");
-  setText($("action-error"), run.error ? sentence(run.error) : problem);
+  setText($("action-error"), run.error ? sentence(run.error) : "");
   setLines($("action-warnings"), "li", warningsOf(run).map(sentence));
   $("action-join").hidden = !result?.join;
   setText($("action-join").firstElementChild, result?.join ?? "");
   Object.assign($("action-progress"), {hidden: state != "running" || !run.progress, value: run.progress?.[1] ?? 0});
   drawFiles(result ?? {});
-  setCommand(run.command);
+  setCommand(result?.join ? "" : run.command);  // an invitation is the only line to copy
   const close = () => $("action").close();
   setButtons($("action-buttons"), {
     running: [
@@ -195,18 +196,22 @@ export function drawActions() {
   });
 }
 
+/** A restart ends the running actions, and deletes the prepared files. */
+const afterRestart = run => run.state == "running" || run.result?.files ? {...run, state: "failed", result: null, error: RESTARTED} : run;
+
 async function poll() {
   if (owner && !document.hidden && (isGovernor() || runs.length || !hasListed)) {
     const before = changes, running = runs.filter(run => run.state == "running");
     try {
-      const listed = await readAsOwner("governing/runs");
+      const listed = await readAsOwner("governing/runs", {signal: AbortSignal.timeout(POLL_TIMEOUT_MS)});
       if (changes == before) runs = listed;
       hasListed = true;
       problem = "";
     } catch (error) {
-      hasListed ||= error.status == 403;
-      problem = error.status == 403 ? "The node has restarted. To use the governors' buttons, open the address that it printed, or run `p2pnet dashboard`."
-        : running.length ? sentence(reason(error)) : "";
+      const hasRestarted = error.status == 403;
+      hasListed ||= hasRestarted;
+      if (hasRestarted) runs = runs.map(afterRestart);
+      problem = hasRestarted ? RESTARTED : running.length ? sentence(`${reason(error)}: check that it is running`) : "";
     }
     if (runs.some(run => run.state != "running" && running.some(({id}) => id == run.id))) dispatchEvent(new Event("acted"));
     redraw();

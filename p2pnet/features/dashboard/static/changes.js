@@ -6,8 +6,9 @@
 import {redraw, view} from "./common.js";
 
 const RECONNECT_MS = 1000, ANSWER_MS = 5000;
+const SILENCE_MS = 25_000;  // the node sends a heartbeat every 10 s
 const tabs = new BroadcastChannel("changes");
-let stream = null, unanswered, queued;
+let stream = null, unanswered, queued, silence;
 
 export let connected = null;  // until the first attempt has ended
 
@@ -21,6 +22,9 @@ function apply({parts = {}, isWhole = false, isConnected}) {
 function share(update) {
   apply(update);
   tabs.postMessage(update);
+  // A frozen node, or a broken tunnel, leaves the connection open.
+  clearTimeout(silence);
+  if (update.isConnected) silence = setTimeout(() => stream && share({isConnected: false}), SILENCE_MS);
 }
 
 function connect() {

@@ -129,7 +129,7 @@ export async function read(path, options) {
 }
 
 /** Why `read` failed. */
-export const reason = error => error instanceof TypeError ? "the node does not answer" : error.message;
+export const reason = error => error instanceof TypeError || error.name == "TimeoutError" ? "the node does not answer" : error.message;
 
 const REFRESH_EVERY_MS = 10_000;
 

@@ -86,6 +86,24 @@ def test_a_page_that_waits_says_for_what(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.more
+def test_a_stalled_reply_says_that_the_node_does_not_answer() -> None:
+    async def use() -> None:
+        async with opened() as (page, swarm):
+            await page.clock.install()
+            await page.route("**/waits/*", lambda route: route.abort())
+            swarm.script.stuck = ENDLESS[:20]
+            await send_message(page, "Sing")
+            await api.expect(page.locator(".assistant")).to_contain_text("nana")
+            await page.clock.run_for(30_000)
+            await page.locator("[data-waiting^='The node does not answer']").wait_for()
+            await page.get_by_role("button", name="Stop").click()
+            await api.expect(page.locator("[data-waiting]")).to_have_count(0)
+            await page.unroute_all(behavior="ignoreErrors")
+
+    asyncio.run(use())
+
+
+@pytest.mark.more
 def test_a_prompt_leaves_the_machine_only_after_the_page_has_said_so() -> None:
     readers = {"local": True, "text": "It runs here."}
     stayed_here: list[bool] = []

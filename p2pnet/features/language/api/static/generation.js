@@ -3,8 +3,10 @@
 import {NO_ANSWER, ask, request} from "./access.js";
 import {$, randomId} from "./common.js";
 import {LOCAL_ONLY, mustStayHere, readers} from "./models.js";
+import {keepScrolledDown} from "./rendering.js";
 
-const WAIT_POLL_MS = 2000;
+const WAIT_POLL_MS = 2000, STALLED_MS = 10_000;
+const UNANSWERED_POLLS_MAX = 5;
 
 /** The `Generation` that is under way, or null. */
 export let running = null;
@@ -22,7 +24,7 @@ export class Generation {
   constructor(view) {
     this.view = view;
     this.signal = this.#controller.signal;
-    this.#wait = showWait(view.node);
+    this.#wait = new Wait(view.node);
     running = this;
     $("send").textContent = "Stop";
   }
@@ -39,10 +41,11 @@ export class Generation {
       this.dropped = chunk.dropped ?? 0;
       if (choice?.finish_reason == "stop") this.isCutOff = false;
       if (choice?.delta.content) {
-        this.#wait.stop();
+        this.#wait.restart();
         shown = this.view.grow(this.text += choice.delta.content);
       }
     }
+    this.#wait.stop();
     await shown;
   }
 
@@ -71,17 +74,41 @@ async function* chunksOf(reply) {
 }
 
 /** Shows in `node` what a request waits for, until `stop` is called. The request must carry `id`. */
-function showWait(node) {
-  const id = randomId(), began = Date.now();
-  let why = "waiting for the model to load, or to read the conversation";
-  const timer = setInterval(async () => {
-    const seconds = Math.round((Date.now() - began) / 1000);
-    node.dataset.waiting = `${why[0].toUpperCase()}${why.slice(1)} (${seconds} s)`;
-    const asked = ask("GET", `waits/${id}`, undefined, {signal: AbortSignal.timeout(WAIT_POLL_MS)});
-    why = (await asked.catch(() => null))?.waiting ?? why;
-  }, WAIT_POLL_MS);
-  return {id, stop() {
-    clearInterval(timer);
-    delete node.dataset.waiting;
-  }};
+class Wait {
+  id = randomId();
+  #why = "waiting for the model to load, or to read the conversation";
+  #since = Date.now();
+  #hasBegun = false;
+  #unanswered = 0;
+  #timer = setInterval(() => this.#poll(), WAIT_POLL_MS);
+
+  constructor(node) {
+    this.node = node;
+  }
+
+  /** A token has come. Nothing more is shown, unless the reply stalls. */
+  restart() {
+    this.#why = "waiting for the rest of the reply";
+    this.#since = Date.now();
+    this.#hasBegun = true;
+    this.#unanswered = 0;
+    delete this.node.dataset.waiting;
+  }
+
+  stop() {
+    clearInterval(this.#timer);
+    delete this.node.dataset.waiting;
+  }
+
+  async #poll() {
+    const waitedMs = Date.now() - this.#since;
+    if (this.#hasBegun && waitedMs < STALLED_MS) return;
+    const why = this.#unanswered > UNANSWERED_POLLS_MAX ? NO_ANSWER : this.#why;
+    keepScrolledDown(() => { this.node.dataset.waiting = `${why[0].toUpperCase()}${why.slice(1)} (${Math.round(waitedMs / 1000)} s)`; });
+    this.#unanswered++;
+    const report = await ask("GET", `waits/${this.id}`, undefined, {signal: AbortSignal.timeout(WAIT_POLL_MS)}).catch(() => null);
+    if (report) this.#unanswered = 0;
+    // After the first token, the last report may be of a wait that is long over.
+    if (report?.waiting && !this.#hasBegun) this.#why = report.waiting;
+  }
 }
