@@ -103,6 +103,17 @@ async function preview() {
   }});
 }
 
+function acceptDrops(target) {
+  for (const type of ["dragover", "dragleave", "drop"]) {
+    target.addEventListener(type, event => {
+      if (!canUpload() || !event.dataTransfer.types.includes("Files")) return;
+      event.preventDefault();
+      $("drop").classList.toggle("over", type == "dragover");
+      if (type == "drop") open([...event.dataTransfer.files]);
+    });
+  }
+}
+
 $("upload-columns").onchange = preview;
 $("upload").onclose = () => { if (!$("upload").open) request.abort(); };
 $("choose-file").onclick = () => $("file").click();
@@ -110,11 +121,5 @@ $("file").onchange = () => {
   open([...$("file").files]);
   $("file").value = "";  // so that it can be chosen again after a correction
 };
-for (const type of ["dragover", "dragleave", "drop"]) {
-  addEventListener(type, event => {
-    if (!canUpload() || !event.dataTransfer.types.includes("Files")) return;
-    event.preventDefault();
-    $("drop").classList.toggle("over", type == "dragover");
-    if (type == "drop") open([...event.dataTransfer.files]);
-  });
-}
+acceptDrops(window);
+$("chat-frame").addEventListener("load", ({target}) => { if (target.contentDocument) acceptDrops(target.contentDocument); });

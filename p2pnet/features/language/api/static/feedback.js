@@ -8,6 +8,8 @@ import {ReplyView, splitReasoning} from "./rendering.js";
 const COMPARE_TEMPERATURE = 1;  // a model's default may be greedy, which repeats the first reply
 const GUEST_NAME_CHARS_MAX = 40;
 
+const ownersButton = (label, title, onclick) => Object.assign(button(label, onclick, "for-owner"), {title});
+
 /** Returns the panel for `view`, which shows the reply `message` to the messages of `prompt`. */
 export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
   const panel = box("feedback"), status = element("span", "", {role: "status"});
@@ -15,9 +17,9 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
     copyButton("Copy", () => splitReasoning(message.content).answer),
     iconButton("retry", "Retry", onRetry),
     ...(isGuest ? [button("Suggest a correction", suggest)] : [
-      button("Keep", () => store(message.content), "for-owner"),
-      button("Edit", edit, "for-owner"),
-      button("Compare", compare, "for-owner")
+      ownersButton("Keep", "Save this reply as a good example", () => store(message.content)),
+      ownersButton("Edit", "Write the right reply, and save it as an example", edit),
+      ownersButton("Compare", "Get a second reply, and choose the better one", compare)
     ])
   ];
   let pressed;  // it gets the focus back
@@ -56,6 +58,7 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
       return setStatus(status, "Not saved: the model would learn to stop where this reply was cut off. " +
         "Complete it with Edit, or ask again.", true);
     }
+    setStatus(status, "Saving…");
     try {
       await askAsOwner("POST", "examples", {prompt, reply, rejected, original: message.content});
     } catch (error) {
@@ -81,6 +84,7 @@ export function feedbackPanel(view, prompt, message, {onRetry, onChange}) {
     const send = async () => {
       const reply = editor.value.trim();
       if (reply == message.content.trim()) return setStatus(status, "Not sent: change the reply first.", true);
+      setStatus(status, "Sending…");
       try {
         await ask("POST", "suggestions", {name: name.value, prompt, reply});
       } catch (error) {
