@@ -13,7 +13,7 @@ export const isGovernor = () => !!view.community?.governors?.some(({id}) => id =
 /** Like `read`, as the node's owner. */
 export const readAsOwner = (path, options = {}) => read(path, {...options, headers: {Authorization: `Bearer ${token}`}});
 
-async function takeToken() {
+function takeToken() {
   token = new URLSearchParams(location.hash.slice(1)).get("token") ?? token;
   if (location.hash.startsWith("#token=")) history.replaceState(null, "", location.pathname);
   try {
@@ -22,14 +22,24 @@ async function takeToken() {
   } catch {
     // The browser blocks storage, so the token lasts until the page is closed.
   }
+  loadOwner();
+}
+
+async function loadOwner() {
   try {
     owner = token && await readAsOwner("owner");
   } catch (error) {
     owner = null;
-    if (error.status != 403) setTimeout(takeToken, RETRY_MS);
+    if (error.status != 403) setTimeout(loadOwner, RETRY_MS);
   }
   redraw();
 }
 
 addEventListener("hashchange", () => { if (location.hash.startsWith("#token=")) takeToken(); });
+// After a restart, the new address usually opens in another tab.
+addEventListener("storage", ({key, newValue}) => {
+  if (key != "token" || !newValue) return;
+  token = newValue;
+  loadOwner();
+});
 takeToken();
