@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
+import shutil
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
@@ -11,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from p2pnet.base.tasks import all_of, for_each
+from p2pnet.base.units import format_size
 from p2pnet.data import token_shards
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.labels import NAMELESS, Names
@@ -69,6 +72,16 @@ def _narrow(array: Array) -> Array:
     return array.astype(np.uint8) if is_small else array
 
 
+def _check_space(size_bytes: int) -> None:
+    """A write to a mapped file on a full disk raises nothing, but kills the process with SIGBUS."""
+    folder = tempfile.gettempdir()
+    if (free := shutil.disk_usage(folder).free) < size_bytes:
+        raise ResourceError(
+            f"temporary data needs {format_size(size_bytes)}, but {folder} has "
+            f"{format_size(free)} free: make room, or set TMPDIR to a folder on another disk"
+        )
+
+
 def _on_disk(dtype: str, shape: tuple[int, ...]) -> Array:
     with tempfile.TemporaryFile(prefix="p2pnet-data-") as file:  # the mapping outlives it
         return np.memmap(file, np.dtype(dtype), "w+", shape=shape)
@@ -87,6 +100,8 @@ class DiskDataset:
         """Raises ResourceError if there is not enough space."""
         self.names = Names()
         try:
+            sizes = (np.dtype(dtype).itemsize * math.prod(shape) for dtype, shape in columns)
+            _check_space(samples * sum(sizes))
             self.x, self.y = (_on_disk(dtype, (samples, *shape)) for dtype, shape in columns)
         except (OSError, ValueError) as error:
             raise ResourceError(f"there is no space for the training data: {error}") from None

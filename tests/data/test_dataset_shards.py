@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from safetensors.numpy import save
 
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.shards import DiskDataset, encode_shards
-from p2pnet.errors import ForgedError, UsageError
+from p2pnet.errors import ForgedError, ResourceError, UsageError
 
 X, Y = np.arange(30, dtype=np.float32).reshape(10, 3), np.arange(10) % 2
 
@@ -35,3 +37,11 @@ def test_malformed_names_are_the_peers_fault(about: str) -> None:
 def test_too_many_class_names_are_refused() -> None:
     with pytest.raises(UsageError, match="10000 different texts: is that the right column"):
         next(encode_shards(X, Y, 10, Names(tuple(f"{number}" * 30 for number in range(10_000)))))
+
+
+def test_a_dataset_that_exceeds_the_free_space_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=200))
+    columns = [("float32", (3,)), ("int64", ())]
+    DiskDataset(10, columns)
+    with pytest.raises(ResourceError, match="make room"):
+        DiskDataset(11, columns)
