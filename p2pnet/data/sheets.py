@@ -30,7 +30,11 @@ def sheet_rows(
             for name in (*filled, filled[0]):
                 if prefers(rows := _rows(sheets[name])):
                     break
-    except (calamine.CalamineError, OSError) as error:
+    except calamine.CalamineError as error:
+        raise UsageError(
+            f"{path} cannot be read: {error}; open it in a spreadsheet program, and save it again"
+        ) from None
+    except OSError as error:
         raise UsageError(f"{path} cannot be read: {error}") from None
     if len(filled) > 1:
         which = "the first" if name == filled[0] else name
