@@ -255,7 +255,8 @@ class _Poller:
                 self._board.put("trouble", "")
             except P2PNetError as error:
                 self._board.put("trouble", str(error))
-            await asyncio.sleep(REST * (now() - began))
+            else:  # after a timeout, resting would keep the warning up for half a minute
+                await asyncio.sleep(REST * (now() - began))
             await wait_until_set(self._members_changed, MEMBERS_EVERY_S)
 
     async def _follow_events(self) -> None:

@@ -92,6 +92,20 @@ async def test_the_node_is_polled_only_while_there_is_a_viewer() -> None:
     assert node.asked == asked
 
 
+async def test_a_node_that_timed_out_is_soon_asked_again() -> None:
+    class Busy(Node):
+        async def ask_node(self, *args: object) -> None:
+            await asyncio.sleep(3)
+            raise UsageError(f"no answer at {asyncio.get_running_loop().time()}")
+
+    watch = Watcher(Busy())
+    page = watch.changes()
+    async with asyncio.timeout(10):
+        assert [name for name, _ in await following(page, 2)] == ["trouble"] * 2
+    await page.aclose()
+    await asyncio.sleep(LINGER_S + 1)
+
+
 MEMBERS, VNODES = 200, 500
 
 
