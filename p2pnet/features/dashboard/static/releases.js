@@ -18,7 +18,9 @@ export function score({loss, accuracy}) {
 function countsText({counts}) {
   if (!counts) return "";
   const rows = counts.rows.map(({title, asked, before, after}) => `${after} of ${asked} ${title} (${before} before)`);
-  return `${counts.is_worse ? "Warning: it may be worse than" : "Compared with"} ${counts.against}: right on ${rows.join(", ")}.`;
+  // The warning may have a reason that the counts do not show, such as drift.
+  const start = counts.is_worse ? `Warning: it may be worse than ${counts.against}. It is` : `Compared with ${counts.against}:`;
+  return `${start} right on ${rows.join(", ")}.`;
 }
 
 /** The networks whose last job has ended, and has been neither released nor proposed. */

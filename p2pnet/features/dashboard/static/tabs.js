@@ -9,6 +9,9 @@ let hadChat = false;  // networks are not listed while the trusted nodes are off
 export const canChat = () => !!owner?.holds_model ||
   (view.networks ?? []).some(id => part("network", id)?.is_language_model);
 
+/** Lets the chat focus its message box, which is otherwise behind every conversation's buttons. */
+const tellChat = () => $("chat-frame").contentDocument?.dispatchEvent(new Event("shown"));
+
 export function drawTabs() {
   const isMember = !!view.community?.found, frame = $("chat-frame");
   hadChat ||= canChat();
@@ -22,10 +25,12 @@ export function drawTabs() {
   }
   if (!exists.swarm) $("swarm-tab").hidden = current != "overview";  // then the swarm is the overview
   $("tabs").hidden = !exists.swarm && !exists.chat;
+  if (current == "chat" && document.body.dataset.tab != "chat") tellChat();
   document.body.dataset.tab = current;
   frame.hidden = !owner;
   $("no-chat").hidden = !!owner;
   if (current == "chat" && owner && !frame.src) frame.src = owner.chat;
 }
 
+$("chat-frame").addEventListener("load", tellChat);
 addEventListener("hashchange", redraw);

@@ -113,6 +113,7 @@ async function answer(at, content) {
     if (generation.signal.aborted) return;
     generation.end();
     $("talk").append(element("p", sentence(error.message), {id: "failure", className: "error", role: "alert"}));
+    if ($("problem").textContent == $("failure").textContent) $("problem").textContent = "";
     scrollDown();
   }
 }
@@ -209,6 +210,7 @@ $("token").onchange = async () => {
 };
 $("unencrypted").hidden = location.protocol == "https:" || !(isGuest || isElsewhere);
 for (const each of document.querySelectorAll("[data-closes]")) each.onclick = () => each.closest("dialog").close();
+document.addEventListener("shown", focusMessage);  // from the dashboard's tabs.js
 addEventListener("pagehide", () => running?.end());
 addEventListener("hashchange", () => {
   takeOwnerToken();

@@ -66,7 +66,7 @@ async function rendered(text) {
   try {
     node.innerHTML = (await ask("POST", "markdown", {text}, {signal: AbortSignal.timeout(RENDER_TIMEOUT_MS)})).html;
   } catch (error) {
-    return box("text", text, box("hint", `Shown as plain text, because ${error.message}.`));
+    return box("text", text, box("hint unrendered", `Shown as plain text, because ${error.message}.`));
   }
   for (const code of node.querySelectorAll("pre")) {
     const copy = copyButton("Copy code", () => code.textContent.replace(/\n$/, ""));
