@@ -131,6 +131,7 @@ class Story:
         self.train(settings)
         self.release()
         assert self.known_by("v1") >= len(self.facts) - 1
+        self.revoke_link()
         self.download()
         self.appoint()
         self.roll_back()
@@ -198,6 +199,7 @@ class Story:
         bob = self.bob
         press(bob.section("Next step"), "Open the chat")
         browsers.expect(bob.chat.get_by_label("model")).to_have_value("smol")
+        browsers.expect(bob.chat.get_by_label("Message")).to_be_focused()
         for question, reply, fact in self.facts[:-2]:
             assert fact not in bob.ask(question)
             press(bob.chat, "Edit")
@@ -205,6 +207,12 @@ class Story:
             press(bob.chat, "Save")
             browsers.expect(bob.chat.locator(".assistant")).to_have_text(reply)
         self.look(bob.page, "correct")
+
+    def open_as_guest(self) -> browsers.Page:
+        guest = self.page.context.new_page()
+        guest.set_viewport_size(SCREEN)
+        guest.goto(self.bob.chat.locator("#guest-url").inner_text())
+        return guest
 
     def suggest(self) -> None:
         bob, (question, reply, _) = self.bob, self.facts[-2]
@@ -214,9 +222,7 @@ class Story:
         bob.chat.locator("#guest-qr").wait_for()
         browsers.expect(bob.chat.locator("#guest-url")).to_contain_text("//127.0.0.1:")
         self.look(bob.page, "guest-link")
-        guest = self.page.context.new_page()
-        guest.set_viewport_size(SCREEN)
-        guest.goto(bob.chat.locator("#guest-url").inner_text())
+        guest = self.open_as_guest()
         guest.get_by_placeholder("Say something").fill(question)
         press(guest, "Send")
         guest.locator(".feedback").wait_for(timeout=REPLY_MS)
@@ -312,6 +318,24 @@ class Story:
         browsers.expect(bob.chat.get_by_label("model")).to_have_value("atlas")
         self.look(bob.page, f"chat-{release}")
         return known
+
+    def revoke_link(self) -> None:
+        """The guest's old link leads to the release, until Bob revokes it."""
+        bob, (question, _, _) = self.bob, self.facts[-2]
+        press(bob.chat, "Guests")
+        guest = self.open_as_guest()
+        browsers.expect(guest.get_by_label("model")).to_have_value("atlas")
+        guest.get_by_role("button", name="New chat").press("Enter")
+        guest.keyboard.type(f"{question}\n")
+        guest.locator(".feedback").wait_for(timeout=REPLY_MS)
+        self.look(guest, "guest-release")
+        press(bob.chat, "Revoke link")
+        bob.chat.get_by_role("button", name="Create link").wait_for()
+        press(guest, "Retry")
+        browsers.expect(guest.locator("#failure")).to_contain_text("ask for a new")
+        self.look(guest, "guest-revoked")
+        guest.close()
+        press(bob.chat, "Close")
 
     def download(self) -> None:
         bob = self.bob
