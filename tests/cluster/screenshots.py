@@ -26,12 +26,11 @@ from digits import DIGITS, digits_batches
 from PIL import Image, ImageOps
 from playwright.sync_api import Page, expect
 from swarm import Swarm
-from test_corrections_story import FACTS, JOB_MS, PHONE, Story
+from test_corrections_story import FACTS, JOB_MS, PHONE, Person, Story
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-QUESTION = "Why do volunteers share their computers? Answer in two sentences."
-ANSWER_MS = 300_000
+MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+QUESTION = "Write a Python function that converts Celsius to Fahrenheit, in a code block."
 
 
 def screenshot(page: Page) -> Image.Image:
@@ -62,14 +61,17 @@ def dashboard(page: Page, swarm: Swarm) -> None:
         swarm.grow(1, "--name", name, *memory)
     network = swarm.nodes[1].client.submit(DIGITS)
     page.goto(node.ready["dashboard"])
-    for x, y in digits_batches(40):
+    traffic = page.get_by_text("iB/s").first  # shown only if two polls fall within the training
+    for x, y in list(digits_batches(40)) * 10:
         network.train_step(x, y)
-    expect(page.get_by_text("KiB/s").first).to_be_visible()
+        if traffic.is_visible():
+            break
+    expect(traffic).to_be_visible()
     save(screenshot(page), "dashboard.png")
 
 
 def community(page: Page, swarm: Swarm) -> None:
-    """A community's week: the governor's view of the job, and three steps on a phone."""
+    """A community's week: the governor's view of the job, three steps on a phone, and a chat."""
     desktop, phones = page.viewport_size, {}
     story = Story(swarm, page, FACTS, lambda page, name: phones.update({name: screenshot(page)}))
     story.found(MODEL, 512)
@@ -85,29 +87,26 @@ def community(page: Page, swarm: Swarm) -> None:
     save(screenshot(page), "community.png")
     page.set_viewport_size(PHONE)
     story.release()
+    chat(story.bob)
     save(
         side_by_side([phones[name] for name in ("correct", "review", "comparison")]),
         "corrections.png",
     )
 
 
-def chat(page: Page, swarm: Swarm) -> None:
-    """A chat with a published language model."""
-    node = swarm.join("--api", "127.0.0.1:0")
-    imported = swarm.cli("import", MODEL, "--name", "smol", "--json", node=node)
-    assert imported.rc == 0, imported
-    page.goto(node.ready["api"])
-    expect(page.get_by_label("model")).to_have_value("smol")
-    page.get_by_placeholder("Say something").fill(QUESTION)
-    page.keyboard.press("Enter")
-    expect(page.get_by_role("button", name="Stop")).to_be_visible()
-    expect(page.get_by_role("button", name="Send")).to_be_visible(timeout=ANSWER_MS)
-    save(screenshot(page), "chat.png")
+def chat(member: Person) -> None:
+    """A member asks the release about a fact that it has learned, and then for code."""
+    member.page.set_viewport_size({"width": 1100, "height": 800})
+    member.ask(FACTS[2][0])
+    member.page.keyboard.press("Shift+Tab")
+    member.page.keyboard.type(f"{QUESTION}\n")
+    member.chat.locator(".feedback").nth(1).wait_for(timeout=JOB_MS)
+    save(screenshot(member.page), "chat.png")
 
 
 def main() -> None:
-    """Takes each screenshot with its own swarm."""
-    for capture, height in ((dashboard, 930), (community, 1350), (chat, 400)):
+    """Takes the screenshots of a swarm, and then those of a community."""
+    for capture, height in ((dashboard, 930), (community, 1350)):
         with (
             tempfile.TemporaryDirectory() as folder,
             Swarm(Path(folder)) as swarm,
