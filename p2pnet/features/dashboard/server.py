@@ -30,7 +30,11 @@ from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
 from p2pnet.features.dashboard import metrics, view_model
 from p2pnet.features.dashboard.community_poller import CommunityPoller, waiting_datasets
 from p2pnet.features.dashboard.controls import Controls, token_of
-from p2pnet.features.dashboard.governing.files import SPREADSHEET_BYTES_MAX, Files
+from p2pnet.features.dashboard.governing.files import (
+    SPREADSHEET_BYTES_MAX,
+    Files,
+    delete_abandoned_folders,
+)
 from p2pnet.features.dashboard.governing.routes import GoverningRoutes, Join
 from p2pnet.features.dashboard.governing.runner import ActionRunner
 from p2pnet.features.dashboard.watcher import Board, Watcher, node_session
@@ -55,7 +59,9 @@ VIEWERS_MAX = 16  # concurrent event streams
 HEALTH_S = 2.0
 HEALTH_BYTES_MAX = 4096
 FIRST_VIEW_S = 30.0
-PING_EVERY_S = 10.0  # heartbeat interval, to detect closed pages
+PING_EVERY_S = 10.0  # heartbeat interval, to detect closed pages and a frozen node
+# Browsers hide an event stream's comments from scripts.
+_HEARTBEAT = b'data: {"name": "heartbeat", "value": null}\n\n'
 
 _SCRIPTS = (
     "actions", "changes", "common", "community", "comparison", "dashboard", "fields", "forms",
@@ -144,6 +150,7 @@ class Dashboard:
             await self._runner.close()
             self._files.close()
 
+        app.on_startup.append(lambda _: asyncio.to_thread(delete_abandoned_folders))
         app.on_cleanup.append(close)
         return app
 
@@ -211,7 +218,7 @@ class Dashboard:
                     while True:
                         done, _ = await asyncio.wait([next_part], timeout=PING_EVERY_S)
                         if not done:
-                            await response.write(b":\n\n")
+                            await response.write(_HEARTBEAT)
                             continue
                         await response.write(f"data: {next_part.result()}\n\n".encode())
                         next_part = asyncio.ensure_future(anext(parts))
