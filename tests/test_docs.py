@@ -65,8 +65,8 @@ def test_every_test_that_is_named_exists() -> None:
 def test_the_readme_lists_every_page() -> None:
     """The site's table of contents is generated from this list."""
     rows = re.findall(r"^\| \*\*.*", (ROOT / "README.md").read_text(), flags=re.MULTILINE)
-    pages = {page.name for page in (ROOT / "docs").glob("*.md")}
-    assert pages - {*re.findall(r"docs/(\w+\.md)", "".join(rows))} == set()
+    pages = {page.relative_to(ROOT).as_posix() for page in (ROOT / "docs").rglob("*.md")}
+    assert pages - {*re.findall(r"docs/[\w/]+\.md", "".join(rows))} == set()
 
 
 def test_names_of_test_files_are_unique() -> None:
@@ -105,7 +105,7 @@ def test_every_spec_is_valid(text: str) -> None:
 
 
 def test_the_configuration_is_valid(tmp_path: Path) -> None:
-    [text] = blocks(ROOT / "docs" / "resources.md", "toml")
+    [text] = blocks(ROOT / "docs/machines/resources.md", "toml")
     (tmp_path / "config.toml").write_text(text)
     assert read_config(tmp_path / "config.toml", join)["memory"] == "4GiB"
 

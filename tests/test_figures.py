@@ -33,7 +33,7 @@ def test_the_readme_copies_its_figures(page: str, anchor: str, figures: list[str
 
 
 def test_the_readme_copies_the_replies_of_the_tutorial() -> None:
-    chats = (each for each in commands(ROOT / "docs" / "tutorial.md") if "chat" in each.words)
+    chats = (each for each in commands(ROOT / "docs/start/tutorial.md") if "chat" in each.words)
     before, after, *_ = chats
     assert before.words[-1] == after.words[-1]
     for cell in (before.words[-1], before.output, after.output):

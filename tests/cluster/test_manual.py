@@ -101,7 +101,7 @@ def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
 @pytest.fixture(scope="module")
 def swarm_tutorial(reader: Reader) -> list[tuple[Command, Result]]:
     """The tutorial on digits, whose network the other pages use."""
-    return list(reader.read("swarm_tutorial.md"))
+    return list(reader.read("start/swarm_tutorial.md"))
 
 
 def masked(text: str) -> list[str]:
@@ -122,7 +122,7 @@ def missing_lines(command: Command, done: Result) -> list[str]:
 
 def test_the_tutorial_ends_with_a_release(tmp_path: Path) -> None:
     """A tiny model stands in for SmolLM2, so its replies are not those of the page."""
-    page = DOCS / "tutorial.md"
+    page = DOCS / "start/tutorial.md"
     published(tmp_path / "published", scale=4.0, layers=1)
     [table] = blocks(page, "text")
     (tmp_path / "club.csv").write_text(table)
@@ -131,7 +131,7 @@ def test_the_tutorial_ends_with_a_release(tmp_path: Path) -> None:
         node = swarm.join(*join[2:], "127.0.0.1:0")  # a free port for the final --dashboard
         reader = Reader(swarm, tmp_path, {"HuggingFaceTB/SmolLM2-135M-Instruct": "published"})
         replies = []
-        for command, done in reader.read(page.name):
+        for command, done in reader.read("start/tutorial.md"):
             if command.words[1] == "chat":
                 replies.append(done.out)
             else:
@@ -143,7 +143,7 @@ def test_the_tutorial_ends_with_a_release(tmp_path: Path) -> None:
 
 def test_the_program_of_the_readme_makes_a_release(tmp_path: Path) -> None:
     published(tmp_path / "published", scale=4.0, layers=1)
-    [table], [program] = blocks(DOCS / "tutorial.md", "text"), blocks(ROOT / "README.md", "python")
+    [table], [program] = blocks(DOCS / "start/tutorial.md", "text"), blocks(ROOT / "README.md", "python")
     (tmp_path / "club.csv").write_text(table)
     fewer = "from p2pnet.features.language.quality import rehearsal_data\n"
     fewer += "rehearsal_data.OWN_CONVERSATIONS_MAX = 4\n"
@@ -174,14 +174,14 @@ def test_the_swarm_tutorial_shows_the_real_output(
 
 @pytest.mark.usefixtures("swarm_tutorial")
 def test_programs_of_the_python_page(reader: Reader) -> None:
-    first, charter, second = blocks(DOCS / "python.md", "python")
+    first, charter, second = blocks(DOCS / "reference/python.md", "python")
     assert reader.python(first).out.startswith("[")
     assert len(reader.python(charter).out.strip()) == 64
     assert "Chunk(first=0" in reader.python(second).out
 
 
 def test_the_torch_module_example_runs(reader: Reader) -> None:
-    [program] = blocks(DOCS / "models.md", "python")
+    [program] = blocks(DOCS / "swarm/torch_models.md", "python")
     given = """
 import p2pnet, torch
 from torch import nn
@@ -193,7 +193,7 @@ model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(360
 
 @pytest.mark.usefixtures("swarm_tutorial")
 def test_hosts_are_registered_and_tickets_used(reader: Reader) -> None:
-    shown = [c for c in commands(DOCS / "permissions.md") if c.words[1] in ("trust", "ticket")]
+    shown = [c for c in commands(DOCS / "swarm/permissions.md") if c.words[1] in ("trust", "ticket")]
     assert len([done for command in shown if (done := reader.type(command))]) == 6
 
 
@@ -203,7 +203,7 @@ def test_a_service_is_published(reader: Reader) -> None:
         key = reader.p2pnet("service", "key", "--key", f"key{number}")
         keys[f"KEY{number}"] = key.out.split()[0]
     reader.names |= keys
-    for command in commands(DOCS / "permissions.md"):
+    for command in commands(DOCS / "swarm/permissions.md"):
         if command.words[1] != "service":
             continue
         if command.words[:3] == ("p2pnet", "service", "sign"):  # each governor on their machine
@@ -227,7 +227,7 @@ def language_page(reader: Reader) -> list[tuple[Command, Result]]:
         "HuggingFaceTB/SmolLM2-135M-Instruct", "distilbert/distilgpt2", "openai-community/gpt2",
     )  # fmt: skip
     reader.names |= dict.fromkeys(models, "published")
-    return list(reader.read("language.md"))
+    return list(reader.read("language/import.md"))
 
 
 def test_a_language_model_chats(language_page: list[tuple[Command, Result]]) -> None:
@@ -243,7 +243,7 @@ def validation_losses(done: list[tuple[Command, Result]]) -> list[float]:
 @pytest.mark.usefixtures("language_page")
 def test_the_fine_tuning_guide(reader: Reader) -> None:
     reader.names |= {"layers.29": "layers.2", "1024": str(CONTEXT)}
-    done = list(reader.read("fine_tuning.md"))
+    done = list(reader.read("language/fine_tuning.md"))
     assert len(done) == 11
     first, *_, last = validation_losses(done)
     assert last < first
@@ -258,7 +258,7 @@ def test_the_pre_training_guide(reader: Reader) -> None:
     for number in range(100):
         (reader.folder / "stdlib" / f"m{number}.py").write_text(f"def f(): return {number}\n" * 200)
     reader.names["examples/llama_15m.json"] = "tiny.json"
-    done = list(reader.read("pre_training.md"))
+    done = list(reader.read("language/pre_training.md"))
     assert len(done) == 5
     assert validation_losses(done)[-1] < 0.95 * math.log(config()["vocab_size"])
     assert (reader.folder / "coder.gguf").exists()

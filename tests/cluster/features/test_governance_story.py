@@ -1,4 +1,4 @@
-"""Runs the story of `docs/governance.md` verbatim: governors on separate machines, for a year."""
+"""Runs the story of `docs/community/governance.md` verbatim: governors on separate machines, for a year."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from swarm import Swarm
 
 pytestmark = pytest.mark.more
 
-PAGE = ROOT / "docs" / "governance.md"
+PAGE = ROOT / "docs/community/governance.md"
 PEOPLE = "Ann", "Bob", "Cleo", "Dora"
 FILE = re.compile(r"[a-z.]+\.(key|pub|safetensors|sig)")
 LINE = re.compile(r"^\$ (.+?)\s+# ([\w, ]+)$", re.MULTILINE)

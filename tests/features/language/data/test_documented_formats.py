@@ -36,7 +36,7 @@ from p2pnet.features.language.feedback.review import turns_of
 from p2pnet.features.language.objectives.rewards import reward_text
 from p2pnet.features.verification import audit
 
-DOCS = Path(__file__).parents[4] / "docs"
+DOCS = Path(__file__).parents[4] / "docs/language"
 TOKENIZER = tokenizer_with(
     "{{ tools or '' }}{{ documents or '' }}{{ tone }}"
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}"
