@@ -62,6 +62,19 @@ def test_every_test_that_is_named_exists() -> None:
     assert named - files <= {"test_x", "test_x_what", "test_rNN_name"}
 
 
+def test_every_page_that_the_source_names_exists() -> None:
+    folders = ("p2pnet", "benchmarks", "examples")
+    files = [ROOT / "Makefile", *(file for name in folders for file in (ROOT / name).rglob("*.py"))]
+    named = {
+        page
+        for file in files
+        if file.parent.name != "v1"  # generated, perhaps from an earlier commit
+        for page in re.findall(r"(?<![\w/])docs/[\w/]+\.md", file.read_text())
+    }
+    assert named
+    assert {page for page in named if not (ROOT / page).exists()} == set()
+
+
 def test_the_readme_lists_every_page() -> None:
     """The site's table of contents is generated from this list."""
     rows = re.findall(r"^\| \*\*.*", (ROOT / "README.md").read_text(), flags=re.MULTILINE)

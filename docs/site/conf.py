@@ -67,7 +67,7 @@ GENERATED = {
     "Reference": [
         f"docs/site/{name}" for name in ("commands", "api", "errors", "metrics", "protocol")
     ],
-    "Explanations": ["docs/site/inside"],
+    "Design": ["docs/site/inside"],
 }
 
 

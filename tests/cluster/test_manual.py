@@ -143,7 +143,8 @@ def test_the_tutorial_ends_with_a_release(tmp_path: Path) -> None:
 
 def test_the_program_of_the_readme_makes_a_release(tmp_path: Path) -> None:
     published(tmp_path / "published", scale=4.0, layers=1)
-    [table], [program] = blocks(DOCS / "start/tutorial.md", "text"), blocks(ROOT / "README.md", "python")
+    [table] = blocks(DOCS / "start/tutorial.md", "text")
+    [program] = blocks(ROOT / "README.md", "python")
     (tmp_path / "club.csv").write_text(table)
     fewer = "from p2pnet.features.language.quality import rehearsal_data\n"
     fewer += "rehearsal_data.OWN_CONVERSATIONS_MAX = 4\n"
@@ -193,7 +194,9 @@ model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(360
 
 @pytest.mark.usefixtures("swarm_tutorial")
 def test_hosts_are_registered_and_tickets_used(reader: Reader) -> None:
-    shown = [c for c in commands(DOCS / "swarm/permissions.md") if c.words[1] in ("trust", "ticket")]
+    shown = [
+        c for c in commands(DOCS / "swarm/permissions.md") if c.words[1] in ("trust", "ticket")
+    ]
     assert len([done for command in shown if (done := reader.type(command))]) == 6
 
 

@@ -20,10 +20,11 @@ SHELL = ("console", "sh", "")
 
 @dataclass(frozen=True)
 class Command:
-    """A command in a console block, without its comment. `output` has the lines below it."""
+    """A command in a console block. `typed` is its text, and `output` has the lines below it."""
 
     words: tuple[str, ...]
     output: str = ""
+    typed: str = ""
 
     def __str__(self) -> str:
         return shlex.join(self.words)
@@ -40,8 +41,8 @@ def commands(page: Path) -> Iterator[Command]:
         prompt = "$ " if text.startswith("$ ") else ""
         for line in re.split(rf"^{re.escape(prompt)}", text, flags=re.MULTILINE)[1:]:
             typed, _, output = line.replace("\\\n", "").partition("\n")
-            if words := shlex.split(typed, comments=True):
-                yield Command(tuple(words), output)
+            if words := shlex.split(typed):
+                yield Command(tuple(words), output, typed)
 
 
 def inline(page: Path) -> Iterator[Command]:

@@ -1,4 +1,4 @@
-"""Runs the story of `docs/community/governance.md` verbatim: governors on separate machines, for a year."""
+"""Runs the story of `docs/community/governance.md` verbatim, with each governor on a machine."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.more
 PAGE = ROOT / "docs/community/governance.md"
 PEOPLE = "Ann", "Bob", "Cleo", "Dora"
 FILE = re.compile(r"[a-z.]+\.(key|pub|safetensors|sig)")
-LINE = re.compile(r"^\$ (.+?)\s+# ([\w, ]+)$", re.MULTILINE)
+STEP = re.compile(r"^(.+)\n\n```console\n([^`]+)```", re.MULTILINE)
 
 
 class Year:
@@ -97,12 +97,12 @@ def year(tmp_path: Path) -> Iterator[Year]:
 
 
 def lines() -> list[tuple[str, str]]:
-    """The page's commands, each with its user."""
+    """The page's commands, each with its user, whom the paragraph above it names in bold."""
     found = [
-        (who, line)
-        for text in blocks(PAGE, "console")
-        for line, everybody in LINE.findall(text)
-        for who in everybody.split(", ")
+        (who, line.removeprefix("$ "))
+        for paragraph, text in STEP.findall(PAGE.read_text())
+        for line in text.splitlines()
+        for who in re.findall(r"\*\*(\w+)\*\*", paragraph)
     ]
     assert len(found) >= sum(text.count("$ ") for text in blocks(PAGE, "console"))
     return found
