@@ -62,5 +62,18 @@ def _say_replies(source: Path, stub: Path) -> None:
     stub.write_text(f"from p2pnet.v1 import Asks as _Asks\n{text}")
 
 
+def remove_stale_modules() -> None:
+    """Deletes modules from an earlier build if their source has since been moved or removed.
+
+    setuptools would install them. That changes the digest of the installed code, by which a
+    community decides whether a volunteer's results can be compared with others'.
+    """
+    built = ROOT / "build" / "lib"
+    for module in list(built.glob("p2pnet/**/*.py")):
+        if not (ROOT / module.relative_to(built)).exists():
+            module.unlink()
+
+
 generate()
+remove_stale_modules()
 setup(packages=find_packages(include=["p2pnet", "p2pnet.*"]))

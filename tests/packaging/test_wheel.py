@@ -30,6 +30,7 @@ SOURCES = (
     "pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE", "bootstrap_peers.txt",
     "proto", "p2pnet",
 )  # fmt: skip
+REMOVED_MODULE = "p2pnet/features/removed.py"
 LIGHT_BYTES_MAX = 150_000_000
 RUN_S = 120.0  # only a bug reaches this deadline
 
@@ -61,7 +62,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(home: Path) -> Path:
-    """The wheel, built from a copy without generated files, as in a fresh clone."""
+    """The wheel, built from a copy without generated files, but with an older build's module."""
     source = home / "source"
     source.mkdir()
     generated = shutil.ignore_patterns("__pycache__", "*_pb2*.py*")
@@ -71,6 +72,9 @@ def wheel(home: Path) -> Path:
         else:
             shutil.copy(ROOT / name, source / name)
     (source / "p2pnet" / "bootstrap_peers.txt").unlink(missing_ok=True)
+    left_over = source / "build" / "lib" / REMOVED_MODULE
+    left_over.parent.mkdir(parents=True)
+    left_over.touch()
     run(home, sys.executable, "-m", "build", "--wheel", "--no-isolation", "-o", home, source)
     (built,) = home.glob("*.whl")
     return built
@@ -90,6 +94,11 @@ def installed(home: Path, wheel: Path) -> Path:
     packages = place / "lib" / f"python{sysconfig.get_python_version()}" / "site-packages"
     (packages / "borrowed.pth").write_text(sysconfig.get_path("purelib") + "\n")
     return binaries
+
+
+def test_the_wheel_has_no_module_of_an_earlier_build(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        assert REMOVED_MODULE not in archive.namelist()
 
 
 def test_the_wheel_contains_the_runtime_files_and_nothing_else(wheel: Path) -> None:
