@@ -1,26 +1,9 @@
-# make demo      a local swarm trains a network and survives three kills
-# make test      lint, types, import rules and the fast tests
-# make more      the slower tests: more cases, more processes
-# make release-check  what is too slow for CI; skips the parts that have passed on this commit; PARTS='core s3'
-# make coverage  branch coverage of the faster tests, in build/coverage; ARGS="-m '' tests/log"
-# make other-cpus     the numeric tests on other CPUs' code paths
-# make arm64     compares the ARM64 kernels' results with x86's, under qemu (qemu-user, micromamba)
-# make core      the core's tests, with every feature package deleted
-# make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
-# make trl       compares the gradients of DPO and GRPO with TRL's
-# make ollama    runs exported models in Ollama, from conda-forge (micromamba)
-# make triton    the Triton kernel, in Triton's interpreter
-# make lowest-versions  the main job, with the lowest versions that pyproject.toml admits
-# make windows   the portable tests, and communities with Windows nodes, under Wine (Debian, as root)
-# make pythons   `make test` with every supported Python, from conda-forge (micromamba)
-# make bar       every test at full size, including docs/reliability.md: hours; ARGS='-k r18'
-# make soak      six nodes under load and faults must not leak; ARGS='--for 2h --seed 1'
-# make bench     the benchmarks of docs/performance.md; ARGS=--quick or --smoke
-# make programs  quickstarts of openai, langchain and others against two nodes (docs/api.md)
-# make gpu       compares this machine's GPU, or else its CPU, with plain torch
-# make dist      a wheel and a source archive, in dist
-# make docs      the documentation site, in build/docs; its diagrams need Node.js 20 and npm
-# Each works on a fresh clone, and first creates .venv. `make clean` removes it.
+# make demo   a local swarm trains a network and survives three kills; or ARGS=--community
+# make test   lint, types, import rules and the fast tests
+# make more   the slower tests: more cases, more processes
+# make docs   the documentation site, in build/docs
+#
+# Each works on a fresh clone, and first creates .venv. CONTRIBUTING.md lists the other targets.
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -90,6 +73,11 @@ more: WORKERS := 4
 more: $(NEIGHBOUR)
 	$(TOGETHER) $(DEADLINE) -m '(medium or more) and not alone and not release'
 	$(PYTEST) $(DEADLINE) -m 'alone and not release'
+
+docs: $(SPHINX) $(DIAGRAMS)
+	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going -c docs/site . build/docs
+	$(BIN)/pytest -q tests/test_site.py
+	@echo "Open build/docs/index.html"
 
 # Its parts run side by side, so what several of them need is installed first.
 release-check: $(NEIGHBOUR) $(TRL)/.ready $(LLAMA)/.ready
@@ -205,11 +193,6 @@ dist: $(READY)
 	@mkdir -p dist build
 	@$(BIN)/python -c "from setuptools import build_meta as b; b.build_sdist('dist'); b.build_wheel('dist')" >build/dist.log 2>&1 || { cat build/dist.log; exit 1; }
 	@ls dist
-
-docs: $(SPHINX) $(DIAGRAMS)
-	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going -c docs/site . build/docs
-	$(BIN)/pytest -q tests/test_site.py
-	@echo "Open build/docs/index.html"
 
 setup: $(READY)
 
