@@ -12,7 +12,7 @@ from typing import Any
 
 from p2pnet.base.driver import loop_time
 from p2pnet.base.tasks import cancellable
-from p2pnet.base.waits import waiting
+from p2pnet.base.waits import working
 from p2pnet.client.results import InferredTable, Reply
 from p2pnet.data.table_rows import column_key
 from p2pnet.data.table_writers import table_writer
@@ -42,7 +42,7 @@ async def infer_table(
     began_s, done, resumed = loop_time(), 0, 0
     problems, missing = Counter[str | None](), list[dict[str, Any]]()
     with file_errors(f"{output} cannot be written"), ExitStack() as stack:
-        with waiting("the input to be read"):
+        with working("reading the input"):
             table = await cancellable(InputTable, ref, model.names, stack)
         if table.is_in(output):
             raise UsageError(f"{output} is the input: choose another output")
