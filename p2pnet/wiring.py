@@ -35,7 +35,7 @@ HOOKS: Mapping[str, str] = {
     "apply patch": "p2pnet.features.language.export.lora_merge:apply_patch",
     "remote layers": "p2pnet.features.hivemind.remote_stages:RemoteStages",
     "round forecast": "p2pnet.features.diloco.planning.forecast:forecast",
-    "apply charter": "p2pnet.features.governance.governed_networks:apply",
+    "apply charter": "p2pnet.features.governance.charters.governed_networks:apply",
     "trainer slots": "p2pnet.features.diloco.planning.forecast:trainer_slots",
     "round worker": "p2pnet.features.diloco.worker:DilocoWorker",
     "objective": "p2pnet.features.language.objectives.loading:load_objective",
@@ -55,9 +55,9 @@ HOOKS: Mapping[str, str] = {
     "rehearsal data": "p2pnet.features.language.quality.rehearsal_data:rehearsal_dataset",
     "comparison text": "p2pnet.features.language.quality.comparison_text:comparison_lines",
     "data preview": "p2pnet.features.language.data.preview:preview",
-    "releases trained on": "p2pnet.features.governance.release_list:trained_on",
-    "training summary": "p2pnet.features.governance.training_summary:summarize",
-    "release signer": "p2pnet.features.governance.release_keys:signer",
+    "releases trained on": "p2pnet.features.governance.releases.release_list:trained_on",
+    "training summary": "p2pnet.features.governance.releases.training_summary:summarize",
+    "release signer": "p2pnet.features.governance.releases.release_keys:signer",
     "model outline": "p2pnet.features.language.model_outline:outline",
 }
 
@@ -68,14 +68,14 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "peers": "p2pnet.storage.peers_role:PeersRole",
         "log replica": "p2pnet.log.role:LogRole",
         "storage": "p2pnet.storage.role:StorageRole",
-        "release deltas": "p2pnet.features.governance.release_deltas:ReleaseDeltaRole",
+        "release deltas": "p2pnet.features.governance.releases.release_deltas:ReleaseDeltaRole",
         "gateways": "p2pnet.features.hivemind.role:GatewayRole",
         "host": "p2pnet.vnode.hosting.role:HostRole",
         "orchestrator": "p2pnet.orchestrator.role:OrchestratorRole",
         "drain": "p2pnet.vnode.hosting.role:DrainRole",
         "job feeder": "p2pnet.client.training.job_role:JobFeederRole",
         "trace": "p2pnet.client.inspection.trace_role:TraceRole",
-        "publisher": "p2pnet.features.governance.service_policy:PublisherRole",
+        "publisher": "p2pnet.features.governance.policies.service_policy:PublisherRole",
         "api": "p2pnet.features.language.api.in_node:ApiRole",
         "dashboard": "p2pnet.features.dashboard.role:DashboardRole",
     },
@@ -91,8 +91,8 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     },
     # Which networks a node hosts.
     "host policy": {
-        "service": "p2pnet.features.governance.service_policy:restrict_to",
-        "community": "p2pnet.features.governance.community_policy:join_community",
+        "service": "p2pnet.features.governance.policies.service_policy:restrict_to",
+        "community": "p2pnet.features.governance.policies.community_policy:join_community",
     },
     # Further subcommands of `p2pnet community`.
     "community command": {

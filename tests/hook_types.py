@@ -44,11 +44,11 @@ from p2pnet.features.diloco.algorithm.inner_loop import KERNELS_CHECK
 from p2pnet.features.diloco.client_strategy import DilocoStrategy
 from p2pnet.features.diloco.planning.forecast import forecast, trainer_slots
 from p2pnet.features.diloco.worker import DilocoWorker
-from p2pnet.features.governance import governed_networks
+from p2pnet.features.governance.charters import governed_networks
 from p2pnet.features.governance.commands.community import introduce
-from p2pnet.features.governance.release_keys import signer
-from p2pnet.features.governance.release_list import trained_on
-from p2pnet.features.governance.training_summary import summarize
+from p2pnet.features.governance.releases.release_keys import signer
+from p2pnet.features.governance.releases.release_list import trained_on
+from p2pnet.features.governance.releases.training_summary import summarize
 from p2pnet.features.hivemind.bootstrap import look_up
 from p2pnet.features.hivemind.datadir import check_stopped
 from p2pnet.features.hivemind.remote_stages import RemoteStages

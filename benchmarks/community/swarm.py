@@ -31,7 +31,7 @@ from p2pnet.client import auto_settings, submission
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.data.token_samples import write_samples
 from p2pnet.features.diloco.community.orchestrator.trust import Trust
-from p2pnet.features.governance import charter_actions
+from p2pnet.features.governance.charters import charter_actions
 from p2pnet.features.sim.community.members import DETECTION_S, FINGERPRINT
 from p2pnet.features.sim.community.users import MemberSession, User
 from p2pnet.features.sim.sample_networks import OWNER_KEY

@@ -42,7 +42,7 @@ from p2pnet.features.diloco.community.orchestrator.verification_task import (
     Task,
 )
 from p2pnet.features.diloco.planning import trainer_slots
-from p2pnet.features.governance import migration, succession
+from p2pnet.features.governance.migration import migration, succession
 from p2pnet.features.sim.community.colluders import Tactic
 from p2pnet.features.sim.community.odds import Rounds
 from p2pnet.features.sim.scenarios import community, standing

@@ -19,7 +19,7 @@ from p2pnet.client.inspection.explain import history_of
 from p2pnet.errors import P2PNetError, UsageError
 from p2pnet.features.diloco.community.orchestrator.backoff import Backoffs
 from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound
-from p2pnet.features.governance import releases
+from p2pnet.features.governance.releases import releases
 from p2pnet.features.sim.sample_networks import OWNER_KEY
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import frozen_bytes, trusted_needs

@@ -28,8 +28,10 @@ from p2pnet.features.dashboard.community_state import CommunityState
 from p2pnet.features.dashboard.local_view import REST, pick, repeat
 from p2pnet.features.dashboard.view_model import jobs_shown
 from p2pnet.features.dashboard.watcher import Board
-from p2pnet.features.governance import charters, communities, credits, stored_comparisons
-from p2pnet.features.governance.trusted_overview import UNDER_WAY
+from p2pnet.features.governance.charters import charters
+from p2pnet.features.governance.membership import communities, credits
+from p2pnet.features.governance.membership.trusted_overview import UNDER_WAY
+from p2pnet.features.governance.releases import stored_comparisons
 from p2pnet.records.community import Community
 from p2pnet.records.excerpts import Statuses, original_of
 from p2pnet.records.member_keys import user_of

@@ -20,7 +20,7 @@ from p2pnet.client.participation import participation
 from p2pnet.client.session import GONE, Session
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard.community_status import HEADINGS, Observed, status_of
-from p2pnet.features.governance.trusted_overview import UNDER_WAY, ask_overview
+from p2pnet.features.governance.membership.trusted_overview import UNDER_WAY, ask_overview
 from p2pnet.records.community import Community
 from p2pnet.records.policy import open_policy
 from p2pnet.records.release_numbers import numbered

@@ -19,8 +19,8 @@ from p2pnet.client.inspection.progress_view import (
     with_names,
 )
 from p2pnet.features.dashboard.local_view import traffic_text
-from p2pnet.features.governance.credits import measure_of_shares
-from p2pnet.features.governance.trusted_overview import UNDER_WAY
+from p2pnet.features.governance.membership.credits import measure_of_shares
+from p2pnet.features.governance.membership.trusted_overview import UNDER_WAY
 from p2pnet.orchestrator.training.job_progress import MACHINES_LISTED_MAX
 from p2pnet.records.community import Community
 from p2pnet.v1.common_pb2 import Notice

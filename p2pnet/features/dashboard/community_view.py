@@ -14,7 +14,7 @@ from p2pnet.client.inspection.dataset_json import count_of
 from p2pnet.data.stored_records import holds_chat_examples
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import changes_text
-from p2pnet.features.governance.credits import shares_of
+from p2pnet.features.governance.membership.credits import shares_of
 from p2pnet.features.language.quality.comparison_text import QUESTION_KINDS
 from p2pnet.platforms.terminal import command_line
 from p2pnet.records.community import Community

@@ -22,7 +22,7 @@ from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.features.dashboard.community_view import is_from_page
 from p2pnet.features.dashboard.record_view import fields_json
-from p2pnet.features.governance.left_out import ExampleKeys, are_versions, read_left_out
+from p2pnet.features.governance.charters.left_out import ExampleKeys, are_versions, read_left_out
 from p2pnet.features.language.data.sources import fetch_records
 from p2pnet.features.language.feedback.review import ValidationIndex, duplicate_key, turns_of
 from p2pnet.features.language.import_export import tokenizer_of

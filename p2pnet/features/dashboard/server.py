@@ -38,8 +38,8 @@ from p2pnet.features.dashboard.governing.files import (
 from p2pnet.features.dashboard.governing.routes import GoverningRoutes, Join
 from p2pnet.features.dashboard.governing.runner import ActionRunner
 from p2pnet.features.dashboard.watcher import Board, Watcher, node_session
-from p2pnet.features.governance import charters
-from p2pnet.features.governance import credits as credited
+from p2pnet.features.governance.charters import charters
+from p2pnet.features.governance.membership import credits as credited
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.examples import ExampleRoutes
 from p2pnet.features.language.api.guests.routes import GuestRoutes

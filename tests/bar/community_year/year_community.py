@@ -27,7 +27,7 @@ from p2pnet.client.submission import new_manifest
 from p2pnet.features.diloco.algorithm.assignments import samples_of
 from p2pnet.features.diloco.community.orchestrator import coordinator, polls, roster
 from p2pnet.features.diloco.orchestrator import participants
-from p2pnet.features.governance import charter_actions
+from p2pnet.features.governance.charters import charter_actions
 from p2pnet.features.verification.reputation import Reputation
 from p2pnet.features.verification.standings import Standings
 from p2pnet.features.verification.verifier_shell import NodeVerifier

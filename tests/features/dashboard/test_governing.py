@@ -30,7 +30,7 @@ from p2pnet.features.dashboard.controls import new_token, token_of
 from p2pnet.features.dashboard.governing import actions
 from p2pnet.features.dashboard.governing.comparison_view import comparison_of
 from p2pnet.features.dashboard.governing.runner import KEPT_ACTIONS_MAX, ActionRunner
-from p2pnet.features.governance import charters
+from p2pnet.features.governance.charters import charters
 from p2pnet.features.language.feedback.chat_address import owner_token
 from p2pnet.net import identity
 

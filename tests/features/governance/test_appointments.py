@@ -9,8 +9,8 @@ from communities import GOVERNOR, amended, new_community
 from memory_wire import keypair_of
 
 from p2pnet.errors import UsageError
-from p2pnet.features.governance.appointments import Appointments, Directory
-from p2pnet.features.governance.charter_actions import why_not_successor
+from p2pnet.features.governance.charters.appointments import Appointments, Directory
+from p2pnet.features.governance.charters.charter_actions import why_not_successor
 from p2pnet.features.governance.commands.charter_text import terms_text
 from p2pnet.records.charter import Changes, shown
 from p2pnet.records.member_keys import sign_node

@@ -14,8 +14,8 @@ from memory_wire import keypair_of
 
 from p2pnet.client import datasets
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.governance import bans
-from p2pnet.features.governance.credits import credited_names
+from p2pnet.features.governance.membership import bans
+from p2pnet.features.governance.membership.credits import credited_names
 from p2pnet.node.community.seats_shell import EXCHANGE_EVERY_S
 from p2pnet.v1.invitations_pb2 import Ban, InvitationsRequest
 

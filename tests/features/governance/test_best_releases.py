@@ -12,7 +12,7 @@ from validated_jobs import script_validation
 
 from p2pnet.errors import UsageError
 from p2pnet.features.governance.commands.releases import _comparison_text
-from p2pnet.features.governance.releases import best_step
+from p2pnet.features.governance.releases.releases import best_step
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 

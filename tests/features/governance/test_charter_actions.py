@@ -11,7 +11,7 @@ from governors import DAY_MS, START_MS, Person, initial_charter, key_of, sync_al
 from memory_wire import keypair_of
 
 from p2pnet.errors import ForgedError, MalformedError, NotFoundError, RemoteError, UsageError
-from p2pnet.features.governance.charter_actions import Governed, Stage, begin
+from p2pnet.features.governance.charters.charter_actions import Governed, Stage, begin
 from p2pnet.records import charter as charters
 from p2pnet.records import proposals, service
 from p2pnet.records.charter import Changes

@@ -30,7 +30,8 @@ from p2pnet.client import AsyncClient, AsyncNetwork, submission
 from p2pnet.client.release_checks import digest_of
 from p2pnet.client.weights import write_weights
 from p2pnet.errors import ForgedError, RefusedError, UsageError
-from p2pnet.features.governance import charters, releases
+from p2pnet.features.governance.charters import charters
+from p2pnet.features.governance.releases import releases
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.frozen import Pin
 from p2pnet.records import service

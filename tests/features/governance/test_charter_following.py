@@ -14,10 +14,10 @@ from memory_wire import keypair_of
 from test_list_persistence import FullShutdown
 
 from p2pnet.errors import UsageError
-from p2pnet.features.governance import service_policy as shell
-from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import ServiceFollower, publish_list
+from p2pnet.features.governance.charters.charter_actions import Governed
+from p2pnet.features.governance.policies import service_policy as shell
+from p2pnet.features.governance.policies.service_file import Pin
+from p2pnet.features.governance.policies.service_policy import ServiceFollower, publish_list
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht

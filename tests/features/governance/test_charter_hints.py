@@ -1,6 +1,6 @@
 """False hints of a newer charter cost few lookups, and do not delay a trusted node's."""
 
-from p2pnet.features.governance.charter_hints import CharterHints
+from p2pnet.features.governance.policies.charter_hints import CharterHints
 
 
 def test_false_hints_back_off_but_a_trusted_one_is_followed_at_once() -> None:

@@ -8,7 +8,7 @@ import pytest
 from governors import DAY_MS, START_MS, Person, initial_charter
 
 from p2pnet.errors import UsageError
-from p2pnet.features.governance import charters
+from p2pnet.features.governance.charters import charters
 
 LATER_MS = START_MS + DAY_MS
 

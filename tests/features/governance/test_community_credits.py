@@ -11,8 +11,8 @@ from round_jobs import BATCH, EPOCHS, ROUNDS, data
 
 from p2pnet.client.training.jobs import all_jobs
 from p2pnet.errors import UnreachableError
-from p2pnet.features.governance.credits import community_credits, credits
-from p2pnet.features.governance.trusted_overview import ask_overview
+from p2pnet.features.governance.membership.credits import community_credits, credits
+from p2pnet.features.governance.membership.trusted_overview import ask_overview
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]

@@ -15,7 +15,7 @@ from memory_wire import keypair_of
 
 from p2pnet.base.versioned_files import seal
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
-from p2pnet.features.governance import invitations
+from p2pnet.features.governance.membership import invitations
 from p2pnet.node.community.seats_shell import EXCHANGE_EVERY_S
 from p2pnet.records.community import Community
 from p2pnet.records.invitations import sign_proof

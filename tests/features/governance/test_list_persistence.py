@@ -15,7 +15,7 @@ from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import snapshot
-from p2pnet.features.governance.service_policy import publish_list
+from p2pnet.features.governance.policies.service_policy import publish_list
 from p2pnet.node import list_store_shell
 from p2pnet.node.closed_swarm import Revocations
 from p2pnet.node.list_store_shell import NodeDht

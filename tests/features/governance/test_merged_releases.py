@@ -15,7 +15,7 @@ from tokenizer_files import KINDS, files
 
 from p2pnet.client import AsyncNetwork
 from p2pnet.errors import ForgedError, RefusedError, UsageError
-from p2pnet.features.governance import releases
+from p2pnet.features.governance.releases import releases
 from p2pnet.features.language.export import base_model, directory, released_adapter
 from p2pnet.features.language.export.lora_merge import _Update
 from p2pnet.graph.adapters import adapters_of

@@ -21,7 +21,9 @@ from test_merged_releases import TOKENS, model  # noqa: F401
 from p2pnet.client import AsyncNetwork
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.features.demo.faults import Faults
-from p2pnet.features.governance import charters, migration, releases
+from p2pnet.features.governance.charters import charters
+from p2pnet.features.governance.migration import migration
+from p2pnet.features.governance.releases import releases
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore

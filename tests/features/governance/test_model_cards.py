@@ -20,7 +20,7 @@ from test_migration import Club
 from p2pnet.client.session import Session
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError
 from p2pnet.features.dashboard.page.snapshot import _provenance
-from p2pnet.features.governance import training_summary
+from p2pnet.features.governance.releases import training_summary
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.server import Api
 from p2pnet.features.language.checkpoints.gguf_header import read_header

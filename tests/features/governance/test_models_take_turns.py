@@ -20,7 +20,7 @@ from p2pnet.client.inspection.adapter_plan import plan_adapter
 from p2pnet.client.training import job_memory
 from p2pnet.client.training.fine_tuning import FineTuning
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.features.governance import release_pruning
+from p2pnet.features.governance.releases import release_pruning
 from p2pnet.features.language.export.frozen_network import Merge, merged_graph
 from p2pnet.graph import memory
 from p2pnet.orchestrator.displacement import RECLAIM_AFTER_S

@@ -14,7 +14,7 @@ from test_charter_client import User
 from test_data_proposals import Members, community
 
 from p2pnet.errors import UsageError
-from p2pnet.features.governance import data_proposals
+from p2pnet.features.governance.charters import data_proposals
 from p2pnet.features.governance.commands.charter_text import proposal_text
 from p2pnet.records.community import Community
 

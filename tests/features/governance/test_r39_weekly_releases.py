@@ -24,7 +24,7 @@ from test_released_patches import model  # noqa: F401
 from weekly_community import FOUNDER, HEIR, MEMBERS, OUTDATED, SLEEPER, STEADY, WeeklyCommunity
 
 from p2pnet.errors import P2PNetError, ResourceError
-from p2pnet.features.governance import release_deltas
+from p2pnet.features.governance.releases import release_deltas
 from p2pnet.storage import blob_server, blob_service, retention, volunteer_cache
 from p2pnet.storage.retention import UNNAMED_KEPT_S, BlobRetention
 from p2pnet.testing.environment.event_loop import running

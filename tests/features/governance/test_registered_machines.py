@@ -18,7 +18,7 @@ from p2pnet.bootstrap.link import parse_link
 from p2pnet.errors import UsageError
 from p2pnet.features.demo.faults import Faults
 from p2pnet.features.diloco.community.orchestrator import screens, trust
-from p2pnet.features.governance import outdated_members
+from p2pnet.features.governance.charters import outdated_members
 from p2pnet.log.jobs import DONE
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]

@@ -12,8 +12,8 @@ import pytest
 from test_charter_client import STEP, founded
 from test_merged_releases import model, trained  # noqa: F401
 
-from p2pnet.features.governance import release_deltas
-from p2pnet.features.governance.release_deltas import SHRINK_EVERY_S, ReleaseDeltaRole
+from p2pnet.features.governance.releases import release_deltas
+from p2pnet.features.governance.releases.release_deltas import SHRINK_EVERY_S, ReleaseDeltaRole
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.storage.delta_store import DeltaStore
 from p2pnet.v1.records_pb2 import Release

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import (
 from governors import DAY_MS, START_MS, Person, initial_charter
 
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.governance import release_keys
+from p2pnet.features.governance.releases import release_keys
 
 KEY = ec.derive_private_key(7, ec.SECP256R1())
 

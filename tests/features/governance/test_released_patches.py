@@ -18,7 +18,7 @@ from tokenizer_files import KINDS, files
 
 from p2pnet.client import AsyncNetwork
 from p2pnet.errors import MalformedError, RefusedError
-from p2pnet.features.governance import releases
+from p2pnet.features.governance.releases import releases
 from p2pnet.features.language.export import frozen_network
 from p2pnet.features.language.export.lora_merge import apply_patch
 from p2pnet.graph.adapters import adapters_of

@@ -34,7 +34,7 @@ from p2pnet.data.arrays import Samples
 from p2pnet.dht.store import RecordStore
 from p2pnet.errors import ForgedError, P2PNetError, RefusedError, RemoteError
 from p2pnet.features.diloco.rounds import open_update
-from p2pnet.features.governance.charter_actions import Stage
+from p2pnet.features.governance.charters.charter_actions import Stage
 from p2pnet.gossip.gossip_events import GossipConfig, Request, State
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import Kinds, write_message

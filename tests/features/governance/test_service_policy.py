@@ -19,10 +19,10 @@ from memory_network import MemoryFabric
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import HEAD_BYTES, seal
 from p2pnet.errors import ForgedError, LocalError, UsageError
-from p2pnet.features.governance import service_file
-from p2pnet.features.governance import service_policy as shell
-from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import ServiceFollower, publish_list
+from p2pnet.features.governance.policies import service_file
+from p2pnet.features.governance.policies import service_policy as shell
+from p2pnet.features.governance.policies.service_file import Pin
+from p2pnet.features.governance.policies.service_policy import ServiceFollower, publish_list
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
@@ -218,7 +218,7 @@ async def test_invalid_and_outdated_manifests_cannot_be_published(
 async def test_conflicting_manifests_are_reported_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with caplog.at_level(logging.WARNING, "p2pnet.features.governance.service_policy"):
+    with caplog.at_level(logging.WARNING, "p2pnet.features.governance.policies.service_policy"):
         async with a_world(tmp_path) as world:
             policy = world.policy(0, Pin(ID, signed(1, [ONE])))
             world.nursery.start_soon(policy.run)

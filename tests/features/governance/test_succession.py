@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from p2pnet.features.governance.succession import newest_provable
+from p2pnet.features.governance.migration.succession import newest_provable
 
 
 def log(slots: int) -> Any:

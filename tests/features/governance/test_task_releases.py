@@ -7,7 +7,7 @@ from test_migration import founded
 from p2pnet.client import names
 from p2pnet.data.labels import Names
 from p2pnet.features.governance.commands.releases import _comparison_text
-from p2pnet.features.governance.release_comparison import NO_DATA
+from p2pnet.features.governance.releases.release_comparison import NO_DATA
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 

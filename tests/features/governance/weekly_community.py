@@ -20,7 +20,7 @@ from test_models_take_turns import MODEL_BYTES
 
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.release_checks import digest_of
-from p2pnet.features.governance.release_deltas import ReleaseDeltaRole
+from p2pnet.features.governance.releases.release_deltas import ReleaseDeltaRole
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.records.member_keys import fingerprint
 from p2pnet.storage.volunteer_cache import VolunteerCache

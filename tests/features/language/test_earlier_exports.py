@@ -16,7 +16,7 @@ from test_adapters import Tuned
 from test_exported_text_files import merged, tuned_with
 from tokenizer_files import KINDS
 
-from p2pnet.features.governance.release_files import difference
+from p2pnet.features.governance.releases.release_files import difference
 from p2pnet.features.language.export import gguf_metadata, gguf_writer
 from p2pnet.features.language.export.gguf_vocabulary import vocabulary_of
 

@@ -13,9 +13,9 @@ from communities import GOVERNOR, amended, new_community
 from dht_samples import manifest
 
 from p2pnet.dht import maintenance
-from p2pnet.features.governance import service_policy
-from p2pnet.features.governance.community_policy import CommunityFollower
-from p2pnet.features.governance.service_file import Pin
+from p2pnet.features.governance.policies import service_policy
+from p2pnet.features.governance.policies.community_policy import CommunityFollower
+from p2pnet.features.governance.policies.service_file import Pin
 from p2pnet.features.sim.community.members import _Dht
 from p2pnet.features.sim.swarm_builder import converged_swarm, fill_routing_tables
 from p2pnet.gossip import local_member

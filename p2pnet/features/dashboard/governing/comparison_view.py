@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import score_text
-from p2pnet.features.governance.release_comparison import warnings_of
+from p2pnet.features.governance.releases.release_comparison import warnings_of
 from p2pnet.features.language.quality.comparison_text import (
     kinds_asked,
     may_be_chance,

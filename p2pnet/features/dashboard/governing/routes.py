@@ -23,7 +23,7 @@ from p2pnet.features.dashboard.controls import Controls
 from p2pnet.features.dashboard.governing.actions import ACTIONS, Action, Contribute
 from p2pnet.features.dashboard.governing.files import Files
 from p2pnet.features.dashboard.governing.runner import ActionRunner
-from p2pnet.features.governance import charters
+from p2pnet.features.governance.charters import charters
 from p2pnet.gossip.statements import NODE_NAME_CHARS_MAX
 from p2pnet.platforms.terminal import command_line
 

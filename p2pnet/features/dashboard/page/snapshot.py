@@ -14,7 +14,7 @@ from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageErr
 from p2pnet.features.dashboard.community_poller import CommunityPoller
 from p2pnet.features.dashboard.view_model import jobs_shown
 from p2pnet.features.dashboard.watcher import Watcher
-from p2pnet.features.governance import communities
+from p2pnet.features.governance.membership import communities
 from p2pnet.features.language.export.provenance import Provenance
 from p2pnet.features.language.import_export import files_of
 from p2pnet.graph.compiler import from_json

@@ -9,12 +9,9 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo
-from p2pnet.features.governance import (
-    charters,
-    governed_networks,
-)
-from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.features.governance.community_logs import look_up_latest
+from p2pnet.features.governance.charters import charters, governed_networks
+from p2pnet.features.governance.charters.charter_actions import Governed
+from p2pnet.features.governance.migration.community_logs import look_up_latest
 
 WEIGHTS_TIMEOUT_S = 3600.0  # without progress, for calls that copy or evaluate a model
 

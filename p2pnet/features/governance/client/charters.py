@@ -9,17 +9,14 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import NetworkInfo, NetworkRef, network_name
 from p2pnet.client.weights import copy_network
 from p2pnet.errors import UsageError
-from p2pnet.features.governance import (
-    charters,
-    community_forks,
-    governed_networks,
-)
+from p2pnet.features.governance.charters import charters, governed_networks
 from p2pnet.features.governance.client.base import (
     WEIGHTS_TIMEOUT_S,
     GovernanceBase,
     Uses,
     as_list,
 )
+from p2pnet.features.governance.migration import community_forks
 from p2pnet.records.charter import Changes
 from p2pnet.records.service import parse_public_key
 
@@ -89,7 +86,7 @@ class CharterMethods(GovernanceBase):
             of: the network to copy; by default the one from which the latest release was made.
             step: the step of the commit to continue from; by default the latest commit.
         """
-        from p2pnet.features.governance import credits as credited
+        from p2pnet.features.governance.membership import credits as credited
 
         session, me, original = (self.session, self.owner(), await self._find_charter(charter))
         joined = await with_timeout(session.community())

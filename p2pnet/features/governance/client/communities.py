@@ -8,15 +8,13 @@ from typing import Any, cast
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.results import Community
 from p2pnet.errors import UsageError
-from p2pnet.features.governance import (
-    communities,
-    migration,
-)
 from p2pnet.features.governance.client.base import (
     WEIGHTS_TIMEOUT_S,
     GovernanceBase,
     as_list,
 )
+from p2pnet.features.governance.membership import communities
+from p2pnet.features.governance.migration import migration
 
 
 class CommunityMethods(GovernanceBase):
@@ -78,7 +76,7 @@ class CommunityMethods(GovernanceBase):
             registered: with `machines`, vouch for them, so that only a sample of their updates is
                 verified. If the charter does not allow that yet, this proposes it.
         """
-        from p2pnet.features.governance import invitations
+        from p2pnet.features.governance.membership import invitations
 
         dns_names = as_list(dnsaddr)
         if machines is not None:
@@ -95,25 +93,25 @@ class CommunityMethods(GovernanceBase):
 
     async def invitations(self) -> list[dict[str, Any]]:
         """Lists the invitations with seats for a governor, as `p2pnet community invitations`."""
-        from p2pnet.features.governance import invitations
+        from p2pnet.features.governance.membership import invitations
 
         return await with_timeout(invitations.list_all(self.session, self.owner()))
 
     async def revoke_invitation(self, name: str) -> dict[str, Any]:
         """Ends an invitation and its seats, as `p2pnet community revoke`; raises NotFoundError."""
-        from p2pnet.features.governance import invitations
+        from p2pnet.features.governance.membership import invitations
 
         return await with_timeout(invitations.revoke(self.session, self.owner(), name))
 
     async def ban(self, machine: str, *, lift: bool = False) -> dict[str, Any]:
         """Bans a machine by its name or id, or lifts its ban, as `p2pnet community ban`."""
-        from p2pnet.features.governance import bans
+        from p2pnet.features.governance.membership import bans
 
         return await with_timeout(bans.ban(self.session, self.owner(), machine, lift))
 
     async def bans(self) -> list[dict[str, Any]]:
         """Lists the banned machines for a governor, each as {"peer_id", "name"}."""
-        from p2pnet.features.governance import bans
+        from p2pnet.features.governance.membership import bans
 
         return await with_timeout(bans.list_all(self.session, self.owner()))
 

@@ -15,22 +15,22 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import NetworkRef, network_name
 from p2pnet.client.results import Proposal
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.governance import (
+from p2pnet.features.governance.charters import (
     charters,
     community_proposals,
     data_proposals,
     governed_networks,
-    migration,
-    release_keys,
 )
-from p2pnet.features.governance.appointments import Appointments
-from p2pnet.features.governance.charter_actions import Governed, Stage
+from p2pnet.features.governance.charters.appointments import Appointments
+from p2pnet.features.governance.charters.charter_actions import Governed, Stage
 from p2pnet.features.governance.client.base import (
     WEIGHTS_TIMEOUT_S,
     Uses,
     as_list,
 )
 from p2pnet.features.governance.client.releases import Compared, ReleaseMethods
+from p2pnet.features.governance.migration import migration
+from p2pnet.features.governance.releases import release_keys
 from p2pnet.records.charter import LAPSE_MS
 from p2pnet.v1.records_pb2 import Release
 

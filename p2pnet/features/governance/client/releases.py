@@ -12,17 +12,14 @@ from p2pnet.base.waits import working
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.governance import (
-    charters,
-    release_keys,
-    release_pruning,
-)
-from p2pnet.features.governance.charter_actions import Governed
+from p2pnet.features.governance.charters import charters
+from p2pnet.features.governance.charters.charter_actions import Governed
 from p2pnet.features.governance.client.base import (
     WEIGHTS_TIMEOUT_S,
     as_list,
 )
 from p2pnet.features.governance.client.charters import CharterMethods
+from p2pnet.features.governance.releases import release_keys, release_pruning
 from p2pnet.log.frozen import pin_of
 from p2pnet.records.charter import is_release, release_shown
 from p2pnet.records.manifest import is_network_id, open_manifest
@@ -42,7 +39,7 @@ class ReleaseMethods(CharterMethods):
         Raises:
             NotFoundError: no online peer knows the charter, or all of its decisions.
         """
-        from p2pnet.features.governance.release_list import list_releases
+        from p2pnet.features.governance.releases.release_list import list_releases
 
         community = await with_timeout(self.session.community())
         named = (community.release_named(name) if community else "") or name
@@ -73,8 +70,8 @@ class ReleaseMethods(CharterMethods):
             UsageError: `path` is not this release.
             ForgedError: the weights in the swarm differ from the signed ones.
         """
-        from p2pnet.features.governance import releases
-        from p2pnet.features.governance.release_files import check_export
+        from p2pnet.features.governance.releases import releases
+        from p2pnet.features.governance.releases.release_files import check_export
 
         charter_id = (await self._find_charter(charter)).charter_id
         info = await self._find(f"{charter_id}@{step}" if step else charter_id)
@@ -104,7 +101,7 @@ class ReleaseMethods(CharterMethods):
         self, validation: Sequence[str], compare: bool | Compared, state: Governed, release: Release
     ) -> dict[str, Any]:
         """Compares a release that is about to be signed. Returns more keys for its proposal."""
-        from p2pnet.features.governance import release_comparison, stored_comparisons
+        from p2pnet.features.governance.releases import release_comparison, stored_comparisons
 
         number = comparison = None
         earlier: Sequence[NumberedRelease] = ()
@@ -126,7 +123,7 @@ class ReleaseMethods(CharterMethods):
     async def _release(
         self, state: Governed, of: str, step: int | str, name: str, allow: Sequence[str]
     ) -> Release:
-        from p2pnet.features.governance import releases
+        from p2pnet.features.governance.releases import releases
 
         session, me, access = self.session, self.owner(), state.access
         if isinstance(step, str) and number_in(step):
@@ -160,7 +157,7 @@ class ReleaseMethods(CharterMethods):
         return next((each for each in found if is_release(each.release, signed)), None)
 
     async def _rollback(self, state: Governed, earlier: NumberedRelease) -> Release:
-        from p2pnet.features.governance import releases
+        from p2pnet.features.governance.releases import releases
 
         if earlier.is_current:
             raise UsageError(f"v{earlier.number} is the current release: see `p2pnet releases`")

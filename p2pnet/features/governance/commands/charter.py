@@ -228,7 +228,7 @@ def apply(name: str, charter_id: str, common: CommonOptions) -> None:
     Later decisions reach its hosts automatically. If one did not, anyone can run this again. JSON:
     {"train", "infer", "export"}.
     """
-    from p2pnet.features.governance.charters import WORDS
+    from p2pnet.features.governance.charters.charters import WORDS
 
     with common.connect() as client:
         access = client.apply_charter(name, charter_id)

@@ -61,7 +61,7 @@ def _dataset_text(dataset_id: str, row: dict[str, Any] | None) -> Iterator[str]:
 
 def changes_text(changes: dict[str, Any], names: Mapping[str, str] | None = None) -> Iterator[str]:
     """Describes the changed terms. `names` are a community's; None for a plain charter."""
-    from p2pnet.features.governance.charters import WORDS
+    from p2pnet.features.governance.charters.charters import WORDS
 
     for what, change in changes.items():
         is_, would_be = change["is"], change["would_be"]
@@ -83,7 +83,7 @@ def changes_text(changes: dict[str, Any], names: Mapping[str, str] | None = None
 
 def terms_text(row: Mapping[str, Any], *, is_private: bool = False) -> Iterator[str]:
     """Describes a charter's terms, other than its governors and trusted nodes."""
-    from p2pnet.features.governance.charters import WORDS
+    from p2pnet.features.governance.charters.charters import WORDS
 
     plain = "train", "infer", "export", "datasets", "release", "networks"
     texts = {what: term_text(what, row[what], is_private=is_private) for what in plain}

@@ -121,7 +121,7 @@ def show(common: CommonOptions) -> None:
     `networks` has names, or is null if peers did not answer. `role` is trusted, host, trainer,
     router or client. `warnings` are as for `charter show`. "private" is true or false.
     """
-    from p2pnet.features.governance.communities import describe
+    from p2pnet.features.governance.membership.communities import describe
 
     row = common.ask(describe)
     common.print(row, [*_community_text(row), *row["warnings"]])
@@ -168,7 +168,7 @@ def invite(
     link with seats admits anybody. With --machines, "proposal" is null, or the id of the proposal
     that other governors must sign before --registered takes effect.
     """
-    from p2pnet.features.governance import communities, invitations
+    from p2pnet.features.governance.membership import communities, invitations
 
     if machines is not None:
         row = ask_as_governor(
@@ -186,7 +186,7 @@ def invite(
 
 def introduce(data_dir: Path) -> tuple[dict[str, Any], list[str]]:
     """Describes the community of the node in a data dir for `join`, as JSON and as text."""
-    from p2pnet.features.governance import communities
+    from p2pnet.features.governance.membership import communities
 
     with query(data_dir) as client:
         row = client.run(communities.describe(client.session))

@@ -40,7 +40,7 @@ def credits(
     "samples", and "replays" of others' updates.
     """
     from p2pnet.client.machine_names import machine_names
-    from p2pnet.features.governance import credits as credited
+    from p2pnet.features.governance.membership import credits as credited
 
     if called is not None and leave_me_out:
         raise UsageError("--call-me and --leave-me-out exclude each other")

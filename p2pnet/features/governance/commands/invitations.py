@@ -43,7 +43,7 @@ def list_invitations(common: CommonOptions) -> None:
     state: open, full, expired, revoked, or closed if its trusted nodes were replaced
     machines: [{"peer_id", "name", "alive", "banned"}]
     """
-    from p2pnet.features.governance import invitations
+    from p2pnet.features.governance.membership import invitations
 
     rows = ask_as_governor(common, invitations.list_all)
     none = "There is no invitation with seats: `p2pnet invite --machines N` makes one."
@@ -72,7 +72,7 @@ def revoke_invitation(invitation: str, common: CommonOptions) -> None:
     Its machines become like any that joined by the plain link, which a private community refuses.
     JSON: {"id", "name", "changed", "machines"}, with the peer ids that lose their seats.
     """
-    from p2pnet.features.governance import invitations
+    from p2pnet.features.governance.membership import invitations
 
     row = ask_as_governor(common, invitations.revoke, invitation)
     if row["changed"]:
@@ -97,7 +97,7 @@ def ban(machine: str | None, lift: bool, common: CommonOptions) -> None:
     open_invitation: the machine's invitation, if that has free seats; otherwise null
     Without a machine: a list of {"peer_id", "name"}
     """
-    from p2pnet.features.governance import bans
+    from p2pnet.features.governance.membership import bans
 
     if machine is not None:
         row = ask_as_governor(common, bans.ban, machine, lift)

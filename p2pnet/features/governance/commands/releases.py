@@ -141,7 +141,7 @@ def shown_comparison(common: CommonOptions) -> Callable[[Mapping[str, Any]], Non
 
 
 def _comparison_text(row: Mapping[str, Any]) -> Iterator[str]:
-    from p2pnet.features.governance.release_comparison import warnings_of
+    from p2pnet.features.governance.releases.release_comparison import warnings_of
     from p2pnet.features.language.quality.comparison_text import comparison_lines
 
     if row["samples"]:

@@ -91,7 +91,7 @@ def new(
     """Write an unsigned list of networks to serve. Once published, it replaces the previous one."""
     from p2pnet.base.clock import wall_ms
     from p2pnet.errors import MalformedError
-    from p2pnet.features.governance import service_file
+    from p2pnet.features.governance.policies import service_file
     from p2pnet.records.service import make_payload, open_draft, parse_public_key, to_json
     from p2pnet.v1.records_pb2 import SignedService
 
@@ -123,7 +123,7 @@ def new(
 @json_option
 def sign(file: Path, key_file: Path | None, data_dir: Path, as_json: bool) -> None:
     """Add a governor's signature to a file. Works offline."""
-    from p2pnet.features.governance import service_file
+    from p2pnet.features.governance.policies import service_file
     from p2pnet.net import identity
     from p2pnet.records.service import open_draft, to_json
 
@@ -145,7 +145,7 @@ def publish(file: Path, common: CommonOptions) -> None:
     Exits with 1 if too few have, or its version is not new.
     """
     from p2pnet.client import signed_lists
-    from p2pnet.features.governance import service_file
+    from p2pnet.features.governance.policies import service_file
     from p2pnet.records.service import missing_signatures, open_draft
 
     signed = service_file.read(file)
@@ -163,7 +163,7 @@ def publish(file: Path, common: CommonOptions) -> None:
 def show(what: str, common: CommonOptions) -> None:
     """Show a service from a file or by id; by default the one that the local node serves."""
     from p2pnet.client import signed_lists
-    from p2pnet.features.governance import service_file
+    from p2pnet.features.governance.policies import service_file
     from p2pnet.records.service import open_draft, to_json
 
     if what and os.path.isfile(what):  # `Path` raises an error for a name that is too long

@@ -14,9 +14,9 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.dht import dht_events as ev
 from p2pnet.features.diloco.algorithm.inner_loop import _micro_batches
-from p2pnet.features.governance.community_policy import CommunityFollower
-from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import LIST_REFRESH_S
+from p2pnet.features.governance.policies.community_policy import CommunityFollower
+from p2pnet.features.governance.policies.service_file import Pin
+from p2pnet.features.governance.policies.service_policy import LIST_REFRESH_S
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.hops.peers import MemberView

@@ -14,8 +14,8 @@ from typing import Any
 from unittest.mock import patch
 
 from p2pnet.base.keys import short
-from p2pnet.features.governance import charter_actions
-from p2pnet.features.governance.service_file import Pin
+from p2pnet.features.governance.charters import charter_actions
+from p2pnet.features.governance.policies.service_file import Pin
 from p2pnet.features.sim.community.colluders import ROUND, Coalition, Colluder, Tactic
 from p2pnet.features.sim.community.members import MemberNode, Roster
 from p2pnet.features.sim.community.observer import Observer

@@ -10,7 +10,7 @@ from typing import Any
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import NotFoundError
-from p2pnet.features.governance.service_policy import publish_list
+from p2pnet.features.governance.policies.service_policy import publish_list
 from p2pnet.features.sim.community.members import MemberNode
 from p2pnet.hops.peers import MemberView, network_record_in
 from p2pnet.log.cache import open_log

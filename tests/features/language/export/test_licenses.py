@@ -12,7 +12,7 @@ from objective_jobs import write_model
 from test_card_format import FILES, card_with
 from test_gguf_export import as_gguf
 
-from p2pnet.features.governance.release_files import difference
+from p2pnet.features.governance.releases.release_files import difference
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.checkpoints.license_files import LICENSE_BYTES_MAX
 from p2pnet.features.language.export.provenance import Provenance

@@ -6,8 +6,8 @@ import logging
 from functools import partial
 
 from p2pnet.errors import UsageError
-from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import ServiceFollower
+from p2pnet.features.governance.policies.service_file import Pin
+from p2pnet.features.governance.policies.service_policy import ServiceFollower
 from p2pnet.node.policy_source import MakeSource
 from p2pnet.records.community import Community
 

@@ -14,8 +14,8 @@ from p2pnet.base.keys import peer_id_of
 from p2pnet.client.session import Session
 from p2pnet.client.training_version import named_peers
 from p2pnet.errors import RemoteError
-from p2pnet.features.governance.outdated_members import unable_to_hand_over
-from p2pnet.features.governance.seat_table import ask_trusted, tell_trusted
+from p2pnet.features.governance.charters.outdated_members import unable_to_hand_over
+from p2pnet.features.governance.membership.seat_table import ask_trusted, tell_trusted
 from p2pnet.records.community import Community
 from p2pnet.records.community_history import CommunityHistory
 from p2pnet.records.seats import Seats
@@ -123,7 +123,7 @@ class Handover:
     async def _copy_datasets(self, nodes: Sequence[str]) -> list[str]:
         """Copies what the charter does not accept, within the limit for members' datasets."""
         from p2pnet.client.datasets import held_for_community  # numpy, which a light install lacks
-        from p2pnet.features.governance.dataset_copies import copy_dataset
+        from p2pnet.features.governance.migration.dataset_copies import copy_dataset
 
         session, missing = self._session, []
         held, statuses = await held_for_community(session, nodes)

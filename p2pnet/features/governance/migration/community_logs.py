@@ -9,7 +9,11 @@ from p2pnet.base.tasks import call_each
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find, find_all
 from p2pnet.errors import RemoteError
-from p2pnet.features.governance.succession import latest_networks, manifest_of, newest_provable
+from p2pnet.features.governance.migration.succession import (
+    latest_networks,
+    manifest_of,
+    newest_provable,
+)
 from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.records.community import Community

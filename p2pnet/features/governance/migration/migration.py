@@ -1,7 +1,7 @@
 """Moves a community's networks and datasets to its current trusted nodes.
 
 Every step looks at what exists before it acts, so any governor can run it again after an
-interruption. `p2pnet.features.governance.succession` makes the decisions.
+interruption. `p2pnet.features.governance.migration.succession` makes the decisions.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from p2pnet.client.training import jobs
 from p2pnet.client.training.commits import lost_states
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
-from p2pnet.features.governance import communities, succession
-from p2pnet.features.governance.community_logs import ever_trusted, history_of, read_logs
-from p2pnet.features.governance.dataset_copies import copy_datasets
-from p2pnet.features.governance.handover import Handover
-from p2pnet.features.governance.outdated_members import outdated_members
-from p2pnet.features.governance.succession import Succession, latest_networks, manifest_of
+from p2pnet.features.governance.charters.outdated_members import outdated_members
+from p2pnet.features.governance.membership import communities
+from p2pnet.features.governance.migration import succession
+from p2pnet.features.governance.migration.community_logs import ever_trusted, history_of, read_logs
+from p2pnet.features.governance.migration.dataset_copies import copy_datasets
+from p2pnet.features.governance.migration.handover import Handover
+from p2pnet.features.governance.migration.succession import Succession, latest_networks, manifest_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.entries import access_in

@@ -11,7 +11,7 @@ from p2pnet.base.text import counted
 from p2pnet.client.connection import online_trusted, raise_refusal
 from p2pnet.client.session import Session
 from p2pnet.errors import UnreachableError, UsageError
-from p2pnet.features.governance import communities
+from p2pnet.features.governance.membership import communities
 from p2pnet.records.community import Community
 from p2pnet.records.seats import Seats
 from p2pnet.v1.invitations_pb2 import InvitationsRequest

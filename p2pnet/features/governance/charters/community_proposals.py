@@ -10,10 +10,10 @@ from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.client.session import GONE, Session
 from p2pnet.client.signed_lists import revoked_by
 from p2pnet.errors import RemoteError
-from p2pnet.features.governance.appointments import Appointments, Directory, as_id
-from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.features.governance.community_logs import networks_of
-from p2pnet.features.governance.succession import manifest_of
+from p2pnet.features.governance.charters.appointments import Appointments, Directory, as_id
+from p2pnet.features.governance.charters.charter_actions import Governed
+from p2pnet.features.governance.migration.community_logs import networks_of
+from p2pnet.features.governance.migration.succession import manifest_of
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.member_keys import check_confirmed

@@ -18,8 +18,8 @@ from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData, opened
 from p2pnet.client.training.evaluation import score_json
 from p2pnet.client.training.jobs import with_reward
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
-from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.features.governance.community_logs import networks_of
+from p2pnet.features.governance.charters.charter_actions import Governed
+from p2pnet.features.governance.migration.community_logs import networks_of
 from p2pnet.features.language.quality.comparison_text import TASK_ROWS, reply_warnings
 from p2pnet.features.language.quality.job_examples import JOBS_READ_MAX, datasets_taught
 from p2pnet.features.language.tasks.held_out_comparison import compare_held_out

@@ -19,11 +19,14 @@ from p2pnet.base.keys import KeyPair, peer_id_of, sha256
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find, find_all, pinned, publish
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.governance import charter_actions, open_proposals
-from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
-from p2pnet.features.governance.community_proposals import check_fingerprints
-from p2pnet.features.governance.handover import warn_before_handover
-from p2pnet.features.governance.outdated_members import check_before_sampling, warn_before_move
+from p2pnet.features.governance.charters import charter_actions, open_proposals
+from p2pnet.features.governance.charters.charter_actions import SHORT, Governed, Stage
+from p2pnet.features.governance.charters.community_proposals import check_fingerprints
+from p2pnet.features.governance.charters.outdated_members import (
+    check_before_sampling,
+    warn_before_move,
+)
+from p2pnet.features.governance.migration.handover import warn_before_handover
 from p2pnet.log.community_credits import COUNTS
 from p2pnet.records import charter as charters
 from p2pnet.records.charter import Changes
@@ -285,7 +288,7 @@ async def begin(
 ) -> dict[str, Any]:
     """Proposes a new charter, and returns its first version as a proposal.
 
-    For `more`, see `p2pnet.features.governance.charter_actions.begin`.
+    For `more`, see `p2pnet.features.governance.charters.charter_actions.begin`.
     """
     signed = charter_actions.begin(name, governors, threshold, founder, wall_ms(), **more)
     lists = ListStore()
@@ -378,7 +381,7 @@ async def sign(
 
 async def _check_release(session: Session, state: Governed, release: records_pb2.Release) -> None:
     """A rollback's origin was verified when it was first decided, and may be gone by now."""
-    from p2pnet.features.governance.releases import check_kept, check_proposed
+    from p2pnet.features.governance.releases.releases import check_kept, check_proposed
 
     earlier: list[NumberedRelease] = []
     with suppress(NotFoundError):

@@ -18,9 +18,10 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.machine_names import machine_names
 from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, NotFoundError, UsageError, reraised
-from p2pnet.features.governance import charters, communities, governed_networks
-from p2pnet.features.governance.charter_actions import Stage
-from p2pnet.features.governance.seat_table import (
+from p2pnet.features.governance.charters import charters, governed_networks
+from p2pnet.features.governance.charters.charter_actions import Stage
+from p2pnet.features.governance.membership import communities
+from p2pnet.features.governance.membership.seat_table import (
     INVITATIONS_TIMEOUT_S,
     ask_trusted,
     governed_by,

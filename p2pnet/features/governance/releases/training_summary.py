@@ -10,11 +10,11 @@ from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import descriptor_json
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.features.governance import release_list, stored_comparisons
-from p2pnet.features.governance.charters import find_charter, versions_of
-from p2pnet.features.governance.credits import credited_names
-from p2pnet.features.governance.release_verification import release_verification
-from p2pnet.features.governance.succession import manifest_of
+from p2pnet.features.governance.charters.charters import find_charter, versions_of
+from p2pnet.features.governance.membership.credits import credited_names
+from p2pnet.features.governance.migration.succession import manifest_of
+from p2pnet.features.governance.releases import release_list, stored_comparisons
+from p2pnet.features.governance.releases.release_verification import release_verification
 from p2pnet.features.language.export.model_card import TrainingSummary
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph

@@ -19,8 +19,9 @@ from p2pnet.client.replicated_logs import find_logs, read_replicated_log
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import LISTS_ASKED_MAX, find, find_all, find_names, publish
 from p2pnet.errors import UnreachableError, UsageError
-from p2pnet.features.governance import charters, communities
-from p2pnet.features.governance.trusted_overview import ask_overview
+from p2pnet.features.governance.charters import charters
+from p2pnet.features.governance.membership import communities
+from p2pnet.features.governance.membership.trusted_overview import ask_overview
 from p2pnet.features.verification import verdicts
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.community_credits import COUNTS, ROUND_COUNTS, by_peer, credits_in, current_logs

@@ -17,10 +17,10 @@ from p2pnet.client.releases import find_release
 from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError, RemoteError, UsageError
-from p2pnet.features.governance import governed_networks
-from p2pnet.features.governance.charter_actions import Governed, Stage
-from p2pnet.features.governance.charters import find_charter, find_releases
-from p2pnet.features.governance.succession import manifest_of
+from p2pnet.features.governance.charters import governed_networks
+from p2pnet.features.governance.charters.charter_actions import Governed, Stage
+from p2pnet.features.governance.charters.charters import find_charter, find_releases
+from p2pnet.features.governance.migration.succession import manifest_of
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.stored_networks import is_storable

@@ -23,8 +23,8 @@ from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.client.session import Session
 from p2pnet.client.weights import signature_path
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
-from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.features.governance.charters import find_charter
+from p2pnet.features.governance.charters.charter_actions import Governed
+from p2pnet.features.governance.charters.charters import find_charter
 
 _PEM_BYTES_MAX = 4096
 _STATEMENT = "application/vnd.in-toto+json"

@@ -19,7 +19,7 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.participation import reach_warnings
 from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, UsageError, reraised
-from p2pnet.features.governance import charter_actions
+from p2pnet.features.governance.charters import charter_actions
 from p2pnet.gossip.statements import name_in
 from p2pnet.records import charter as charters
 from p2pnet.records.charter_risks import risks

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pnet.base.text import counted
-from p2pnet.features.governance.charter_actions import Governed
+from p2pnet.features.governance.charters.charter_actions import Governed
 from p2pnet.records.charter import MIX_TERMS, differences, mix_of
 from p2pnet.records.service import Service
 

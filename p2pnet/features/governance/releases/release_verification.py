@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from p2pnet.base.text import counted
-from p2pnet.features.governance.succession import manifest_of
+from p2pnet.features.governance.migration.succession import manifest_of
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import SOME
 from p2pnet.log.history import History

@@ -12,8 +12,8 @@ from p2pnet.client import ownership
 from p2pnet.client.networks import check_owner
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.features.governance.charter_actions import SHORT, Governed
-from p2pnet.features.governance.charters import find_charter, versions_of
+from p2pnet.features.governance.charters.charter_actions import SHORT, Governed
+from p2pnet.features.governance.charters.charters import find_charter, versions_of
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import Delegation, forward_terms, governed, owner_signed_terms
 from p2pnet.log.new_entries import new_access

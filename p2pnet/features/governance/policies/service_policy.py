@@ -16,8 +16,8 @@ from typing import Any
 import trio
 
 from p2pnet.errors import RemoteError, UsageError, reraised
-from p2pnet.features.governance.charter_hints import CharterHints
-from p2pnet.features.governance.service_file import Pin, read_pin
+from p2pnet.features.governance.policies.charter_hints import CharterHints
+from p2pnet.features.governance.policies.service_file import Pin, read_pin
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext

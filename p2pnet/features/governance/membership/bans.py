@@ -14,7 +14,7 @@ from p2pnet.client.machine_names import machine_names
 from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import revoked_by
 from p2pnet.errors import UsageError
-from p2pnet.features.governance.seat_table import (
+from p2pnet.features.governance.membership.seat_table import (
     ask_trusted,
     governed_by,
     tell_trusted,

@@ -23,8 +23,8 @@ from p2pnet.data.mixtures import split_weight
 from p2pnet.data.references import parse_reference
 from p2pnet.data.stored_records import holds_records
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.governance import open_proposals
-from p2pnet.features.governance.charter_actions import Governed
+from p2pnet.features.governance.charters import open_proposals
+from p2pnet.features.governance.charters.charter_actions import Governed
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX, OpenDataset
 from p2pnet.records.excerpts import original_of
@@ -64,7 +64,7 @@ async def mix_changes(
     """
     if not (add or remove):
         return {}
-    from p2pnet.features.governance.left_out import leave_out, split_without
+    from p2pnet.features.governance.charters.left_out import leave_out, split_without
 
     if (community := state.community) is None:
         raise UsageError("only a community has a training mix: use --train-on for this charter")
@@ -132,7 +132,7 @@ async def _other_versions(
     session: Session, mix: dict[str, float], dataset: OpenDataset
 ) -> list[OpenDataset]:
     """The datasets in a mix that an excerpt, or a contribution from the chat page, replaces."""
-    from p2pnet.features.governance.left_out import are_versions
+    from p2pnet.features.governance.charters.left_out import are_versions
 
     if not holds_records(dataset.about):
         return []

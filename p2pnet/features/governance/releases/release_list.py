@@ -12,16 +12,16 @@ from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import MEM_SCHEME
 from p2pnet.data.token_shards import holds_tokens, token_info
-from p2pnet.features.governance import stored_comparisons
-from p2pnet.features.governance.charters import (
+from p2pnet.features.governance.charters.charters import (
     find_charter,
     find_releases,
     release_json,
     versions_of,
 )
-from p2pnet.features.governance.credits import credited_names
-from p2pnet.features.governance.release_verification import release_verification
-from p2pnet.features.governance.succession import age_of, manifest_of
+from p2pnet.features.governance.membership.credits import credited_names
+from p2pnet.features.governance.migration.succession import age_of, manifest_of
+from p2pnet.features.governance.releases import stored_comparisons
+from p2pnet.features.governance.releases.release_verification import release_verification
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.credits import credits
 from p2pnet.log.history import History

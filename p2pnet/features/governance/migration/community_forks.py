@@ -13,8 +13,9 @@ from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import P2PNetError, RemoteError, UnreachableError, UsageError
-from p2pnet.features.governance import communities, succession
-from p2pnet.features.governance.dataset_copies import copy_datasets
+from p2pnet.features.governance.membership import communities
+from p2pnet.features.governance.migration import succession
+from p2pnet.features.governance.migration.dataset_copies import copy_datasets
 from p2pnet.graph.compiler import from_json
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community

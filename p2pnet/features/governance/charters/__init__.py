@@ -1,0 +1,1 @@
+"""Charters, and the proposals by which governors change them."""

@@ -1,0 +1,1 @@
+"""Founding a community, and its members' invitations, bans and credits."""

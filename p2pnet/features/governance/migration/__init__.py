@@ -1,0 +1,1 @@
+"""Moves a community's networks and data to other trusted nodes, or to a fork."""

@@ -1,0 +1,1 @@
+"""Releases: creating, comparing, listing, signing and pruning them."""
