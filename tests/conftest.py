@@ -32,6 +32,10 @@ from scale import SCALE, Scale
 
 pytest_plugins = ["durations"]
 
+# So that a failed assertion in a shared helper shows its values, as it does in a test.
+_SUPPORT = Path(__file__).with_name("support")
+pytest.register_assert_rewrite(*(path.stem for path in _SUPPORT.glob("*/*.py")))
+
 _FIGURE = "figure"
 _COLLECTED = pytest.StashKey[list[pytest.Item]]()
 _SLOW = (

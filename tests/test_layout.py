@@ -1,8 +1,9 @@
-"""The package's structure, as far as import-linter does not check it."""
+"""The structure of the package and its tests, as far as import-linter does not check it."""
 
 from __future__ import annotations
 
 import ast
+import re
 from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
@@ -14,6 +15,8 @@ import pytest
 import p2pnet
 from p2pnet import wiring
 from p2pnet.errors import UsageError
+
+TESTS = Path(__file__).parent
 
 
 def test_modules_have_no_import_cycles() -> None:
@@ -74,3 +77,20 @@ def test_max_length_selects_packed_training_in_one_place() -> None:
         "graph/spec.py": 1,  # a spec's key, before there are settings
         "client/training/data_sources.py": 2,  # the option of `TrainingData`
     }
+
+
+def test_nothing_imports_a_test_module() -> None:
+    """Otherwise a change to one file's tests can break another's."""
+    statement = re.compile(r"^ *(?:from|import) (?:tests\.[\w.]*\b)?(test_\w+)", re.MULTILINE)
+    found = [
+        f"{path.relative_to(TESTS)} imports {module}"
+        for path in TESTS.rglob("*.py")
+        for module in statement.findall(path.read_text(encoding="utf-8"))
+    ]
+    assert not found, "move what these files share to tests/support"
+
+
+def test_support_modules_have_unique_names() -> None:
+    """Tests import them without their folder, so one would hide the other."""
+    names = Counter(path.name for path in TESTS.rglob("*.py"))
+    assert not [path for path in (TESTS / "support").rglob("*.py") if names[path.name] > 1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 from click.testing import CliRunner
-from test_public_api import all_commands
+from manual import all_commands
 
 from p2pnet.cli import cli
 from p2pnet.cli.options import refuse_repeats

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from manual_reader import Reader
 from swarm import COMMAND, Process, Swarm, preloaded_fork_server
-from test_manual import Reader
 
 SHARED = "file:///mnt/shared"
 

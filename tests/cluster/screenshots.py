@@ -17,16 +17,16 @@ sys.path.extend(
         "support/in_memory",
         "support/language",
         "support/models",
-        "cluster/features",
+        "support/real_nodes",
     )
 )
 
 from browser import open_page
+from corrections_story import FACTS, JOB_MS, PHONE, Person, Story
 from digits import DIGITS, digits_batches
 from PIL import Image, ImageOps
 from playwright.sync_api import Page, expect
 from swarm import Swarm
-from test_corrections_story import FACTS, JOB_MS, PHONE, Person, Story
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"

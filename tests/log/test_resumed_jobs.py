@@ -9,7 +9,7 @@ from typing import Any
 
 import log_helpers as given
 import pytest
-from test_compaction import DATASET
+from random_log import DATASET
 
 from p2pnet.log.entries import LOSSES_MAX
 from p2pnet.log.history import History

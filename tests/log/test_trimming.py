@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import log_helpers as given
 import pytest
-from test_compaction import DATASET, RandomLog, state_of
+from random_log import DATASET, RandomLog, state_of
 
 from p2pnet.errors import ForgedError
 from p2pnet.log import compaction, jobs, verdicts

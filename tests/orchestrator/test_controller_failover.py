@@ -11,12 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from host_deaths import DEATHS, kill_once
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import PendingCall
 from scale import cases
 from small_network import plain, submit, train
-from test_controller import DEATHS, kill_once
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from controller_rig import A, B, C, D
 from memory_wire import keypair_of
-from test_controller_core import A, B, C, D
-from test_controller_replicas import ALONE, Swarm, primary
+from replicas_rig import ALONE, Swarm, primary
 
 from p2pnet.log.new_entries import new_access
 from p2pnet.orchestrator import controller_events as m

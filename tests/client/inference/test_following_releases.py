@@ -11,7 +11,7 @@ import pytest
 from community_answers import OWNER, Club, a_club, factor, router_of
 from memory_client import MemorySession
 from memory_swarm import NOTICE_S
-from test_own_node import SIZE_BYTES, asking, loaded, stored
+from own_node import SIZE_BYTES, asking, loaded, stored
 
 from p2pnet.client import ownership
 from p2pnet.client.inference.chat_lookup import find_for_chat

@@ -6,15 +6,15 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from community_answers import Club, X, a_club, factor, graph_of, router_of
+from community_answers import X, a_club, factor, graph_of
 from memory_client import MemorySession
+from own_node import SIZE_BYTES, asking, loaded, stored
 
 from p2pnet.client.inference.own_node import OWN_NODE_RETRY_S
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.release_checks import committed
 from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import ForgedError, ResourceError
-from p2pnet.graph.memory import host_bytes
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.hosting.reservations import Use
 from p2pnet.vnode.inference.own_release import WANTED_S
@@ -22,21 +22,6 @@ from p2pnet.vnode.inference.release_follower import RELEASE_EVERY_S, RELOAD_AFTE
 from p2pnet.vnode.inference.serving import SERVING_LEASE_S_MAX
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-SIZE_BYTES = host_bytes(graph_of("model-1"))
-
-
-async def asking(club: Club, member: str, name: str = "club") -> InferenceRouter:
-    session = MemorySession(club.swarm, member)
-    return router_of(session, await session.find(name))
-
-
-def loaded(club: Club, member: str) -> list[str]:
-    return sorted(row.name for row in club.swarm[member].host.working_for())
-
-
-def stored(club: Club, member: str) -> int:
-    return len(club.swarm[member].blobs._store.written_at())
 
 
 async def test_prompts_stay_on_a_member_that_answers_nobody_else(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from community_answers import Club, a_club
-from test_own_node import SIZE_BYTES, loaded, stored
+from own_node import SIZE_BYTES, loaded, stored
 
 from p2pnet.client.inference.load_balancer import FAILED_HOST_S, SessionBalancer
 from p2pnet.vnode.hosting.reservations import Use

@@ -14,6 +14,7 @@ from memory_swarm import MemorySwarm, commits_of
 from memory_wire import PendingCall, keypair_of
 from scale import cases
 from small_network import Trained, batch, plain, small_graph, submit, train
+from training_runs import ahead, digest_of_run, fed
 
 from p2pnet.client import ownership, submission
 from p2pnet.client.session import NetworkInfo
@@ -34,11 +35,6 @@ from p2pnet.vnode.state import model_digest
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 8
-
-
-def fed(step: int) -> tuple[dict[str, Any], Any]:
-    x, y = batch(step)
-    return {"x": x}, y
 
 
 async def started(swarm: MemorySwarm, **changes: Any) -> tuple[MemorySession, NetworkInfo]:
@@ -394,20 +390,6 @@ async def test_uncommitted_batches_are_bounded(
         weights = await fetch_weights(session, network, done.states)
         assert model_digest(weights) == plain(10)[0]
         assert not run.recoveries
-
-
-async def ahead(run: TrainingRun, steps: int) -> list[Any]:
-    """Queues steps as fast as the run accepts them, and returns their results."""
-    given = []
-    for step in range(1, steps + 1):
-        x, y = fed(step)
-        given.append(await run.enqueue_batch(x, y))
-    return [await result for result in given]
-
-
-async def digest_of_run(session: MemorySession, network: NetworkInfo, run: TrainingRun) -> str:
-    done = await run.finish()
-    return model_digest(await fetch_weights(session, network, done.states))
 
 
 @pytest.mark.more

@@ -12,7 +12,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import PendingCall
 from scale import Scale, first
 from small_network import plain, submit
-from test_feeder_shell import ahead, digest_of_run
+from training_runs import ahead, digest_of_run
 
 from p2pnet.client.training.feeder_shell import TrainingRun
 

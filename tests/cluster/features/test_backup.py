@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 from round_jobs import BATCH, ROUNDS, data
+from seat_checks import OUTSIDER, wait_for_seat
 from small_network import SMALL
 from swarm import START_S, Node, Swarm, until
-from test_private_community import OUTSIDER, wait_for_seat
 
 
 def train_with(trusted: Node, volunteer: Node) -> None:

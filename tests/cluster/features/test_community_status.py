@@ -8,10 +8,10 @@ import signal
 from pathlib import Path
 
 import pytest
+from chat_requests import CHAT as OPTIONS
+from chat_requests import TALK, ask_api
 from scripted_model import published
 from swarm import LOOPBACK, START_S, Result, Swarm, until
-from test_community_answers import CHAT as OPTIONS
-from test_community_answers import TALK, ask_api
 
 pytestmark = pytest.mark.more
 

@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from seat_checks import seat_events
 from swarm import START_S, Node, Swarm, until
 
 from p2pnet.bootstrap.link import parse_link
 
 ROUTER = ("--memory", "0")
-
-
-def seat_events(node: Node) -> Iterator[dict[str, str]]:
-    """What a node says about its seat from now on."""
-    while (line := node.process.next_line()) is not None:
-        if (event := json.loads(line))["event"] == "seat":
-            yield event
 
 
 def outcome(node: Node) -> str:

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 from browser import open_page
+from chat_requests import CHAT, served_by
+from corrections_story import Person, check_layout
 from scripted_model import published
 from swarm import START_S, Swarm, until
-from test_community_answers import CHAT, served_by
-from test_corrections_story import Person, check_layout
 
 from p2pnet.vnode.inference.release_follower import REPLICA_AFTER_S
 

@@ -8,45 +8,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 import trio
-from dht_samples import keypair
-from google.protobuf.empty_pb2 import Empty
+from seat_checks import OUTSIDER, ROUTER, refuses_calls, wait_for_seat
 from swarm import START_S, Node, Swarm, until
-from test_invited_machines import seat_events
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.link import parse_link
-from p2pnet.errors import RefusedError, RemoteError
+from p2pnet.errors import RemoteError
 from p2pnet.net import identity
 from p2pnet.net.libp2p import open_network
-from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.node.community.gate import CALLS
 
-ROUTER = ("--memory", "0")
-OUTSIDER = keypair(0)
 WITHIN_A_MINUTE_S = 60.0
-# Hops are frames of one method, and the two methods of `Session` are the refusal itself.
-METHODS = [name for name in CALLS if ":" not in name and not name.startswith(("/", "Session/"))]
-
-
-async def _refused(contact: PeerContact, key: KeyPair, methods: list[str]) -> bool:
-    dialer = TcpDialer(key)
-    try:
-        for method in methods:
-            try:
-                await dialer.call(contact, method, Empty(), Empty, timeout_s=30)
-            except RefusedError as error:
-                if "member of this closed swarm" in str(error):
-                    continue
-            return False
-    finally:
-        await dialer.close()
-    return True
-
-
-def refuses_calls(node: Node, key: KeyPair, methods: list[str] = METHODS) -> bool:
-    """Whether a node refuses a caller that has somehow learned its gRPC address."""
-    contact = node.client.run(node.client.session.contact(node.peer_id))
-    return node.client.run(_refused(contact, key, methods))
 
 
 def assert_refuses_handshake(node: Node, key: KeyPair) -> None:
@@ -58,10 +29,6 @@ def assert_refuses_handshake(node: Node, key: KeyPair) -> None:
 
     with pytest.raises(RemoteError, match="ask a governor for an invitation"):
         trio.run(connect)
-
-
-def wait_for_seat(node: Node, state: str = "seated") -> None:
-    assert any(event["state"] == state for event in seat_events(node))
 
 
 def assert_turned_away(node: Node, why: str) -> None:

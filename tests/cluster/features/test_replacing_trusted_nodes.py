@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from seat_checks import OUTSIDER, ROUTER, refuses_calls, wait_for_seat
 from swarm import START_S, Swarm, until
-from test_private_community import OUTSIDER, ROUTER, refuses_calls, wait_for_seat
 
 from p2pnet.errors import RemoteError
 from p2pnet.net import identity

@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 
 import pytest
+from chat_requests import TALK
 from scripted_model import published
 from swarm import START_S, Result, Swarm, until
-from test_community_answers import TALK
 
 pytestmark = pytest.mark.more
 

@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from chat_requests import TALK
 from scripted_model import published
 from swarm import LOOPBACK, START_S, Swarm, until
-from test_community_answers import TALK
 
 pytestmark = pytest.mark.more
 

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from digits import DIGITS
 from scripted_model import published
-from swarm import COMMAND, START_S, Swarm, run, until
+from swarm import COMMAND, Swarm, run, until
 from versions import (
     RELEASES,
     SLOW_S,
@@ -28,6 +28,7 @@ from versions import (
     fork_server_of,
     git,
     installed,
+    wait_for_each_other,
 )
 
 from p2pnet.data.datasets import open_data
@@ -59,13 +60,6 @@ def power_cut(machines: Sequence[Machine], versions: Sequence[str]) -> None:
     for machine, version in zip(machines, versions, strict=True):
         machine.restart(version)
     wait_for_each_other(machines)
-
-
-def wait_for_each_other(machines: Sequence[Machine]) -> None:
-    def alive(machine: Machine) -> int:
-        return sum(row["state"] == "alive" for row in machine.ask("members"))
-
-    until(lambda: all(alive(one) == len(machines) for one in machines), 2 * START_S, "they meet")
 
 
 def exported(machine: Machine, name: str, folder: Path) -> bytes:

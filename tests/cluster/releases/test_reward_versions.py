@@ -10,8 +10,7 @@ import pytest
 from objective_jobs import prompts, write_model
 from record_samples import written
 from swarm import Swarm
-from test_released_versions import wait_for_each_other
-from versions import SLOW_S, VERSION_0_3, WORKING_TREE, Machine
+from versions import SLOW_S, VERSION_0_3, WORKING_TREE, Machine, wait_for_each_other
 
 pytestmark = pytest.mark.release
 

@@ -9,12 +9,13 @@ import subprocess
 import sys
 import tempfile
 import zipfile
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from fork_server import ForkServer
-from swarm import COMMAND, LOOPBACK, Node, Result, Swarm, preloaded_fork_server, run, until
+from swarm import COMMAND, LOOPBACK, START_S, Node, Result, Swarm, preloaded_fork_server, run, until
 
 ROOT = Path(__file__).parents[3]
 VERSION_0_2, VERSION_0_3 = "3b91e207", "eac9ea45"  # both report 0.2.0
@@ -121,3 +122,10 @@ class Machine:
         self._swarm.env = self._environment(self.version)
         self._swarm.server = fork_server_of(self.version)
         return self._swarm.join(*options, "--listen", self._listen, data_dir=self._data_dir)
+
+
+def wait_for_each_other(machines: Sequence[Machine]) -> None:
+    def alive(machine: Machine) -> int:
+        return sum(row["state"] == "alive" for row in machine.ask("members"))
+
+    until(lambda: all(alive(one) == len(machines) for one in machines), 2 * START_S, "they meet")

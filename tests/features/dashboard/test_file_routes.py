@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from test_governing import bearer, on_asyncio, served
+from dashboard_server import bearer, on_asyncio, served
 
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.dashboard.governing import spreadsheets

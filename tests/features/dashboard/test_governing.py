@@ -6,18 +6,22 @@ import asyncio
 import inspect
 import logging
 import shlex
-from collections import defaultdict
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
-from pathlib import Path
-from types import SimpleNamespace
+from contextlib import nullcontext
 from typing import Any
 from unittest.mock import AsyncMock
 
 import click
 import pytest
-from aiohttp.test_utils import TestClient, TestServer
 from click.core import ParameterSource
+from dashboard_server import (
+    COMMUNITY,
+    METHODS,
+    bearer,
+    in_virtual_time,
+    on_asyncio,
+    recording_client,
+    served,
+)
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.api.async_network import AsyncNetwork
@@ -25,18 +29,13 @@ from p2pnet.base.waits import waiting
 from p2pnet.cli import cli
 from p2pnet.client.connection import RetryBudget
 from p2pnet.errors import UsageError
-from p2pnet.features.dashboard import server
 from p2pnet.features.dashboard.controls import new_token, token_of
 from p2pnet.features.dashboard.governing import actions
 from p2pnet.features.dashboard.governing.comparison_view import comparison_of
 from p2pnet.features.dashboard.governing.runner import KEPT_ACTIONS_MAX, ActionRunner
 from p2pnet.features.governance.charters import charters
 from p2pnet.features.language.feedback.chat_address import owner_token
-from p2pnet.net import identity
 
-on_asyncio, in_virtual_time = pytest.mark.runs_on("asyncio"), pytest.mark.runs_on("virtual asyncio")
-
-COMMUNITY = "c" * 32
 NOTE = "--json; it's $(new)"
 ONE_CALL = [
     ("accept", {"dataset": "d1"}),
@@ -56,22 +55,6 @@ ONE_CALL = [
     ("ban", {"machine": "12D3", "lift": True}),
     ("appoint", {"machine": "12D3", "fingerprint": "12-34", "threshold": 2}),
 ]
-METHODS = {
-    "create": "create_community",
-    "drop": "drop_data",
-    "object": "object_to",
-    "revoke": "revoke_invitation",
-}
-
-
-def recording_client() -> Any:
-    client = AsyncMock(spec=AsyncClient)
-    for method in ("propose", "sign", "invite", "ban", *METHODS.values()):
-        getattr(client, method).return_value = defaultdict(str, comparison=None)
-    client.session = SimpleNamespace(
-        info=AsyncMock(return_value=SimpleNamespace(community=COMMUNITY))
-    )
-    return client
 
 
 def parsed(words: list[str]) -> click.Context:
@@ -80,10 +63,6 @@ def parsed(words: list[str]) -> click.Context:
         name, *words = words
         command = command.get_command(click.Context(command), name)
     return command.make_context(name, words)
-
-
-def bearer(token: str) -> dict[str, str]:
-    return {"Authorization": f"Bearer {token}"}
 
 
 @on_asyncio
@@ -185,16 +164,6 @@ async def test_runs_are_limited_and_can_be_interrupted() -> None:
 
 
 # The routes
-
-
-@asynccontextmanager
-async def served(data_dir: Path, monkeypatch: Any) -> AsyncIterator[tuple[Any, Any, str]]:
-    identity.load_or_create(data_dir / "identity")
-    client, token = recording_client(), new_token(data_dir)
-    monkeypatch.setattr(server, "AsyncClient", lambda data_dir: nullcontext(client))
-    app = server.Dashboard(client.session, client, data_dir, token, in_node=True).app()
-    async with TestClient(TestServer(app)) as http:
-        yield http, client, token
 
 
 @on_asyncio

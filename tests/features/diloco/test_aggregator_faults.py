@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from community_rounds import Reply, Request, community, tamper
 from job_swarm import FedSwarm
-from test_community_rounds import Reply, Request, community, tamper
-from test_overlapping_rounds import start, succeeds
+from paced_rounds import start, succeeds
 
 from p2pnet.base.driver import loop_time
 from p2pnet.errors import RefusedError, UnreachableError

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
 from functools import partial
 from itertools import chain, repeat
 from unittest.mock import AsyncMock
 
 import pytest
-from invited_machines import claim, invite
+from community_rounds import cheat, counted, once, quarantined, resign, rows, tamper
 from job_swarm import ended
 from objective_jobs import imported, pairs
+from paced_rounds import lab
+from packed_rounds import committed, positions_in, slow_down, texts
 from rounding_emulation import emulate_rounding
-from test_community_rounds import cheat, counted, once, quarantined, resign, rows, tamper
-from test_gradient_rounds import texts
-from test_packed_rounds import committed, positions_in, slow_down
 from virtual_time import InlineCompute
 
 from p2pnet.client.inspection.chrome_trace import chrome_trace
@@ -37,17 +35,6 @@ from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 __all__ = ["committed"]
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
-
-
-@asynccontextmanager
-async def lab(path, trusted="a", invited="xyz", pass_s=2.0):
-    async with imported(path, trusted + invited, trusted=trusted) as (swarm, base):
-        secret = await invite(swarm, len(invited))
-        for name in invited:
-            await claim(swarm, secret, name)
-        for node in swarm.nodes.values():
-            slow_down(node, pass_s)
-        yield swarm, base
 
 
 def commits(swarm):

@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from test_planners import AFTER, AUTO, GRAPH, SECOND, ledger
+from planner_inputs import AFTER, AUTO, GRAPH, SECOND, ledger
 
 from p2pnet.features.diloco.community.orchestrator.assumed_speeds import AssumedSpeeds
 from p2pnet.features.diloco.planning.community_planner import plan_community_round

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from community_rounds import cheat, counted, quarantined
 from objective_jobs import Owner, imported, last_score, pairs
+from packed_rounds import slow_down
 from record_samples import written
 from rounding_emulation import emulate_rounding
-from test_community_rounds import cheat, counted, quarantined
-from test_packed_rounds import slow_down
 from virtual_time import InlineCompute
 
 from p2pnet.errors import UsageError

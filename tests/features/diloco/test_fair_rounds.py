@@ -10,11 +10,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from job_swarm import FedSwarm, ended, submitted
-from memory_swarm import Node
-from round_jobs import ROUNDS
-from rounding_emulation import emulate_rounding
-from test_community_rounds import (
+from community_rounds import (
     Reply,
     Request,
     cheat,
@@ -27,8 +23,12 @@ from test_community_rounds import (
     tamper,
     train,
 )
-from test_packed_rounds import data as tokens
-from test_packed_rounds import packed, slow_down
+from job_swarm import FedSwarm, ended, submitted
+from memory_swarm import Node
+from packed_rounds import data as tokens
+from packed_rounds import packed, slow_down
+from round_jobs import ROUNDS
+from rounding_emulation import emulate_rounding
 
 from p2pnet.base import clock
 from p2pnet.features.diloco.community.orchestrator import (

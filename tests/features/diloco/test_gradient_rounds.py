@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from community_rounds import cheat, counted, quarantined
 from objective_jobs import GRPO, imported, last_score, pairs, prompts
 from packed_network import batch
+from packed_rounds import Rounds, committed, positions_in, slow_down, texts
+from planner_inputs import AFTER, BATCH, begin, ledger, peers, unit
 from rounding_emulation import emulate_rounding
-from test_community_rounds import cheat, counted, quarantined
-from test_packed_rounds import Rounds, committed, positions_in, slow_down
-from test_planners import AFTER, BATCH, begin, ledger, peers, unit
 from tiny_language import CONTEXT, language_graph
 from virtual_time import InlineCompute
 
@@ -45,10 +45,6 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 ADAMW = {"lr": 0.01, "weight_decay": 0.1, "betas": [0.8, 0.9]}
 PLAIN = language_graph(max_length=CONTEXT, optimizer={"type": "AdamW", **ADAMW}, training_version=3)
 ONE_STEP = replace(PLAIN, rounds=1)
-
-
-def texts(count: int) -> list[dict[str, str]]:
-    return [{"text": f"{number} " + "ab" * (2 + number % 7 * 3)} for number in range(count)]
 
 
 def llama(width: int) -> CompiledGraph:

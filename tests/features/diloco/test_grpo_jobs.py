@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from community_rounds import counted, quarantined, resign, rows, tamper
 from objective_jobs import GRPO, imported, last_score, prompts
-from test_community_rounds import counted, quarantined, resign, rows, tamper
-from test_packed_rounds import slow_down
+from packed_rounds import slow_down
 
 from p2pnet.client.callbacks import Callback
 from p2pnet.errors import RemoteError, UsageError

@@ -5,9 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from invited_machines import ban, claim, invite, revoke
-from job_swarm import ended
-from test_community_rounds import (
+from community_rounds import (
     cheat,
     community,
     counted,
@@ -17,6 +15,8 @@ from test_community_rounds import (
     start_job,
     train,
 )
+from invited_machines import ban, claim, invite, revoke
+from job_swarm import ended
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -13,6 +13,8 @@ from typing import Any
 import other_device as stand_in
 import pytest
 import torch
+from community_rounds import community, counted, quarantined
+from community_rounds import train as train_rounds
 from job_swarm import submitted
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm, Node
@@ -22,8 +24,6 @@ from objective_jobs import GRPO, imported, prompts
 from other_device import DEVICE, other_device
 from round_jobs import ROUNDS
 from small_network import SMALL, plain, submit, train
-from test_community_rounds import community, counted, quarantined
-from test_community_rounds import train as train_rounds
 
 from p2pnet.base.units import Device
 from p2pnet.client import submission

@@ -10,11 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from job_swarm import FedSwarm, ended, submitted
-from round_jobs import ROUNDS, assert_job_succeeds
-from round_jobs import data as classes
-from rounding_emulation import emulate_rounding
-from test_community_rounds import (
+from community_rounds import (
     Reply,
     Request,
     cheat,
@@ -26,12 +22,14 @@ from test_community_rounds import (
     standings,
     tamper,
 )
-from test_packed_rounds import data as tokens
-from test_packed_rounds import packed, slow_down
+from job_swarm import FedSwarm, ended, submitted
+from paced_rounds import BATCH, EPOCHS, start, succeeds
+from packed_rounds import data as tokens
+from packed_rounds import slow_down
+from round_jobs import ROUNDS, assert_job_succeeds
+from round_jobs import data as classes
 from virtual_time import InlineCompute
 
-from p2pnet import AsyncNetwork
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.assignments import assignment_of, first, samples_of
@@ -50,32 +48,14 @@ from p2pnet.features.diloco.planning.round_plan import Idle
 from p2pnet.features.diloco.timings import POLL_LEASE_S
 from p2pnet.features.verification import audit
 from p2pnet.hops.refusals import BAD_REQUEST
-from p2pnet.log.jobs import DONE, FAILED
+from p2pnet.log.jobs import FAILED
 from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode.state import decode_state, encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-EPOCHS, BATCH = 4, 4
 SAMPLES = EPOCHS * len(tokens()[1])
-
-
-async def start(
-    swarm: FedSwarm, epochs: int = EPOCHS, version: int = TRAINING_VERSION, **options: Any
-) -> AsyncNetwork:
-    """Starts a language model's job on machines that need a second for a step."""
-    await emulate_rounding(swarm)
-    for node in swarm.nodes.values():
-        slow_down(node, 1.0)
-    network = await packed(swarm, training_version=version)
-    await network.begin_job(tokens(), epochs=epochs, batch_size=BATCH, **options)
-    return network
-
-
-async def succeeds(network: AsyncNetwork) -> None:
-    job = await ended(network)
-    assert (job["state"], job["model_digest"]) == (DONE, await network.digest())
 
 
 @pytest.fixture

@@ -5,95 +5,47 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections import Counter
-from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
-from job_swarm import FedSwarm, User, ended, submitted
-from memory_swarm import Node
+from job_swarm import FedSwarm, User, ended
+from packed_rounds import (
+    BATCH,
+    NODES,
+    ROUND,
+    SAMPLES,
+    Rounds,
+    data,
+    packed,
+    positions_in,
+    slow_down,
+)
+from packed_rounds import committed as committed
 from rounding_emulation import emulate_rounding
 from tiny_language import CONTEXT, SPEC, language_graph
-from virtual_time import InlineCompute
 
-from p2pnet import AsyncNetwork
-from p2pnet.base.keys import peer_id_of
 from p2pnet.client.training import job_feeder
 from p2pnet.client.training.jobs import epochs_json
 from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import UsageError
 from p2pnet.features.diloco import rounds, worker
-from p2pnet.features.diloco.algorithm.assignments import assignment_of, first, samples_of
+from p2pnet.features.diloco.algorithm.assignments import samples_of
 from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop
 from p2pnet.features.diloco.algorithm.outer_step import peers_factor
 from p2pnet.features.diloco.orchestrator import round_commits
-from p2pnet.features.diloco.planning import round_sizes
-from p2pnet.features.verification import audit
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.training_mode import Packed
 from p2pnet.log.jobs import DONE, STOPPED
-from p2pnet.orchestrator.training.journal import Journal
 from p2pnet.storage.blob_server import BlobServer
-from p2pnet.v1 import common_pb2, pnode_pb2
+from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode.state import decode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-ROUND, BATCH, SAMPLES = 4, 2, 48
 STEPS = SAMPLES // BATCH
-NODES = [SPEC["nodes"][0], {**SPEC["nodes"][-1], "inputs": ["embed"]}]
-Rounds = list[dict[str, pnode_pb2.Unit]]
-
-
-def data(samples: int = SAMPLES) -> tuple[Any, Any]:
-    """Samples that count upwards, of 9 to 16 tokens: no two share a pack."""
-    tokens = (np.arange(at % 7, at % 7 + 10 + at % 8) for at in range(samples))
-    found = write_samples(((each, None) for each in tokens), 256)
-    return found.x, found.y
-
-
-async def packed(swarm: FedSwarm, **changes: Any) -> AsyncNetwork:
-    settings = {"max_length": CONTEXT, "rounds": {"steps": ROUND}, "cut_every": ROUND}
-    return await submitted(swarm, **{**SPEC, "nodes": NODES, **settings, **changes}, hosts_min=1)
-
-
-def slow_down(node: Node, seconds: float) -> None:
-    """Makes each of a node's micro-batches take this long, in virtual time."""
-    run = node.host.compute.run
-
-    async def slowly(function: Callable[..., Any], *args: Any) -> Any:
-        if function is next:
-            await asyncio.sleep(seconds)
-        return await run(function, *args)
-
-    node.host.compute.run = slowly  # type: ignore[method-assign]
-
-
-@pytest.fixture
-def committed(monkeypatch: pytest.MonkeyPatch) -> Rounds:
-    """The units of each round, by peer. Every job counts as long."""
-    found: Rounds = []
-    finished = Journal.round_finished
-
-    def noted(self: Journal, step: int, units: Sequence[common_pb2.Signed]) -> None:
-        found.append(
-            {peer_id_of(u.public_key): pnode_pb2.Unit.FromString(u.payload) for u in units}
-        )
-        finished(self, step, units)
-
-    monkeypatch.setattr(Journal, "round_finished", noted)
-    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
-    monkeypatch.setattr(round_sizes, "SEQUENTIAL_STEPS_MIN", 1)
-    return found
-
-
-def positions_in(committed: Rounds) -> list[int]:
-    units = [unit for each in committed for unit in each.values()]
-    trained = (first(assignment_of(unit).positions, samples_of(unit)) for unit in units)
-    return sorted(at for positions in trained for each in positions for at in each)
 
 
 @pytest.mark.more

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from job_swarm import FedSwarm, ended
-from test_packed_rounds import BATCH, Rounds, committed, data, packed, positions_in, slow_down
+from packed_rounds import BATCH, Rounds, committed, data, packed, positions_in, slow_down
 
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.training import jobs

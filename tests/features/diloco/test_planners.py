@@ -10,6 +10,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from planner_inputs import AFTER, AUTO, BATCH, GRAPH, SECOND, begin, ledger, peers, unit
 from tiny_language import CONTEXT, language_graph
 
 from p2pnet.errors import MalformedError
@@ -19,44 +20,7 @@ from p2pnet.features.diloco.orchestrator.round_ledger import WholeBatches
 from p2pnet.features.diloco.planning.round_planner import Assignments, note_for, plan_round
 from p2pnet.features.diloco.planning.round_sizes import SEQUENTIAL_STEPS_MIN, Conditions
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.log.jobs import Job
-from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
-
-GRAPH = language_graph(max_length=CONTEXT, rounds={"steps": 30})
-SECOND = replace(GRAPH, training_version=2)
-AUTO = language_graph(max_length=CONTEXT, rounds={"steps": "auto"})
-BATCH, AFTER = 8, 7
-
-
-def ledger(
-    steps: int,
-    graph: CompiledGraph = GRAPH,
-    commit: log_pb2.Commit | None = None,
-    *,
-    keeps_work: bool = True,
-) -> WholeBatches:
-    terms = log_pb2.JobBegin(epochs=1, batch_size=BATCH, after_step=AFTER, steps=steps)
-    return WholeBatches(graph, Job("", common_pb2.Signed(), terms), commit, keeps_work=keeps_work)
-
-
-def begin(
-    rounds: WholeBatches, after: int, speeds: Mapping[str, float], given: Conditions | None = None
-) -> Assignments:
-    """Plans the round after a step, and begins it."""
-    rounds.begin(plan_round(rounds.view(after, given or Conditions()), speeds))
-    return dict(rounds.plan.assignments)
-
-
-def peers(number: int) -> dict[str, float]:
-    return {f"p{each}": 0.0 for each in range(number)}
-
-
-def unit(assignment: Assignment, steps: int = 0) -> pnode_pb2.Unit:
-    return pnode_pb2.Unit(
-        steps=steps or assignment.steps,
-        samples=assignment.samples,
-        assignment=assignment.to_proto(),
-    )
+from p2pnet.v1 import log_pb2, pnode_pb2
 
 
 def plans(steps: int, speeds: Mapping[str, float]) -> Iterator[Assignments]:

@@ -6,9 +6,8 @@ from itertools import pairwise
 
 import pytest
 from objective_jobs import imported
-from test_busy_machines import lab
-from test_gradient_rounds import texts
-from test_packed_rounds import slow_down
+from paced_rounds import lab
+from packed_rounds import slow_down, texts
 
 from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short

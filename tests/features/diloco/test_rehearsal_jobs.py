@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from community_rounds import cheat, counted, quarantined
 from objective_jobs import Owner, imported
+from packed_rounds import slow_down
 from record_samples import assistant, user, written
 from rounding_emulation import emulate_rounding
-from test_community_rounds import cheat, counted, quarantined
-from test_packed_rounds import slow_down
 from virtual_time import InlineCompute
 
 from p2pnet import AsyncNetwork

@@ -8,9 +8,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from community_rounds import community, counted, once
 from job_swarm import ended
-from test_community_rounds import community, counted, once
-from test_packed_rounds import NODES, data, packed, slow_down
+from packed_rounds import NODES, data, packed, slow_down
 from tiny_language import CONTEXT, language_graph
 
 from p2pnet.client.training.small_jobs import warn_if_small

@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from community_rounds import counted, quarantined, rows
 from job_swarm import FedSwarm, ended
 from objective_jobs import GRPO, Owner, pairs, prompts
+from packed_rounds import slow_down
 from scripted_model import published
-from test_community_rounds import counted, quarantined, rows
-from test_packed_rounds import slow_down
 
 from p2pnet import AsyncNetwork
 from p2pnet.base.units import parse_size

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import torch
 from job_swarm import FedSwarm, submitted
+from packed_rounds import packed
 from round_jobs import ROUNDS
 from round_jobs import data as classes
-from test_packed_rounds import packed
 from tiny_language import SPEC
 
 from p2pnet.base.keys import sha256

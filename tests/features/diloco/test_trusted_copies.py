@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from community_rounds import Reply, Request, community, tamper
 from job_swarm import FedSwarm, ended, submitted
-from round_jobs import ROUNDS, data
-from test_community_rounds import BATCH, EPOCHS, Reply, Request, community, tamper
+from round_jobs import BATCH, EPOCHS, ROUNDS, data
 
 from p2pnet import AsyncNetwork
 from p2pnet.client import auto_settings

@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from community_rounds import community, counted, start_job
 from job_swarm import FedSwarm, ended, submitted
 from memory_client import MemorySession
 from round_jobs import ROUNDS, data
-from test_community_rounds import community, counted, start_job
 
 from p2pnet.client.participation import participation
 from p2pnet.errors import UsageError

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from community_club import Club, founded
 from job_swarm import FedSwarm, data
 from objective_jobs import write_model
-from test_migration import Club, founded
 from validated_jobs import script_validation
 
 from p2pnet.errors import UsageError

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from charter_club import STEP, SessionWithLists, User, founded
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
@@ -18,15 +17,11 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 from job_swarm import FedSwarm, data, ended
-from memory_client import MemorySession
-from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from restricted_requests import requests
 from small_network import SMALL, batch
-from test_release_lookup import Node
 
-from p2pnet.base.keys import KeyPair
-from p2pnet.client import AsyncClient, AsyncNetwork, submission
+from p2pnet.client import submission
 from p2pnet.client.release_checks import digest_of
 from p2pnet.client.weights import write_weights
 from p2pnet.errors import ForgedError, RefusedError, UsageError
@@ -35,82 +30,12 @@ from p2pnet.features.governance.releases import releases
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.frozen import Pin
 from p2pnet.records import service
-from p2pnet.records.charter import Changes
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import Terms, open_manifest
-from p2pnet.v1 import control_pb2
 from p2pnet.v1.records_pb2 import Release, SignedService
 from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-STEP = 7  # after an epoch of `data` in batches of 8
-
-
-class SessionWithLists(MemorySession):
-    """A session whose node stores charters' lists, shared among all users."""
-
-    def __init__(self, swarm: MemorySwarm, name: str, lists: ListStore) -> None:
-        super().__init__(swarm, name)
-        self.lists = lists
-
-    async def ask_node(self, request: Any, timeout_s: float = 0.0) -> Any:
-        if isinstance(request, control_pb2.ServiceRequest):
-            self.lists.add(request.publish)
-            return control_pb2.ServiceReply(json="{}")
-        reply = await super().ask_node(request)
-        if isinstance(request, control_pb2.GetRecordsRequest):
-            reply.records.extend((await Node(self).ask_node(request)).records)  # type: ignore[arg-type]
-        return reply
-
-
-class User(AsyncClient):
-    """The real client, on an in-memory swarm."""
-
-    def __init__(self, swarm: MemorySwarm, name: str, lists: ListStore) -> None:
-        super().__init__(data_dir=swarm.directory / "users" / name)
-        self._session, self._key = SessionWithLists(swarm, name, lists), keypair_of(name)
-
-    def owner(self) -> KeyPair:
-        return self._key
-
-
-class Club:
-    """Ann and Bob must both sign; Eve is a stranger. Ann has submitted `small`."""
-
-    charter: str
-    network: AsyncNetwork
-
-    def __init__(self, swarm: MemorySwarm) -> None:
-        self.swarm, lists = swarm, ListStore()
-        self.ann, self.bob, self.eve = (User(swarm, name, lists) for name in ("ann", "bob", "eve"))
-
-    async def decide(self, **changes: Any) -> dict[str, Any]:
-        return await self.bob.sign((await self.ann.propose(**changes))["id"])
-
-    async def train(self) -> None:
-        await self.network.train(data(), batch_size=8)
-
-    async def propose_unchecked(self, release: Release) -> str:
-        """Proposes a release without verifying it, as a modified client could. Returns the id."""
-        ann, changes = self.ann, Changes(release=release)
-        return str((await charters.propose(ann.session, ann.owner(), self.charter, changes))["id"])
-
-
-@asynccontextmanager
-async def founded(
-    tmp_path: Path, spec: dict[str, Any] = SMALL, threshold: int = 2, **options: Any
-) -> AsyncIterator[Club]:
-    async with FedSwarm(tmp_path, "abc") as swarm:
-        club = Club(swarm)
-        governors = [user.owner().peer_id for user in (club.ann, club.bob)]
-        first = await club.ann.new_charter("club", governors, threshold)
-        club.charter = first["charter"]
-        await club.bob.choose_charter(club.charter)
-        if first["missing"]:
-            await club.bob.sign(first["id"])
-        club.network = await club.ann.submit(spec, charter=club.charter, **options)
-        yield club
 
 
 # Releases

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import trio
+from full_shutdown import FullShutdown
 from governors import DAY_MS, START_MS, initial_charter, key_of
 from memory_wire import keypair_of
-from test_list_persistence import FullShutdown
 
 from p2pnet.errors import UsageError
 from p2pnet.features.governance.charters.charter_actions import Governed

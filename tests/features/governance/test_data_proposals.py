@@ -2,46 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from charter_club import founded
 from communities import amended, new_community
+from data_contributions import community
 from job_swarm import FedSwarm, data
 from small_network import SMALL
-from test_charter_client import Club, founded
 
-from p2pnet.base.clock import wall_ms
 from p2pnet.cli.data import _sample_lines
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.features.governance.commands.charter_text import proposal_text
 from p2pnet.log.governed import governed
 from p2pnet.records.charter import COMMUNITY_DATASETS_MAX
-from p2pnet.records.community import Community
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-
-class Members(Club):
-    """Ann is the only governor, and Eve is a member."""
-
-    async def propose(self, **changes: Any) -> dict[str, Any]:
-        row = await self.ann.propose(self.charter, **changes)
-        self.swarm.adopt(Community.of(self.ann.session.lists.newest(self.charter).service))
-        return row
-
-
-@asynccontextmanager
-async def community(path: Path) -> AsyncIterator[Members]:
-    async with FedSwarm(path, "ab") as swarm:
-        club = Members(swarm)
-        swarm.adopt(new_community([swarm["a"].peer_id], club.ann.owner(), now_ms=wall_ms()))
-        club.charter = swarm.community.community_id
-        club.ann.session.lists.add(swarm.community.charter.signed)
-        yield club
 
 
 async def test_proposals_change_the_mix_and_reach_the_networks(tmp_path: Path) -> None:

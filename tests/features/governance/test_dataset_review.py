@@ -5,34 +5,22 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import pytest
+from data_contributions import community, contribute, example
 from job_swarm import data
 from objective_jobs import write_model
-from test_data_proposals import community
 
-from p2pnet import AsyncClient
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import NotFoundError
 from p2pnet.features.dashboard import dataset_review
 from p2pnet.features.dashboard.community_poller import waiting_datasets
 from p2pnet.features.dashboard.dataset_review import DatasetReviewer
 from p2pnet.features.language.feedback import contributing
-from p2pnet.features.language.feedback.saved_examples import example_id, new_example
+from p2pnet.features.language.feedback.saved_examples import example_id
 from p2pnet.features.language.quality.chat_format import ChatFormat
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-
-def example(question: str, *replies: str) -> dict[str, Any]:
-    return new_example([{"role": "user", "content": question}], *replies)
-
-
-async def contribute(user: AsyncClient, *examples: dict[str, Any]) -> str:
-    await asyncio.sleep(1)  # in virtual time, so that versions differ in their dates
-    by_id = {example_id(each): each for each in examples}
-    return str((await contributing.contribute(user.session, user.owner(), by_id))["dataset_id"])
 
 
 async def test_a_contribution_replaces_only_its_owners_earlier_one(tmp_path: Path) -> None:

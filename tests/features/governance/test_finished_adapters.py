@@ -6,10 +6,9 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from community_club import Club, hosted
 from job_swarm import FedSwarm, ended
-from test_merged_releases import TOKENS, model  # noqa: F401
-from test_migration import Club
-from test_numbered_releases import hosted
+from released_models import TOKENS, model  # noqa: F401
 
 from p2pnet.log.entries import access_in
 from p2pnet.orchestrator.stored_networks import FINISHED_S, USED_S

@@ -9,13 +9,13 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from charter_club import User
+from community_club import founded
 from invited_machines import ban, claim, invite
 from job_swarm import data, ended
 from memory_wire import keypair_of
+from queued_jobs import check_queued, outcome  # noqa: F401
 from small_network import SMALL
-from test_charter_client import User
-from test_migration import founded
-from test_queued_jobs import check_queued, outcome  # noqa: F401
 
 from p2pnet.errors import RemoteError
 from p2pnet.records.member_keys import fingerprint

@@ -6,9 +6,8 @@ import json
 from pathlib import Path
 
 import pytest
+from data_contributions import Members, community, contribute, example
 from job_swarm import data
-from test_data_proposals import Members, community
-from test_dataset_review import contribute, example
 
 from p2pnet.client import datasets
 from p2pnet.data.stored_records import CHAT_EXAMPLES_ORIGIN

@@ -9,11 +9,10 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from model_families import saved
-from test_charter_client import STEP, Club, founded
-from tokenizer_files import KINDS, files
+from charter_club import STEP, founded
+from released_models import TOKENS, X, trained
+from released_models import model as model
 
-from p2pnet.client import AsyncNetwork
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.features.governance.releases import releases
 from p2pnet.features.language.export import base_model, directory, released_adapter
@@ -21,26 +20,6 @@ from p2pnet.features.language.export.lora_merge import _Update
 from p2pnet.graph.adapters import adapters_of
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-TOKENS = np.random.default_rng(0).integers(6, 90, (8 * STEP, 16))
-X = np.arange(6, 70)[None]
-
-
-@pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    path = tmp_path_factory.mktemp("models") / "tiny"
-    saved(path, "llama", {"vocab_size": 384, "intermediate_size": 64, "num_hidden_layers": 1})
-    for name, text in files(KINDS["GPT-2"]()).items():
-        if name != "config.json":
-            (path / name).write_text(text)
-    return path
-
-
-async def trained(club: Club, model: Path, **options: Any) -> AsyncNetwork:
-    base = await club.ann.import_model(model, name="lm", **options)
-    adapter = await base.adapter(2, lr=0.02)
-    await adapter.train((TOKENS, TOKENS), batch_size=8)
-    return adapter
 
 
 def base_of(adapter: Path) -> Any:

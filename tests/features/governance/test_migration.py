@@ -3,90 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
+from charter_club import STEP
+from community_club import Club, founded
 from job_swarm import FedSwarm, data, ended, submitted
-from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
+from released_models import TOKENS, model  # noqa: F401
 from round_jobs import BATCH, EPOCHS, ROUNDS
 from round_jobs import data as round_data
 from small_network import SMALL
-from test_charter_client import STEP, User
-from test_merged_releases import TOKENS, model  # noqa: F401
 
-from p2pnet.client import AsyncNetwork
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.features.demo.faults import Faults
 from p2pnet.features.governance.charters import charters
 from p2pnet.features.governance.migration import migration
 from p2pnet.features.governance.releases import releases
 from p2pnet.records.charter import Changes
-from p2pnet.records.community import Community
-from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.member_keys import UnconfirmedError, fingerprint
 from p2pnet.records.service import REVOKED, make_payload, parse_public_key, sign
 from p2pnet.v1 import log_pb2, records_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-
-class FollowedLists(ListStore):
-    """All nodes adopt a decision as soon as it is published."""
-
-    def __init__(self, swarm: MemorySwarm, community: Community) -> None:
-        super().__init__()
-        self._swarm, self._id = swarm, community.community_id
-        self.add(community.charter.signed)
-
-    def add(self, signed: Any, source: str = "") -> bool:
-        is_new = super().add(signed, source)
-        self._swarm.adopt(Community.of(self.newest(self._id).service))
-        return is_new
-
-
-class Club:
-    """The founder has submitted `small`. Bob is the user of the volunteer z."""
-
-    network: AsyncNetwork
-
-    def __init__(self, swarm: MemorySwarm, trusted: str, **terms: Any) -> None:
-        community = swarm.found(trusted, **terms)
-        self.swarm, self.id, lists = swarm, community.community_id, FollowedLists(swarm, community)
-        self.founder, self.bob = (User(swarm, name, lists) for name in ("owner", "user of z"))
-
-    def ids(self, names: str) -> list[str]:
-        return sorted(self.swarm[name].peer_id for name in names)
-
-    async def replace(self, add: str = "", remove: str = "") -> dict[str, dict[str, Any]]:
-        """Changes the trusted nodes by name. Returns the migrated networks by name."""
-        row = await self.founder.propose(
-            add_trusted=list(add),
-            remove_trusted=list(remove),
-            fingerprints=list(map(fingerprint, self.ids(add))),
-        )
-        return {each["name"]: each for each in row["migrated"]}
-
-    async def kill(self, names: str) -> None:
-        for peer_id in self.ids(names):
-            self.swarm.kill(peer_id)
-        await asyncio.sleep(30)
-
-    async def train(self, **options: Any) -> None:
-        network = await self.founder.network("small")
-        await network.train(data(), batch_size=8, **options)
-
-
-@asynccontextmanager
-async def founded(path: Path, trusted: str, **terms: Any) -> AsyncIterator[Club]:
-    async with FedSwarm(path, trusted + "xyz") as swarm:
-        club = Club(swarm, trusted, **terms)
-        club.network = await club.founder.submit(SMALL)
-        yield club
 
 
 @pytest.mark.more

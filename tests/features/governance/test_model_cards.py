@@ -8,14 +8,14 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from charter_club import STEP, founded
+from community_club import Club
 from exports import hub_snapshot
 from huggingface_hub import ModelCard
 from job_swarm import FedSwarm
 from objective_jobs import write_model
-from test_charter_client import STEP, founded
-from test_merged_releases import model as model
-from test_merged_releases import trained
-from test_migration import Club
+from released_models import model as model
+from released_models import trained
 
 from p2pnet.client.session import Session
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError

@@ -9,10 +9,10 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from community_club import Club, hosted
 from job_swarm import FedSwarm, ended
-from test_merged_releases import TOKENS, X, model  # noqa: F401
-from test_migration import Club
-from test_numbered_releases import hosted
+from released_models import MODEL_BYTES, TOKENS, X, model  # noqa: F401
+from released_models import large_models as large_models
 
 from p2pnet.base.tasks import cancel_all
 from p2pnet.client import AsyncNetwork, release_memory
@@ -30,18 +30,6 @@ pytestmark = [pytest.mark.runs_on("virtual asyncio", limit_s=7200), pytest.mark.
 
 SAMPLES = TOKENS[:4], TOKENS[:4]
 BACK_S = RECLAIM_AFTER_S + 2 * DISPLACED_RETRY_S
-MODEL_BYTES = 1 << 30
-
-
-@pytest.fixture(autouse=True)
-def large_models(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes the tiny model, its adapters and its releases reserve about MODEL_BYTES each."""
-    real = memory._vnode_bytes
-    monkeypatch.setattr(
-        memory,
-        "_vnode_bytes",
-        lambda graph, mode, vnode: real(graph, mode, vnode) + MODEL_BYTES * (vnode == "norm"),
-    )
 
 
 @asynccontextmanager

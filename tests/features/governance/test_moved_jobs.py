@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from community_club import Club, founded
 from job_swarm import FedSwarm, data, ended
 from objective_jobs import pairs, write_model
 from small_network import SMALL
-from test_migration import Club, founded
 from validated_jobs import ROUNDS, VALIDATED, committed, scored, script_validation
 
 from p2pnet.log import compaction

@@ -9,14 +9,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from charter_club import STEP
+from community_club import UNUSED_S, founded, generation, hosted, loss, release
 from job_swarm import data
 from memory_wire import keypair_of
-from small_network import SMALL
-from test_charter_client import STEP
-from test_migration import Club, founded
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.client import AsyncNetwork
 from p2pnet.client.connection import raise_refusal
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.log.jobs import sign_job
@@ -28,27 +26,6 @@ from p2pnet.v1 import log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-UNUSED_S = USED_S + 10
-
-
-async def generation(club: Club, name: str, lr: float) -> AsyncNetwork:
-    network = await club.founder.submit(SMALL | {"name": name})
-    await network.train(data(), batch_size=8, lr=lr, validation=data())
-    return network
-
-
-async def release(club: Club, name: str, lr: float) -> dict[str, Any]:
-    await generation(club, name, lr)
-    return await club.founder.propose(release="latest", of=name)
-
-
-async def hosted(club: Club) -> set[str]:
-    return {row["name"] for row in await club.bob.networks() if row["hosts"]}
-
-
-async def loss(club: Club, name: str) -> float:
-    return float((await (await club.bob.network(name)).evaluate(data()))["loss"])
 
 
 async def test_worse_release_is_reported_and_rolled_back(

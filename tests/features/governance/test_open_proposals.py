@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from charter_club import User
+from data_contributions import Members, community
 from job_swarm import data
-from test_charter_client import User
-from test_data_proposals import Members, community
 
 from p2pnet.errors import UsageError
 from p2pnet.features.governance.charters import data_proposals

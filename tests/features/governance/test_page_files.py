@@ -6,11 +6,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from community_club import Club
+from data_contributions import community
 from job_swarm import FedSwarm
 from mock_hub import mock_hub as mock_hub
 from objective_jobs import write_model
-from test_data_proposals import community
-from test_migration import Club
 
 from p2pnet.client import datasets
 from p2pnet.errors import P2PNetError

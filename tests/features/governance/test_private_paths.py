@@ -16,13 +16,13 @@ from typing import NoReturn
 import numpy as np
 import pytest
 import zstandard
+from charter_club import STEP, founded
+from data_contributions import community
 from failing_hosts import Broken, break_hosts, outcome
 from job_swarm import FedSwarm, data, submitted
 from record_samples import written
-from test_charter_client import STEP, founded
-from test_data_proposals import community
-from test_merged_releases import model as model
-from test_merged_releases import trained
+from released_models import model as model
+from released_models import trained
 
 from p2pnet.client.training import job_feeder
 

@@ -4,46 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from community_club import Club
 from job_swarm import FedSwarm, data, ended, submitted
+from queued_jobs import check_queued
+from queued_jobs import outcome as outcome
 from small_network import SMALL
-from test_migration import Club
 from validated_jobs import ROUNDS
 
-from p2pnet import AsyncNetwork
 from p2pnet.cli import cli
 from p2pnet.cli.jobs import _jobs_text
-from p2pnet.client.training.job_feeder import _JobFeeder
-from p2pnet.errors import BatchError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.features.diloco.worker import DilocoWorker
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
-
-
-@pytest.fixture
-def outcome(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Holds the job of `small` back until the test appends how it ends."""
-    decided: list[str] = []
-    feed = _JobFeeder.feed
-
-    async def held_back(feeder: _JobFeeder) -> Any:
-        while feeder._network.name == "small" and decided != ["done"]:
-            if decided == ["failed"]:
-                raise BatchError("bad data")
-            await asyncio.sleep(1)
-        return await feed(feeder)
-
-    monkeypatch.setattr(_JobFeeder, "feed", held_back)
-    return decided
-
-
-async def check_queued(network: AsyncNetwork) -> None:
-    await asyncio.sleep(60)
-    lines = list(_jobs_text([await network.job()]))
-    assert lines == ["second  waiting  0/5: queued after the job of small"]
 
 
 @pytest.mark.parametrize("end", ["done", "failed", "stopped", "cancelled"])

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 import torch
+from community_club import Club
 from job_swarm import FedSwarm
 from scripted_model import END, as_published, published, tokenizer_files
-from test_migration import Club
 
 from p2pnet import AsyncNetwork
 from p2pnet.features.governance.commands.releases import _comparison_text, _release_text

@@ -17,12 +17,12 @@ from unittest.mock import MagicMock, patch
 
 import pytest
 from click.testing import CliRunner
+from community_club import Club
 from job_swarm import FedSwarm
 from record_samples import assistant, user, written
 from scale import SCALE
 from scripted_model import published
 from template_shapes import SHAPES, SYSTEM, files_with
-from test_migration import Club
 
 from p2pnet import AsyncClient, AsyncNetwork
 from p2pnet.cli import training

@@ -18,9 +18,9 @@ from unittest import mock
 
 import pytest
 from job_swarm import FedSwarm
+from patchable_model import model  # noqa: F401
+from released_models import large_models  # noqa: F401
 from scale import SCALE
-from test_models_take_turns import large_models  # noqa: F401
-from test_released_patches import model  # noqa: F401
 from weekly_community import FOUNDER, HEIR, MEMBERS, OUTDATED, SLEEPER, STEADY, WeeklyCommunity
 
 from p2pnet.errors import P2PNetError, ResourceError

@@ -7,11 +7,11 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from community_club import Club, founded
 from invited_machines import claim
 from job_swarm import ended
 from round_jobs import BATCH, ROUNDS, data
 from small_network import SMALL
-from test_migration import Club, founded
 
 from p2pnet import AsyncNetwork
 from p2pnet.bootstrap.link import parse_link

@@ -9,8 +9,8 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from test_charter_client import STEP, founded
-from test_merged_releases import model, trained  # noqa: F401
+from charter_club import STEP, founded
+from released_models import model, trained  # noqa: F401
 
 from p2pnet.features.governance.releases import release_deltas
 from p2pnet.features.governance.releases.release_deltas import SHRINK_EVERY_S, ReleaseDeltaRole

@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from charter_club import Node
 from governors import DAY_MS, START_MS, Person, initial_charter
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
@@ -16,38 +17,13 @@ from memory_wire import keypair_of
 from small_network import submit
 
 from p2pnet.client.inference.serving import serve
-from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import find, find_all, released
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.node.control import Control
-from p2pnet.records.keyspace import service_key
 from p2pnet.records.release_numbers import numbered
-from p2pnet.v1 import common_pb2, control_pb2, records_pb2
+from p2pnet.v1 import records_pb2
 
 DIGEST, TRAINED = "0" * 64, "f" * 32
-
-
-class Node:
-    """A fake node that answers from one person's lists."""
-
-    dht_records = Session.dht_records
-
-    def __init__(self, person: Person) -> None:
-        self.lists = person.lists
-
-    async def ask_node(self, request: control_pb2.GetRecordsRequest) -> control_pb2.GetRecordsReply:
-        """See `Session`."""
-        bodies = [
-            known.signed.SerializeToString(deterministic=True)
-            for place in self.lists.services()
-            if service_key(place) in request.keys
-            for known in self.lists.of(place)
-        ]
-        records = [records_pb2.Record(body=body).SerializeToString() for body in bodies]
-        held = [
-            records_pb2.HeldRecord(record=common_pb2.Signed(payload=payload)) for payload in records
-        ]
-        return control_pb2.GetRecordsReply(records=held)
 
 
 def test_charter_resolves_to_its_latest_release_or_that_of_a_step() -> None:

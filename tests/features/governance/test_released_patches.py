@@ -11,10 +11,9 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from model_families import saved
-from test_merged_releases import TOKENS
-from test_migration import Club, founded
-from tokenizer_files import KINDS, files
+from community_club import Club, founded
+from patchable_model import model as model
+from released_models import TOKENS
 
 from p2pnet.client import AsyncNetwork
 from p2pnet.errors import MalformedError, RefusedError
@@ -27,17 +26,6 @@ from p2pnet.storage import transfers
 from p2pnet.v1.kept_pb2 import KeptMerge
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
-
-
-@pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    path = tmp_path_factory.mktemp("models") / "tiny"
-    sizes = {"vocab_size": 384, "hidden_size": 256, "intermediate_size": 512}
-    saved(path, "llama", sizes | {"num_hidden_layers": 1})
-    for name, text in files(KINDS["GPT-2"]()).items():
-        if name != "config.json":
-            (path / name).write_text(text)
-    return path
 
 
 @pytest.fixture

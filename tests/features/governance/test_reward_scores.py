@@ -3,8 +3,8 @@
 import shlex
 
 import pytest
+from community_club import founded
 from objective_jobs import imported, pairs, write_model
-from test_migration import founded
 
 from p2pnet.client.callbacks import Callback
 from p2pnet.errors import UsageError

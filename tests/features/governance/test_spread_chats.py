@@ -7,9 +7,9 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from community_club import founded
 from memory_client import MemorySession
 from objective_jobs import write_model
-from test_migration import founded
 
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.vnode.inference.release_follower import RELEASE_EVERY_S, REPLICA_AFTER_S

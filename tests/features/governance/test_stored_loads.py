@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from test_migration import founded
-from test_numbered_releases import UNUSED_S, data, hosted, loss, release
+from community_club import UNUSED_S, founded, hosted, loss, release
+from job_swarm import data
 
 from p2pnet.errors import P2PNetError
 from p2pnet.orchestrator import stored_networks

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from community_club import Club
 from job_swarm import FedSwarm
 from objective_jobs import imported, write_model
 from record_samples import written
 from rounding_emulation import emulate_rounding
-from test_migration import Club
 from virtual_time import InlineCompute
 
 from p2pnet.client.inspection.adapter_plan import plan_adapter

@@ -1,8 +1,8 @@
 """A task's release is compared by its whole replies on held-out rows."""
 
 import pytest
+from community_club import founded
 from objective_jobs import write_model
-from test_migration import founded
 
 from p2pnet.client import names
 from p2pnet.data.labels import Names

@@ -11,12 +11,11 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
+from charter_club import User
+from community_club import Club
 from job_swarm import FedSwarm, data, ended
 from memory_swarm import NOTICE_S, Node
-from test_charter_client import User
-from test_merged_releases import TOKENS, X
-from test_migration import Club
-from test_models_take_turns import MODEL_BYTES
+from released_models import MODEL_BYTES, TOKENS, X
 
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.release_checks import digest_of

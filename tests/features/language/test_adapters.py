@@ -13,63 +13,20 @@ import torch
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from model_families import MODELS, TOKENS, outputs, saved
-from test_fine_tuning import batch
+from model_families import MODELS, TOKENS, saved
+from tuned_models import LR, STEPS, Tuned, batch
 
 from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_shell import TrainingRun
-from p2pnet.data.packing import pack
 from p2pnet.errors import RefusedError, SpecError, UsageError
-from p2pnet.features.language.adapters import AdapterFile, adapt, write_adapter
-from p2pnet.features.language.checkpoints.checkpoint import Checkpoint, open_checkpoint
+from p2pnet.features.language.adapters import AdapterFile, adapt
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of
-from p2pnet.graph.adapters import Adaptation, adapters_of, parse_adaptation, with_adapters
+from p2pnet.graph.adapters import Adaptation, parse_adaptation, with_adapters
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import with_access
 from p2pnet.v1 import common_pb2
-from p2pnet.vnode.state import decode_state, weights_of
-from p2pnet.vnode.training.local_trainer import LocalTrainer
-from p2pnet.vnode.training.stage_runner import StageRunner
-
-LR, STEPS = 0.01, 3
-
-
-class Tuned:
-    """A checkpoint with an adapter, trained in this process."""
-
-    def __init__(self, path: Path, how: Adaptation) -> None:
-        self.checkpoint: Checkpoint = open_checkpoint(path)
-        whole, plan = network_of(self.checkpoint, "lm")
-        self.graph = with_adapters(whole, how)
-        self.states = dict(States(whole, self.checkpoint, plan))
-
-    @classmethod
-    def from_file(cls, path: Path, adapter: Path) -> Tuned:
-        """Loads a saved adapter."""
-        file = AdapterFile(adapter)
-        made = cls(path, Adaptation(file.rank, file.alpha, LR))
-        made.states |= file.states(made.graph, made.checkpoint.files)
-        return made
-
-    def train(self, steps: int) -> None:
-        trainer = LocalTrainer(self.graph, self.states, 0)
-        for step in range(1, steps + 1):
-            x, y = batch(step)
-            trainer.step(pack(self.graph, x, y))
-        self.states = trainer.states()
-
-    def write(self, directory: Path) -> None:
-        weights: dict[str, Any] = {}
-        for adapter in adapters_of(self.graph).values():
-            weights |= weights_of(adapter.id, decode_state(self.states[adapter.id])[0])
-        write_adapter(directory, self.graph, weights, self.checkpoint.files)
-
-    def logits(self) -> Any:
-        runner = StageRunner(self.graph, self.graph.vnodes())
-        for vnode in self.graph.vnodes():
-            runner.do_make(vnode, self.states.get(vnode))
-        return outputs(runner, TOKENS)
 
 
 @pytest.mark.more

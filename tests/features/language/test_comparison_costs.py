@@ -10,9 +10,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from fake_chat_models import Reasoner
 from record_samples import assistant, user
 from template_shapes import SHAPES, Shape
-from test_template_shapes import Reasoner
 
 from p2pnet.features.language.quality import reply_cache
 from p2pnet.features.language.quality.chat_format import Example

@@ -11,12 +11,12 @@ from unittest.mock import AsyncMock
 
 import pytest
 from click.testing import CliRunner
+from corpus_session import OWNER, PACKED, WINDOWED, samples
+from corpus_session import session as session
 from local_data import language_model, open_data
 from record_samples import CHATML, turns, user, written
 from scripted_model import config, tokenizer_files
 from small_network import small_graph
-from test_corpus_samples import OWNER, PACKED, WINDOWED, samples
-from test_corpus_samples import session as session
 
 from p2pnet.cli import cli
 from p2pnet.client import datasets

@@ -11,12 +11,12 @@ import pyarrow as pa
 import pytest
 import zstandard
 from click.testing import CliRunner
+from corpus_session import OWNER, PACKED, WINDOWED, samples
+from corpus_session import session as session
 from mock_hub import MockHub
 from mock_hub import mock_hub as mock_hub
 from pyarrow import parquet
 from scripted_model import config, tokenizer_files
-from test_corpus_samples import OWNER, PACKED, WINDOWED, samples
-from test_corpus_samples import session as session
 
 from p2pnet.cli import cli
 from p2pnet.client.training.data_sources import TrainingData

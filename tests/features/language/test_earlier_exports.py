@@ -12,9 +12,8 @@ import pytest
 from exports import export
 from gguf import TokenType
 from safetensors.numpy import load_file, save_file
-from test_adapters import Tuned
-from test_exported_text_files import merged, tuned_with
 from tokenizer_files import KINDS
+from tuned_models import Tuned, merged, tuned_with
 
 from p2pnet.features.governance.releases.release_files import difference
 from p2pnet.features.language.export import gguf_metadata, gguf_writer

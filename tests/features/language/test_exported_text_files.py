@@ -8,10 +8,8 @@ from typing import Any
 
 import pytest
 from exports import export
-from model_families import MODELS, saved
-from test_adapters import Tuned
-from test_merged_export import tuned_at
 from tokenizer_files import KINDS, TEMPLATE, files, gemma3_tokenizer
+from tuned_models import merged, tuned_with
 
 from p2pnet.features.language.export.modelfile import write_modelfile
 from p2pnet.features.language.export.text_files import (
@@ -28,21 +26,6 @@ CHATML = (
     "{% for m in messages %}<u>{{ m.role }}\n{{ m.content }}</a>{% endfor %}"
     "{% if add_generation_prompt %}<u>assistant\n{% endif %}"
 )
-
-
-def tuned_with(path: Path, name: str, tokenizer: Any) -> Tuned:
-    """Its config ends texts with </s>, and its template ends replies with </a>."""
-    kind, settings = MODELS[name]
-    saved(path, kind, settings | {"vocab_size": 384})
-    tuned = tuned_at(path)
-    tuned.checkpoint.files["tokenizer.json"] = files(tokenizer)["tokenizer.json"]
-    tuned.checkpoint.files["generation_config.json"] = '{"eos_token_id": 2}'
-    return tuned
-
-
-def merged(tuned: Tuned, path: Path) -> Path:
-    export(path, tuned.graph, tuned.states, tuned.checkpoint.files)
-    return path
 
 
 def test_classes_are_those_of_transformers() -> None:

@@ -11,6 +11,7 @@ import pytest
 import torch
 from model_families import MODELS, saved
 from scripted_model import config, tokenizer_files
+from tuned_models import batch
 
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.data.packing import pack
@@ -22,17 +23,10 @@ from p2pnet.features.language.models.families import design, with_trainable_node
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import decode_state, weights_of
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 SGD = {"type": "SGD", "lr": 0.1}
-
-
-def batch(step: int) -> tuple[Array, Array]:
-    """Two texts of 64 tokens."""
-    text = np.random.default_rng(step).integers(0, 96, (2, 65))
-    return text[:, :-1], text[:, 1:]
 
 
 def learn(model: torch.nn.Module, steps: int) -> None:

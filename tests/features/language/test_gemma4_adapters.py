@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from model_families import MODELS, TOKENS, saved
-from test_adapters import LR, Tuned
+from tuned_models import LR, Tuned
 
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation

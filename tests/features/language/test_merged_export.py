@@ -19,9 +19,7 @@ import torch
 from exports import export, stream_of
 from model_families import MODELS, TOKENS, outputs, runner, saved
 from scale import first
-from test_adapters import Tuned
-from tokenizer_files import KINDS as TOKENIZERS
-from tokenizer_files import files as tokenizer_files
+from tuned_models import Tuned, tuned_at
 
 from p2pnet.errors import ForgedError, ResourceError, UsageError
 from p2pnet.features.language.adapters import AdapterFile
@@ -31,24 +29,11 @@ from p2pnet.features.language.export.checkpoint_writer import write_checkpoint
 from p2pnet.features.language.export.lora_merge import MergedWeight, merged_weights
 from p2pnet.features.language.export.tensor_layout import Tensor
 from p2pnet.features.language.import_export import States, network_of
-from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
+from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.quantization import KINDS, dequantize, quantize
 from p2pnet.vnode.state import PARAM, decode_state, encode_state, model_digest, weights_of
 from p2pnet.vnode.stored_weights import StoredWeight
-
-
-def tuned_at(path: Path) -> Tuned:
-    """A checkpoint with a random adapter."""
-    tuned, random = Tuned(path, Adaptation(3, 5)), np.random.default_rng(0)
-    for node in adapters_of(tuned.graph).values():
-        shapes = node.param_shapes.items()
-        tensors = {
-            PARAM + name: random.normal(0, 0.1, shape).astype("f4") for name, shape in shapes
-        }
-        tuned.states[node.id] = encode_state(tensors, 0)
-    tuned.checkpoint.files = tokenizer_files(TOKENIZERS["GPT-2"]()) | tuned.checkpoint.files
-    return tuned
 
 
 def write(tuned: Tuned, path: Path, weights: str = "") -> Any:

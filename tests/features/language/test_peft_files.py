@@ -14,7 +14,7 @@ import pytest
 import torch
 from model_families import ENCODERS, LLAMA, MODELS, TOKENS, saved
 from safetensors.torch import load_file, save_file
-from test_adapters import Tuned
+from tuned_models import Tuned
 
 from p2pnet.errors import SpecError
 from p2pnet.features.language.adapters import AdapterFile

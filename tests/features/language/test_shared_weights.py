@@ -14,7 +14,7 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from model_families import MODELS, TOKENS, outputs, saved
-from test_fine_tuning import batch
+from tuned_models import batch
 
 from p2pnet.client import submission
 from p2pnet.client.inspection.adapter_plan import plan_adapter

@@ -9,7 +9,7 @@ import pytest
 from claims import Log
 from memory_wire import keypair_of
 from small_network import small_graph
-from test_tenancy import ME, Rig
+from tenancy_rig import ME, Rig
 
 from p2pnet.graph.memory import vnode_bytes
 from p2pnet.log.new_entries import new_claim

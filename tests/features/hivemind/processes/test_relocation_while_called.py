@@ -9,24 +9,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from calling import NO_ROOM, UID, WIDTH, Calling, linear, samples
-from scale import SCALE
+from calling import NO_ROOM, UID, Calling, samples
+from relocated_networks import CALLED, NARROW, RATE, TRAINED
 from swarm import Figure, Node
 from world import Stock, World
 
 import p2pnet
 
 KEY = "p2pnet.lin.fc"
-RATE = 0.01
-NARROW = WIDTH if SCALE.as_written else 128  # states are small in the short form
-CALLED = linear(NARROW)
-TRAINED = {
-    **CALLED,
-    "loss": {"id": "loss", "type": "GivenGradient"},
-    "optimizer": {"type": "SGD", "lr": RATE},
-    "experts": "train",
-    "cut_every": 4,
-}
 STEPS = 7  # before and after a host leaves
 # Time to detect a killed host, reallocate its VNode and restore its state.
 LONGEST_S = 30.0

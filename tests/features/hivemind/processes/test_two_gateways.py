@@ -7,8 +7,8 @@ import time
 import numpy as np
 import pytest
 from calling import UID, samples
+from relocated_networks import NARROW, RATE, TRAINED
 from swarm import START_S, Figure
-from test_relocation_while_called import NARROW, RATE, TRAINED
 from world import Stock, World, until_observed
 
 RENEWALS = 2

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from chat_models import ALTERNATING, CONTEXT, HARMONY, XML, ScriptedReplyModel
+from agent_requests import anthropic, reciting
+from api_server import Person, openai, run, user_message
+from chat_models import ALTERNATING, CONTEXT, HARMONY, XML
 from pydantic import TypeAdapter
-from test_anthropic import anthropic
-from test_openai import Person, openai, run, server, stub_network, user_message
 
 READ = {"type": "object", "properties": {"path": {"type": "string"}, "lines": {"type": "integer"}}}
 THOUGHT = "I need the file.\n</think>\n\n"
@@ -22,31 +19,6 @@ CACHED = {"cache_control": {"type": "ephemeral"}}
 def call(name: str, **values: object) -> str:
     body = "".join(f"<parameter={key}>\n{value}\n</parameter>\n" for key, value in values.items())
     return f"<tool_call>\n<function={name}>\n{body}</function>\n</tool_call>"
-
-
-def request_for(path: str, text: str = "Hi") -> dict[str, Any]:
-    """A short request with this prompt, in the protocol of a path."""
-    if path in ("responses", "embeddings"):
-        return {"model": "lm", "input": text, "max_output_tokens": 9}
-    prompt = {"prompt": text} if path == "completions" else {"messages": user_message(text)}
-    return {"model": "lm", "max_tokens": 9, **prompt}
-
-
-@asynccontextmanager
-async def reciting(template: str, reply: str = "Hello") -> AsyncIterator[Any]:
-    """A server with a scripted model; yields the model with its `url` and both clients."""
-    model = ScriptedReplyModel(template, reply)
-
-    async def writer() -> ScriptedReplyModel:
-        return model
-
-    async with (
-        server() as (swarm, url),
-        openai.AsyncOpenAI(api_key="any", base_url=f"{url}/v1", max_retries=0) as gpt,
-        anthropic.AsyncAnthropic(api_key="any", base_url=url, max_retries=0) as claude,
-    ):
-        swarm._networks["lm"] = stub_network(writer)
-        yield SimpleNamespace(model=model, url=url, openai=gpt, anthropic=claude)
 
 
 def test_claude_code_session(caplog: pytest.LogCaptureFixture) -> None:

@@ -7,10 +7,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from lazy_imports import lazy_import
-from test_openai import ANSWERS, CALL, Swarm, run, server, user_message
-
-anthropic = lazy_import("anthropic")
+from agent_requests import anthropic
+from api_server import ANSWERS, CALL, Swarm, run, server, user_message
 
 TOOL: Any = {"name": "weather", "description": "of a city", "input_schema": {"type": "object"}}
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import aiohttp
 import pytest
-from test_openai import ANSWERS, Swarm, run
-from test_page import api, opened, send_message
+from api_server import ANSWERS, Swarm, run
+from chat_page import api, opened, send_message
 
 from p2pnet.base.owned_files import find_owned_files, is_dedicated
 from p2pnet.client.http_server import listen, url_of

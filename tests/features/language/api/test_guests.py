@@ -15,8 +15,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
-from test_openai import ANSWERS, Swarm, stub_network
-from test_page import api, opened, send_message
+from api_server import ANSWERS, Swarm, stub_network
+from chat_page import api, opened, send_message
 
 from p2pnet.base.owned_files import find_owned_files, is_dedicated
 from p2pnet.client.http_server import listen

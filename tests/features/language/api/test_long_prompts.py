@@ -10,10 +10,10 @@ from typing import Any
 
 import aiohttp
 import pytest
+from agent_requests import reciting, request_for
+from api_server import run, server, user_message
 from chat_models import ALTERNATING, CONTEXT, tokenizer_with
 from scripted_model import TEMPLATE
-from test_agents import reciting, request_for
-from test_openai import run, server, user_message
 
 from p2pnet.errors import TooLongError
 from p2pnet.features.language.generation.generator import REPLY_SHARE, recent

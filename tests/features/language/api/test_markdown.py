@@ -6,7 +6,7 @@ import re
 
 import aiohttp
 import pytest
-from test_openai import server
+from api_server import server
 
 from p2pnet.features.language.api import markdown
 from p2pnet.features.language.api.markdown_worker import to_html

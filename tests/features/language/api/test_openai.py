@@ -5,113 +5,26 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
 import numpy as np
 import pytest
-from lazy_imports import lazy_import
-from pydantic import BaseModel
+from api_server import ANSWERS, CALL, ENDLESS, Person, openai, run, server, talking, user_message
 from scripted_model import Script, tokenizer_files
 
-from p2pnet.client.http_server import listen, url_of
-from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.language.api.access import Access
+from p2pnet.client.http_server import listen
+from p2pnet.errors import UsageError
 from p2pnet.features.language.api.anthropic import MessagesRequest
 from p2pnet.features.language.api.openai import ChatRequest
 from p2pnet.features.language.api.responses import ResponsesRequest
-from p2pnet.features.language.api.server import serve
 from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.features.language.models.config_json import POOLING
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
-openai = lazy_import("openai")
-
-ENDLESS = "na" * 120
-CALL = {"name": "weather", "arguments": {"city": "Köln"}}
-ANSWERS = {
-    "Hi": "Hello, wörld!",
-    "Sing": ENDLESS,
-    "Weather?": f"<tool_call>\n{json.dumps(CALL)}\n</tool_call>",
-    "Once upon": " a time",
-}
 TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}]
-
-
-def stub_network(writer: Any, *, trainable: bool = False, manifest: Any = None) -> Any:
-    async def graph() -> Any:
-        return SimpleNamespace(trainable=trainable)
-
-    return SimpleNamespace(writer=writer, graph=graph, info=SimpleNamespace(manifest=manifest))
-
-
-class Swarm:
-    """A stub for the parts of `AsyncClient` that the server uses."""
-
-    def __init__(self) -> None:
-        self.script = Script(ANSWERS)
-        writer = TextGenerator(self.script, self.script.tokenizer, together=True)  # type: ignore
-
-        async def the_writer() -> TextGenerator:
-            return writer
-
-        async def no_writer() -> TextGenerator:
-            raise UsageError("digits is not a language model")
-
-        self._networks = {
-            "lm": stub_network(the_writer),
-            "digits": stub_network(no_writer),
-        }
-
-    @property
-    def session(self) -> Any:
-        return self
-
-    async def community(self) -> None:
-        """It belongs to none."""
-
-    async def networks(self) -> list[dict[str, Any]]:
-        return [{"name": name} for name in self._networks]
-
-    async def network(self, name: str) -> Any:
-        if name not in self._networks:
-            raise NotFoundError(f"there is no network {name!r} in this swarm")
-        return self._networks[name]
-
-
-@asynccontextmanager
-async def server(token: str = "", origins: Sequence[str] = ()) -> AsyncIterator[tuple[Swarm, str]]:
-    swarm, stop = Swarm(), asyncio.Event()
-    with listen("127.0.0.1:0", token) as listener:
-        serving = asyncio.create_task(serve(swarm, listener, Access(token, origins), stop))  # type: ignore
-        try:
-            yield swarm, url_of(listener)
-        finally:
-            stop.set()
-            await serving
-
-
-@asynccontextmanager
-async def talking(
-    key: str = "any", token: str = ""
-) -> AsyncIterator[tuple[openai.AsyncOpenAI, Swarm]]:
-    async with (
-        server(token) as (swarm, url),
-        openai.AsyncOpenAI(api_key=key, base_url=f"{url}/v1", max_retries=0) as client,
-    ):
-        yield client, swarm
-
-
-def user_message(text: str) -> Any:
-    return [{"role": "user", "content": text}]
-
-
-def run(work: Any) -> Any:
-    return asyncio.run(asyncio.wait_for(work, 30))
 
 
 def test_streamed_reply_matches_complete_reply() -> None:
@@ -351,13 +264,6 @@ def test_a_call_and_its_result_keep_a_common_id() -> None:
     calls, result = [message.plain() for message in asked.messages]
     assert calls["tool_calls"][0]["id"] == result["tool_call_id"]
     assert len(result["tool_call_id"]) == 9
-
-
-class Person(BaseModel):
-    """The schema for structured output."""
-
-    name: str
-    age: int
 
 
 def test_constrained_decoding() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import aiohttp
 import pytest
-from test_openai import run, server, user_message
+from api_server import run, server, user_message
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.access import Access

@@ -4,44 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import aiohttp
 import pytest
-from browser import DEFAULT_BROWSER, TIMEOUT_MS, launch_options
-from lazy_imports import lazy_import
-from test_openai import ANSWERS, ENDLESS, Swarm, server, stub_network
+from api_server import ANSWERS, ENDLESS, server, stub_network
+from chat_page import api, opened, send_message
 
 from p2pnet.base import waits
 from p2pnet.features.language.api import sse
 from p2pnet.v1.common_pb2 import Signed
 from p2pnet.v1.records_pb2 import Manifest
-
-api = lazy_import("playwright.async_api")
-
-
-@asynccontextmanager
-async def opened() -> AsyncIterator[tuple[api.Page, Swarm]]:
-    with launch_options(DEFAULT_BROWSER) as options:
-        async with server() as (swarm, url), api.async_playwright() as play:
-            browser = await play[DEFAULT_BROWSER].launch(**options)
-            swarm.script.doubt = -20.0  # the page does not sample greedily
-            context, errors = await browser.new_context(), []
-            context.on("weberror", lambda event: errors.append(event.error.stack))
-            context.set_default_timeout(TIMEOUT_MS)
-            api.expect.set_options(timeout=TIMEOUT_MS)
-            page = await context.new_page()
-            await page.goto(url)
-            yield page, swarm
-            await browser.close()
-    assert not errors, errors
-
-
-async def send_message(page: api.Page, text: str) -> None:
-    await page.get_by_placeholder("Say something").fill(text)
-    await page.get_by_role("button", name="Send").click()
 
 
 def test_an_imported_model_is_listed_before_adapters_and_unsigned_releases() -> None:

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 import pytest
-from test_openai import ANSWERS, CALL, Person, openai, run, talking
+from api_server import ANSWERS, CALL, Person, openai, run, talking
 
 TOOL: Any = {
     "type": "function", "name": "weather", "parameters": {"type": "object"}, "strict": False,

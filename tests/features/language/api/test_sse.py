@@ -7,11 +7,10 @@ from typing import Any
 
 import aiohttp
 import pytest
+from agent_requests import anthropic, reciting, request_for
+from api_server import openai, run, server
 from chat_models import ALTERNATING, CONTEXT
 from pydantic import TypeAdapter
-from test_agents import reciting, request_for
-from test_anthropic import anthropic
-from test_openai import openai, run, server
 
 from p2pnet.features.language.api import sse
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import huggingface_hub
 import pytest
+from gguf_models import cached, trained, written
 from mock_hub import MockHub
 from mock_hub import mock_hub as mock_hub
 from model_families import MODELS, saved
 from scripted_model import config, tokenizer_files
-from test_gguf import trained, written
 
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints import hub
@@ -38,11 +38,6 @@ def get(mock_hub: MockHub) -> Get:
         return hub.download(name), cached()
 
     return download
-
-
-def cached() -> list[str]:
-    snapshots = Path(huggingface_hub.constants.HF_HUB_CACHE).glob("*/snapshots/*/**/*")
-    return sorted(path.name for path in snapshots if path.is_file())
 
 
 def test_only_the_models_own_weights_are_downloaded(get: Get) -> None:

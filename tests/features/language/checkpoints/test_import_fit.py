@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from gguf_models import cached, trained, written
 from memory_client import InMemory
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
@@ -16,8 +17,6 @@ from mock_hub import MockHub
 from mock_hub import mock_hub as mock_hub
 from model_families import MODELS, saved
 from scripted_model import published
-from test_gguf import trained, written
-from test_hub import cached
 
 from p2pnet import AsyncClient
 from p2pnet.base.units import parse_size

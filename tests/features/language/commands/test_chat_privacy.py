@@ -4,7 +4,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 from click.testing import CliRunner
-from test_kept_replies import FakeNetwork
+from fake_chat_models import FakeNetwork
 
 from p2pnet.cli.options import CommonOptions
 from p2pnet.features.language.commands import chat

@@ -5,30 +5,12 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
-from chat_models import ALTERNATING, tokenizer_with
 from click.testing import CliRunner
+from fake_chat_models import FakeNetwork
 
 from p2pnet.cli.options import CommonOptions
 from p2pnet.features.language.commands.chat import chat
 from p2pnet.features.language.feedback.saved_examples import SavedExamples
-
-
-class FakeNetwork:
-    """Ends each reply as the question says."""
-
-    info, graph = SimpleNamespace(network_id="id"), SimpleNamespace(context_tokens=999)
-
-    def who_answers(self):
-        return ""
-
-    def tokenizer(self):
-        return tokenizer_with(ALTERNATING)
-
-    def chat(self, messages, on_finish, **sampling):
-        yield "At"
-        if (ending := messages[-1]["content"]) == "Ctrl-C":
-            raise KeyboardInterrupt
-        on_finish(ending)
 
 
 @pytest.mark.parametrize("ending", ["stop", "length", "Ctrl-C"])

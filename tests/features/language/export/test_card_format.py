@@ -14,20 +14,11 @@ from typing import Any
 
 import huggingface_hub
 import pytest
+from export_cases import FILES, card_with
 from exports import hub_snapshot
 from markdown_it import MarkdownIt
 
-from p2pnet.features.language.export.model_card import ModelCard, TrainingSummary
 from p2pnet.features.language.export.provenance import Provenance
-
-FILES = {"config.json": '{"_name_or_path": "ann/tiny"}'}
-
-
-def card_with(text: str, provenance: Provenance) -> str:
-    data = [{"id": None, "name": text, "license": None, "source": "hf://datasets/ann/facts#a=b"}]
-    people = [{"peer_id": "peer", "name": text, "samples": 8, "steps": 1, "replays": 2}]
-    training = TrainingSummary(4, {}, [{"reward": text}], data, True, {"loss": 1.5}, people, "No.")
-    return ModelCard(text, provenance, True, "d" * 64, text, training=training).text()
 
 
 @pytest.mark.parametrize(

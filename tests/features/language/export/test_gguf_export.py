@@ -16,18 +16,9 @@ import numpy as np
 import pytest
 import torch
 from click.testing import CliRunner
+from export_cases import FAMILIES, SIZES, as_gguf, checkpoint, printable
 from exports import export
-from model_families import (
-    ENCODERS,
-    LLAMA3,
-    LONGROPE,
-    MINISTRAL_ROPE,
-    MODELS,
-    TOKENS,
-    outputs,
-    runner,
-    saved,
-)
+from model_families import ENCODERS, MODELS, TOKENS, outputs, runner
 from scale import first
 from tokenizer_files import KINDS, LLAMA_3, TEMPLATE, TEXT, files, gemma3_tokenizer
 from tokenizers import AddedToken, Regex, Tokenizer, normalizers, pre_tokenizers
@@ -43,53 +34,10 @@ from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 needs_llama_cpp = pytest.mark.skipif(
     not shutil.which("llama-server"), reason="llama.cpp is not installed"
 )
-SIZES = {"vocab_size": 384, "intermediate_size": 64}
-# Settings without a GGUF key have the values of the published models.
-CHANGES: dict[str, dict[str, Any]] = {
-    "llama 3": {
-        "rope_parameters": LLAMA3 | {"original_max_position_embeddings": 8192, "rope_theta": 5e5}
-    },
-    "mistral": {"sliding_window": 48},
-    "ministral3": {"rope_parameters": MINISTRAL_ROPE, "max_position_embeddings": 64},
-    "qwen2": {"use_sliding_window": False},
-    "qwen3, a mixture": {"mlp_only_layers": []},
-    "qwen3.5": {
-        "linear_key_head_dim": 32,
-        "linear_value_head_dim": 32,
-        "linear_num_value_heads": 16,
-    },
-    "qwen3.5, a mixture": {"linear_key_head_dim": 12},
-    "smollm3": {"no_rope_layer_interval": 4, "num_hidden_layers": 4},
-    "phi3": {"sliding_window": None},
-    "gemma4 E2B": {"vocab_size_per_layer_input": SIZES["vocab_size"], "num_kv_shared_layers": 2},
-}
-FAMILIES = {
-    name: (kind, {**settings, **SIZES, **CHANGES.get(name, {})})
-    for name, (kind, settings) in (MODELS | {"longrope": ("phi3", LONGROPE)}).items()
-}
 TEXTS = (
     TEXT, "x 1234567 and 3.14159", "two  spaces,\ttab\n\n\nlines \r\n end ", "I'LL say: DON'T",
     "नमस्ते Привет é 👩‍👩‍👧",
 )  # fmt: skip
-
-
-def checkpoint(path: Path, kind: str, settings: dict[str, Any], tokenizer: Any = None) -> Path:
-    saved(path, kind, settings)
-    usual = KINDS["Mistral" if kind.startswith("gemma") else "GPT-2"]
-    tokenizer = tokenizer or usual()
-    if kind.startswith("gemma"):  # it adds no space in front
-        tokenizer.normalizer, tokenizer.pre_tokenizer = normalizers.Replace(" ", "\u2581"), None
-    for name, text in files(tokenizer).items():
-        if name != "config.json":
-            (path / name).write_text(text)
-    return path
-
-
-def as_gguf(model: Path, weights: str = "", imported_as: str = "") -> Path:
-    found, path = open_checkpoint(model), model.with_name(f"{model.stem}-{weights}.gguf")
-    graph, plan = network_of(found, "lm", weights=imported_as)
-    export(path, graph, States(graph, found, plan), found.files, weights)
-    return path
 
 
 def run(*command: object) -> str:
@@ -165,11 +113,6 @@ def complete(path: Path, **request: Any) -> Any:
                 return json.load(reply)
         finally:
             server.kill()
-
-
-def printable(tokenizer: PretrainedTokenizer, token: int) -> bool:
-    text = tokenizer.words()[token : token + 1]
-    return bool(text and text[0] and text[0].isascii() and text[0].decode().isprintable())
 
 
 def with_pre_tokenizer(name: str) -> Tokenizer:

@@ -7,16 +7,13 @@ from unittest import mock
 
 import huggingface_hub
 import pytest
-from exports import export, hub_snapshot
+from export_cases import FILES, as_gguf, card_with, exported
+from exports import hub_snapshot
 from objective_jobs import write_model
-from test_card_format import FILES, card_with
-from test_gguf_export import as_gguf
 
 from p2pnet.features.governance.releases.release_files import difference
-from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.checkpoints.license_files import LICENSE_BYTES_MAX
 from p2pnet.features.language.export.provenance import Provenance
-from p2pnet.features.language.import_export import States, network_of
 
 TEXTS = {"LICENSE": 'The "Model" is © Ann.\n', "NOTICE.txt": "By Ann.\n"}
 
@@ -25,13 +22,6 @@ def provenance_of(folder: Path, license: str, texts: dict[str, str]) -> Provenan
     for name, text in {"README.md": f"---\nlicense: {license}\n---\n", **texts}.items():
         (folder / name).write_bytes(text.encode())
     return Provenance.of(Provenance.of_checkpoint(folder).added_to(FILES))
-
-
-def exported(model: Path, provenance: Provenance, name: str) -> Path:
-    found, path = open_checkpoint(model), model.with_name(name)
-    graph, plan = network_of(found, "lm")
-    export(path, graph, States(graph, found, plan), provenance.added_to(found.files))
-    return path
 
 
 @pytest.mark.parametrize(

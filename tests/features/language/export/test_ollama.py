@@ -9,12 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from export_cases import FAMILIES, SIZES, as_gguf, checkpoint, exported, printable
 from model_families import YARN
 from objective_jobs import write_model
 from ollama_server import PROGRAM, Ollama, running_ollama
 from safetensors.torch import load_file, save_file
-from test_gguf_export import FAMILIES, SIZES, as_gguf, checkpoint, printable
-from test_licenses import exported
 
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.export.provenance import Provenance

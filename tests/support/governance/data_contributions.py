@@ -1,0 +1,48 @@
+"""A governor, and a member who contributes examples."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from charter_club import Club
+from communities import new_community
+from job_swarm import FedSwarm
+
+from p2pnet import AsyncClient
+from p2pnet.base.clock import wall_ms
+from p2pnet.features.language.feedback import contributing
+from p2pnet.features.language.feedback.saved_examples import example_id, new_example
+from p2pnet.records.community import Community
+
+
+class Members(Club):
+    """Ann is the only governor, and Eve is a member."""
+
+    async def propose(self, **changes: Any) -> dict[str, Any]:
+        row = await self.ann.propose(self.charter, **changes)
+        self.swarm.adopt(Community.of(self.ann.session.lists.newest(self.charter).service))
+        return row
+
+
+@asynccontextmanager
+async def community(path: Path) -> AsyncIterator[Members]:
+    async with FedSwarm(path, "ab") as swarm:
+        club = Members(swarm)
+        swarm.adopt(new_community([swarm["a"].peer_id], club.ann.owner(), now_ms=wall_ms()))
+        club.charter = swarm.community.community_id
+        club.ann.session.lists.add(swarm.community.charter.signed)
+        yield club
+
+
+def example(question: str, *replies: str) -> dict[str, Any]:
+    return new_example([{"role": "user", "content": question}], *replies)
+
+
+async def contribute(user: AsyncClient, *examples: dict[str, Any]) -> str:
+    await asyncio.sleep(1)  # in virtual time, so that versions differ in their dates
+    by_id = {example_id(each): each for each in examples}
+    return str((await contributing.contribute(user.session, user.owner(), by_id))["dataset_id"])
