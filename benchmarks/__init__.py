@@ -1,3 +1,3 @@
 """`make bench`: compares p2pnet with hivemind, py-libp2p, torch and others; see
-docs/performance.md.
+docs/design/performance.md.
 """

@@ -1,4 +1,4 @@
-"""`python -m benchmarks`: see docs/performance.md."""
+"""`python -m benchmarks`: see docs/design/performance.md."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 It trains the same inner loop of the language model NAME, from its last commit, on the code paths
 of several CPU types. It prints each update's relative distance from this CPU's, as a verifier
-measures it. It needs a running node, and does not change the network. See docs/verification.md.
+measures it. It needs a running node, and changes no network. See docs/design/verification.md.
 
 The largest distances found, with AVX2 against SSE code paths:
 

@@ -3,7 +3,7 @@
 A transformer is trained on Python's standard library, in plain torch on one thread. The variants
 are one peer alone; four peers with synchronous data parallelism; and four peers in rounds, each on
 its own quarter of the text. Rounds use p2pnet's outer step, torchft's `DiLoCo` with the same
-settings, or hivemind's `Optimizer(use_local_updates=True)`. See docs/performance.md.
+settings, or hivemind's `Optimizer(use_local_updates=True)`. See docs/design/performance.md.
 
 The defaults are near the optimum: `--rate 0.8` raises the large model's loss by about 0.05, and
 `--momentum 0.7` does not change it. With `--size tiny --steps 450`, p2pnet reaches 2.354, torchft

@@ -2,7 +2,7 @@
 
 It is the baseline for `p2pnet train NAME` with the same options: transformers' model for the config
 of network NAME, newly initialized, with the network's optimizer and the same tokens in the same
-batches. It needs a running node, and does not change the network. See docs/performance.md.
+batches. It needs a running node, and does not change the network. See docs/design/performance.md.
 """
 
 from __future__ import annotations

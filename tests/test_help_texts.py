@@ -18,7 +18,7 @@ from p2pnet.cli.help_layout import UNGROUPED_OPTIONS_MAX
 from p2pnet.cli.options import SectionedCommand
 from p2pnet.net import identity
 
-MANUAL_PAGE = re.compile(r"docs/\w+\.md|SECURITY\.md")
+MANUAL_PAGE = re.compile(r"docs/[\w/]+\.md|SECURITY\.md")
 
 
 def full_help(name: str, command: click.Command) -> str:

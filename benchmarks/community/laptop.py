@@ -70,7 +70,7 @@ def measure_volunteer(directory: Path, run: Run) -> Results:
     """A volunteer with `--memory 1GiB` trains until a trusted node has reproduced its update."""
     model, data = _checkpoint(directory, run), directory / "manual.jsonl"
     tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
-    tokens = tokenizer.encode((ROOT / "docs" / "architecture.md").read_text()).ids
+    tokens = tokenizer.encode((ROOT / "docs/design/architecture.md").read_text()).ids
     with data.open("w") as file:
         for begin in range(0, len(tokens) - 255, 255):  # each also gets an end token
             print(json.dumps({"text": tokenizer.decode(tokens[begin : begin + 255])}), file=file)

@@ -1,1 +1,1 @@
-"""What releases learn from corrections, and what they forget: row R36 of docs/reliability.md."""
+"""What releases learn from corrections, and what they forget: R36 of docs/design/reliability.md."""

@@ -1,4 +1,4 @@
-"""Releases a model week by week, with the commands of docs/corrections.md, and judges each release.
+"""Releases a model week by week, as in docs/community/corrections.md, and judges each release.
 
 One real node is the community's governor, trusted node and only trainer. The third week corrects an
 earlier correction. A last job repeats the first week's corrections without rehearsal.

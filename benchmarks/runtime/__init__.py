@@ -1,1 +1,1 @@
-"""Training and inference against hivemind, torch, bare gRPC and TCP; see docs/performance.md."""
+"""Training and inference against hivemind, torch, gRPC and TCP; see docs/design/performance.md."""

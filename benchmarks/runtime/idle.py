@@ -1,7 +1,7 @@
 """What an idle community costs its members: traffic as the kernel counts it, and CPU time.
 
-A trusted node and two volunteers start as in docs/community.md. For each of `--rounds`, a small
-model is trained and released. Then they are left alone.
+A trusted node and two volunteers start as in docs/community/community.md. For each of `--rounds`, a
+small model is trained and released. Then they are left alone.
 """
 
 from __future__ import annotations

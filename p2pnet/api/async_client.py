@@ -59,7 +59,7 @@ SUBMIT_LIMIT_S = 300.0  # several orchestrators may be tried
 
 
 class ModelSettings(TypedDict, total=False):
-    """Training settings for a `torch.nn.Module`. They are keys of a spec (docs/models.md).
+    """Training settings for a `torch.nn.Module`, as keys of a spec (docs/swarm/torch_models.md).
 
     With `fuse`, which is the default, cheap operations share the host of the preceding layer.
     """

@@ -1,6 +1,6 @@
 """Introductions: a node's signed addresses, published in a foreign DHT. Sans-I/O.
 
-A node's gateway publishes its introduction in a hivemind swarm (docs/hivemind.md), where anyone may
+A node's gateway publishes its introduction in a hivemind swarm, where anyone may
 write anything under any key. So an introduction is signed, and contains the peer id, the name of
 the p2pnet swarm, the addresses and an expiry. It proves nothing else.
 """

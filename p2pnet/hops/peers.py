@@ -183,7 +183,7 @@ class Peers(Protocol):
         """Announces this node as a provider of a key."""
 
     def emit(self, event: str, **fields: Any) -> None:
-        """Emits an event (docs/events.md)."""
+        """Emits an event (docs/reference/events.md)."""
 
 
 def may_compute(swarm: Peers, peer_id: str, now_ms: int) -> bool:

@@ -5,7 +5,7 @@ supports the protocols that libp2p peers commonly use, but this node can only di
 TCP at an IP address or DNS name.
 
 The protocol codes come from the `multiaddr` library. Its codec is not used, because it decodes
-truncated bytes as other addresses and rejects host names with "_" (see docs/dependencies.md).
+truncated bytes as other addresses and rejects host names with "_" (docs/reference/dependencies.md).
 """
 
 from __future__ import annotations

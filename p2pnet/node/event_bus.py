@@ -1,7 +1,7 @@
 """A node's events: buffered in memory, appended to a file, and streamed to followers.
 
 An event is a JSON object with `event` (its name), `at` (a hybrid logical timestamp, see
-`p2pnet.base.hlc`), `wall_ms` (this node's Unix time) and further fields. docs/events.md lists them.
+`p2pnet.base.hlc`), `wall_ms` (this node's Unix time) and the fields of docs/reference/events.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture
 def figure(request: pytest.FixtureRequest) -> Callable[[str], None]:
-    """Prints a measured figure for docs/reliability.md (visible with -s)."""
+    """Prints a measured figure for docs/design/reliability.md (visible with -s)."""
 
     def report(text: str) -> None:
         sys.stdout.write(f"\n[{request.node.name}] {text}\n")

@@ -1,4 +1,4 @@
-"""Shell completion of commands and flags, set up as in docs/resources.md."""
+"""Shell completion of commands and flags, set up as in docs/machines/resources.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).parents[2] / "docs" / "resources.md"
+DOCS = Path(__file__).parents[2] / "docs/machines/resources.md"
 P2PNET = [sys.executable, "-m", "p2pnet"]
 
 

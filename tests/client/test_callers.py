@@ -1,4 +1,4 @@
-"""Every RPC method refuses the callers that `docs/permissions.md` does not list for it."""
+"""Every RPC method refuses the callers that `docs/swarm/permissions.md` does not list for it."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def services() -> list[str]:
 def table() -> dict[str, list[str]]:
     """Parses the manual's table: methods by permitted caller."""
     text = (
-        (ROOT / "docs/permissions.md")
+        (ROOT / "docs/swarm/permissions.md")
         .read_text()
         .split("## Who may call what")[1]
         .split("\n## ")[0]

@@ -1,4 +1,4 @@
-"""Runs the examples of docs/recipes.md in order, on a test swarm."""
+"""Runs the examples of docs/swarm/recipes.md in order, on a test swarm."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_the_recipes_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     swarm = p2pnet.testing.Swarm(3)
     with swarm as client:
         names: dict[str, Any] = {"client": client}
-        for text in blocks(ROOT / "docs" / "recipes.md", "python"):
+        for text in blocks(ROOT / "docs/swarm/recipes.md", "python"):
             exec(compile(text, "recipes.md", "exec"), names)
         assert names["net"].evaluate(names["held_out"])["accuracy"] > 0.9
         with pytest.raises(UsageError, match="the last one is the client's own"):

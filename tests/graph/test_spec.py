@@ -104,7 +104,7 @@ def test_only_adam_warms_up_in_each_round_by_default() -> None:
 
 
 def test_documented_specs_compile() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "models.md").read_text()
+    text = (Path(__file__).parents[2] / "docs/swarm/torch_models.md").read_text()
     resnet, transformer, *_ = (part.partition("```")[0] for part in text.split("```yaml\n")[1:])
     rest = "name: n\noptimizer: {type: SGD, lr: 0.1}\n"
     image_spec = "inputs: {x: {shape: [16, 8, 8]}}\nloss: {id: loss, type: MSELoss}\n"

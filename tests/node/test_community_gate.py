@@ -64,7 +64,7 @@ def test_every_method_and_kind_of_hop_is_classified():
 
 
 def test_the_manual_has_the_same_table():
-    text = (ROOT / "docs/permissions.md").read_text().split("| callers | effect | calls |")[1]
+    text = (ROOT / "docs/swarm/permissions.md").read_text().split("| callers | effect | calls |")[1]
     text = text.split("\n\n")[0]
     listed = [
         (name, (effect, {word.split()[0].upper() for word in who.split(", ")}, bool(mark)))

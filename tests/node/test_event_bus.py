@@ -334,7 +334,7 @@ def test_every_event_is_documented() -> None:
     )
     emitted = dict.fromkeys(re.findall(r'(?:[._]emit|\.note)\(\s*"(\w+)"', code))
     assert len(emitted) > 15
-    docs = (root / "docs" / "events.md").read_text()
+    docs = (root / "docs/reference/events.md").read_text()
     assert [name for name in emitted if f"`{name}`" not in docs] == []
 
 

@@ -20,7 +20,7 @@ PANELS = (
 
 
 def summary(records: Sequence[Record]) -> Iterator[str]:
-    """The figures of docs/reliability.md."""
+    """The figures of docs/design/reliability.md."""
     last, operations = records[-1], of_kind(records, "operation")
     cores = f", on {last['cpu_s'] / last['at_s']:.2f} cores" if "cpu_s" in last else ""
     yield f"seed {records[0]['seed']}: {last['at_s'] / 60:.0f} min{cores}"

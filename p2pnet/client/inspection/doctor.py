@@ -86,7 +86,7 @@ def of_machine(data_dir: Path, clocks: ClockReport | None = None) -> list[Findin
 
 
 def _system(name: str, release: str) -> Finding:
-    """Checks whether p2pnet supports this operating system (docs/systems.md)."""
+    """Checks whether p2pnet supports this operating system (docs/start/install.md)."""
     if "microsoft" in release.lower():
         return Finding("system", "Linux in Windows (WSL), which others reach only through Windows")
     is_known = name in ("Linux", "Windows")

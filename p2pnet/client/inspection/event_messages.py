@@ -1,6 +1,6 @@
 """Formats events as sentences for people who do not know p2pnet's internals. Sans-I/O.
 
-docs/events.md describes the events and their fields.
+docs/reference/events.md describes the events and their fields.
 """
 
 from __future__ import annotations

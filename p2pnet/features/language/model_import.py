@@ -1,4 +1,4 @@
-"""`AsyncClient.import_model` (docs/language.md).
+"""`AsyncClient.import_model` (docs/language/import.md).
 
 Every client loads this module, so it imports the rest of the feature only when it is called.
 """

@@ -1,4 +1,4 @@
-"""Deterministic simulation of thousands of nodes in virtual time (docs/simulator.md).
+"""Deterministic simulation of thousands of nodes in virtual time (docs/design/simulator.md).
 
     world = World(seed=7, links=Links(loss=0.01))      # all times in virtual seconds
     peer = add_peer(world)                             # set `peer.bootstrap`, then `join()`

@@ -1,4 +1,4 @@
-"""Assembles a node's NAT traversal; see docs/reach.md. Runs on trio."""
+"""Assembles a node's NAT traversal; see docs/machines/nat.md. Runs on trio."""
 
 from __future__ import annotations
 

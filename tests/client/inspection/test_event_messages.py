@@ -13,7 +13,7 @@ from p2pnet.base.keys import short
 from p2pnet.client.inspection.event_messages import sentence
 from p2pnet.records.manifest import MOVING
 
-EVENTS = Path(__file__).parents[3] / "docs" / "events.md"
+EVENTS = Path(__file__).parents[3] / "docs/reference/events.md"
 A, B = keypair_of("a").peer_id, keypair_of("b").peer_id
 
 

@@ -1,4 +1,4 @@
-"""The story of docs/corrections.md, on real nodes and in a real browser at a phone's width.
+"""The story of docs/community/corrections.md, on real nodes and in a browser at a phone's width.
 
 After one `join --dashboard` on each machine, everything is done in the page. Ann founds a community
 and imports a model. Bob joins, and contributes corrections, a guest's suggestion and a spreadsheet.

@@ -31,7 +31,7 @@ IN_FOLDER = "import os, runpy, sys; os.chdir(sys.argv.pop(1)); runpy.{}, run_nam
 
 def follow_guide(folder: Path, seed: int, words: dict[str, str]) -> tuple[float, float]:
     """Returns the held-out reward before and after. `words` replace those of the guide."""
-    task, *guide = (each.words for each in commands(ROOT / "docs" / "objectives.md"))
+    task, *guide = (each.words for each in commands(ROOT / "docs/language/objectives.md"))
     with Swarm(folder) as swarm:
 
         def python(node: Node, call: str, *arguments: str) -> str:

@@ -1,7 +1,7 @@
 """R34: one real community trains and releases a model over slow home links, without help.
 
 Three trusted nodes can be dialled, and four volunteers are each behind their own NAT. All have
-5 Mbit/s up and 25 down, with round trips of 80 ms. The commands are those of docs/community.md.
+5 Mbit/s up and 25 down, with round trips of 80 ms. The commands follow docs/community/community.md.
 Since seven nodes share a few cores, the samples are short, and a round has one step.
 
 It takes about an hour, mostly for the transfers of SmolLM2-135M.

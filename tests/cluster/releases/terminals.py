@@ -18,7 +18,7 @@ from versions import SLOW_S, WORKING_TREE, fork_server_of, installed
 import p2pnet
 from p2pnet.cli import cli
 
-GUIDE = ROOT / "docs" / "community.md"
+GUIDE = ROOT / "docs/community/community.md"
 _PERIOD_S = 0.1  # of a slow machine's duty cycle
 
 

@@ -1,4 +1,4 @@
-"""A community's second week on five real nodes, with only the commands of docs/community.md.
+"""A community's second week on five real nodes, with the commands of docs/community/community.md.
 
 Three generations are released, and the third is worse and is rolled back. Bob pauses often, Cleo's
 machine is five times slower, Dan upgrades from version 0.2.0, Eve leaves, and Ann, the

@@ -5,7 +5,7 @@ import {openAction, runs} from "./actions.js";
 import {isGovernor} from "./owner.js";
 
 const GIB = 2 ** 30;
-// `memory` is what a founder needs to chat and to train: see "Which model suits a machine" in docs/resources.md.
+// `memory` is what a founder needs to chat and to train: see "Which model suits a machine" in docs/machines/resources.md.
 const MODELS = [
   {size: "135M", download: "260 MiB", memory: 0.9 * GIB, about: "The fastest. Good for trying things out, but often wrong."},
   {size: "360M", download: "690 MiB", memory: 1.6 * GIB, about: "Better replies, and still quick to train on a laptop."},

@@ -1,4 +1,4 @@
-"""The methods of `AsyncClient` for governance (docs/governance.md), in one module per subject.
+"""The methods of `AsyncClient` for governance (docs/community/governance.md), by subject.
 
 Every client loads this package, so what needs other features is imported only when it is called.
 """

@@ -1,4 +1,4 @@
-"""The programs in docs/hivemind.md work as described, with stock hivemind."""
+"""The programs in docs/swarm/hivemind.md work as described, with stock hivemind."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from manual import ROOT, blocks
 from swarm import run
 from world import World, preloaded_fork_server
 
-PAGE = ROOT / "docs" / "hivemind.md"
+PAGE = ROOT / "docs/swarm/hivemind.md"
 
 
 @pytest.mark.more
