@@ -21,6 +21,7 @@ from benchmarks.community import (
     pretraining,
     releases,
     simulated,
+    weeks,
 )
 from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
@@ -48,6 +49,7 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     "community-needs": ("What a trusted node and a volunteer need", needs.measure),
     "community-release": ("A release over home links", releases.measure_release),
     "community-serving": ("Chats on one and on three hosts", releases.measure_serving),
+    "laptop-weeks": ("Two weeks of a founder and a member", weeks.measure),
     "laptop-founder": ("SmolLM2-1.7B on a founder's laptop", laptop.measure_founder),
     "laptop-chat": ("A chat with SmolLM2-1.7B", laptop.measure_chat),
     "laptop-volunteer": ("A small volunteer trains SmolLM2-1.7B", laptop.measure_volunteer),
