@@ -21,7 +21,7 @@ from p2pnet.base.datadir import SOCKET_PATH_BYTES_MAX, lock_file, read_ports, wr
 from p2pnet.errors import ResourceError, file_errors
 from p2pnet.platforms.file_systems import keeps_permissions
 from p2pnet.platforms.files import open_descriptor
-from p2pnet.platforms.permissions import current_user
+from p2pnet.platforms.permissions import current_user, is_own_temporary
 
 _RUN = "run-"
 _SOCKET_NAME_BYTES = 40  # the longest one, including `run-…/`
@@ -112,7 +112,7 @@ class GatewayDir:
     def _remove_run_dirs(self) -> None:
         folder, prefix = self._run_place()
         for path in folder.glob(f"{prefix}*"):
-            if path.is_dir() and str(path.lstat().st_uid) == current_user():
+            if path.is_dir() and is_own_temporary(path):
                 shutil.rmtree(path, ignore_errors=True)
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
 import shutil
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -14,6 +12,7 @@ from pathlib import Path
 
 from p2pnet.errors import NotFoundError, file_errors
 from p2pnet.platforms.files import lock, open_shared
+from p2pnet.platforms.permissions import is_own_temporary
 
 FOLDER_KEPT_S = 3600.0
 SPREADSHEET_BYTES_MAX = 16 << 20  # a workbook is unpacked in the node's memory
@@ -44,9 +43,7 @@ def delete_abandoned_folders() -> None:
 
 def _is_abandoned(parent: Path) -> bool:
     try:
-        # On Windows, each user has their own temporary directory.
-        is_ours = sys.platform == "win32" or parent.lstat().st_uid == os.getuid()
-        if not is_ours or not (parent / "files").is_dir():
+        if not is_own_temporary(parent) or not (parent / "files").is_dir():
             return False
         with open_shared(parent / "lock", "r+b") as file:
             lock(file.fileno())
