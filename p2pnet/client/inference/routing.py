@@ -192,6 +192,10 @@ class _Route:
     def host(self, vnode: str) -> str:
         return self.places.get(vnode, ("", 0))[0]
 
+    @property
+    def is_pipeline(self) -> bool:
+        return len({host for host, _ in self.places.values()}) > 1
+
 
 class InferenceRouter:
     """Sends a client's inference requests (forward passes) to a network. Runs on an asyncio loop.
@@ -301,12 +305,16 @@ class InferenceRouter:
         self, inputs: Mapping[str, Array], part: TokenChunk, routes: list[_Route], after_step: int
     ) -> Array:
         route = _for_request(await self._route_of(part.session, routes), after_step)
-        host = self._output_host(route)
+        host, prefills_s = self._output_host(route), LONG_AT_ONCE * self._slow_s
         try:
             if next(iter(inputs.values())).shape[1] == 1:
-                return await self._send(inputs, part, route, self._token_s)
+                # A decode step may be queued behind prefills, and a timeout would add another.
+                # Keepalive notices a lost host, except in the middle of a pipeline.
+                is_patient = host in self._long or not route.is_pipeline
+                timeout_s = prefills_s if is_patient else self._token_s
+                return await self._send(inputs, part, route, timeout_s)
             async with self._long.setdefault(host, asyncio.Semaphore(LONG_AT_ONCE)):
-                return await self._send(inputs, part, route, LONG_AT_ONCE * self._slow_s)
+                return await self._send(inputs, part, route, prefills_s)
         except (TransientError, MalformedError, TooLongError) as error:
             if EVICTED not in str(error):  # as after any long pause in a chat
                 self._balancer.failed(host, loop_time())

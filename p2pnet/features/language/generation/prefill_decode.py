@@ -35,7 +35,7 @@ from p2pnet.vnode.inference.top_logits import TopLogits, log_softmax
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # concurrent sequences; hosts keep a few sessions for each
 SHORT_PREFIX = 128  # cached tokens that are not worth a busier host
-REDUCED_S = 60.0  # how long the budget stays reduced after an eviction
+REDUCED_S = 60.0  # the least time that the budget stays reduced after an eviction
 # drafts up to that many tokens after a text
 DraftFunction = Callable[[Array, int], Awaitable[Array]]
 
@@ -57,7 +57,8 @@ class KVCacheBudget:
     """Admission control for KV cache memory, so that sequences do not evict each other's caches.
 
     Sequences are admitted in order of arrival. If their total length is too large, the newest wait
-    until others have ended. Each eviction halves the tokens that are admitted, for REDUCED_S.
+    until others have ended. Each eviction halves the tokens that are admitted, for REDUCED_S and
+    until the sequences of that moment have ended. On a slow host they take longer than any period.
 
     Args:
         tokens_max: the capacity of hosts with free memory.
@@ -68,6 +69,7 @@ class KVCacheBudget:
         self._tokens_max, self._tokens_min = tokens_max, tokens_min
         self._reduced, self._crowded_until = tokens_max, -math.inf
         self._taken: dict[object, int] = {}  # the oldest first
+        self._crowded: set[object] = set()  # those that were there at the last eviction
         self._changed = asyncio.Event()
 
     async def reserve(self, text: object, tokens: int) -> None:
@@ -83,13 +85,14 @@ class KVCacheBudget:
             return False
         running = min(self._limit, sum(self._taken.values()))
         self._reduced = max(self._tokens_min, running // 2)
-        self._crowded_until = loop_time() + REDUCED_S
+        self._crowded, self._crowded_until = set(self._taken), loop_time() + REDUCED_S
         must_wait = not self._fits(text)
         await self.reserve(text, self._taken[text])
         return must_wait
 
     def release(self, text: object) -> None:
         """Frees the share of a sequence that has ended."""
+        self._crowded.discard(text)
         if self._taken.pop(text, None) is not None:
             self._changed.set()
 
@@ -100,7 +103,8 @@ class KVCacheBudget:
 
     @property
     def _limit(self) -> int:
-        return self._reduced if loop_time() < self._crowded_until else self._tokens_max
+        is_reduced = self._crowded or loop_time() < self._crowded_until
+        return self._reduced if is_reduced else self._tokens_max
 
     def _fits(self, text: object) -> bool:
         total, number = 0, 0

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import cycle
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -16,7 +18,7 @@ from tiny_language import CONTEXT, language_graph, plain_greedy
 
 from p2pnet.base.tasks import all_of
 from p2pnet.client import submission
-from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.client.inference.routing import OUTPUT_TIMEOUT_S, InferenceRouter
 from p2pnet.data.corpora import decode, encode
 from p2pnet.errors import P2PNetError, TooLongError
 from p2pnet.features.language.generation.generator import TextGenerator
@@ -31,6 +33,8 @@ from p2pnet.graph.training_mode import TOKEN_STEP
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.orchestrator.placement.placer import place
 from p2pnet.vnode.hosting.reservations import Use
+from p2pnet.vnode.inference.batching import RunBatch
+from p2pnet.vnode.inference.inference_shell import Inference
 from p2pnet.vnode.inference.sessions import ACTIVE_S, SESSION_IDLE_S
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -109,9 +113,47 @@ async def test_after_an_eviction_newer_sequences_wait_for_older_ones() -> None:
     assert not (await asyncio.wait([waiting], timeout=1))[0]
     room.release("older")
     assert await waiting
+    room.release("newer")
+    await room.reserve("later", 8)
     await asyncio.sleep(REDUCED_S)
     async with asyncio.timeout(1):
         await room.reserve("third", 80)
+
+
+async def test_the_budget_stays_reduced_until_a_slow_host_has_ended_those_sequences() -> None:
+    room = KVCacheBudget(tokens_max=100, tokens_min=10)
+    for text in ("older", "newer"):
+        await room.reserve(text, 8)
+    await room.evicted("older")
+    await asyncio.sleep(2 * REDUCED_S)
+    waiting = asyncio.create_task(room.reserve("newer", 9))
+    assert not (await asyncio.wait([waiting], timeout=1))[0]
+    room.release("older")
+    await waiting
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("clients", [1, 3])
+async def test_a_decode_step_waits_for_slow_prefills_and_keeps_its_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clients: int
+) -> None:
+    """Each timeout would cause another prefill, and that the next timeout."""
+    prompts, prefills, compute = ("Ab ovo", "Ad mala", "Et tu"), [], Inference._continue
+
+    async def slowly(self: Inference, run: RunBatch, *others: Any) -> Any:
+        if run.parts[0].where.common.position == 0:
+            prefills.append(run)
+            await asyncio.sleep(0.6 * OUTPUT_TIMEOUT_S)
+        return await compute(self, run, *others)
+
+    monkeypatch.setattr(Inference, "_continue", slowly)
+    async with MemorySwarm(tmp_path, "") as swarm:
+        writer = await hosting_the_model(swarm, 200 * MIB)
+        session, network = writer._router._session, writer._router._network
+        routers = [InferenceRouter(session, network, LM) for _ in range(clients)]
+        writers = [TextGenerator(router, ByteTokenizer(), together=True) for router in routers]
+        await all_of(map(check_answer, cycle(writers), prompts))
+    assert len(prefills) == len(prompts)
 
 
 @pytest.mark.parametrize("kind", ["embed", "score"])
