@@ -7,6 +7,7 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from scale import examples
 
 from p2pnet.base.clock import SKEWED_PEERS_MAX, Causality
 from p2pnet.base.hlc import (
@@ -26,6 +27,7 @@ timestamps = st.builds(
 )  # any value that the text form can hold
 
 
+@examples(100, as_written=1000)
 @given(timestamps, timestamps)
 def test_text_form_sorts_like_the_timestamps(one: Timestamp, other: Timestamp) -> None:
     assert parse_timestamp(str(one)) == one
@@ -42,6 +44,7 @@ def test_invalid_timestamp_is_malformed(text: str) -> None:
         parse_timestamp(text)
 
 
+@examples(100, as_written=1000)
 @given(st.text(max_size=30))
 @pytest.mark.medium
 def test_any_text_parses_or_is_malformed(text: str) -> None:
@@ -51,6 +54,7 @@ def test_any_text_parses_or_is_malformed(text: str) -> None:
         pass
 
 
+@examples(100, as_written=1000)
 @given(st.lists(st.tuples(st.integers(0, 3 * HOUR_MS), st.booleans(), timestamps), max_size=50))
 def test_clock_is_monotonic_and_stays_near_the_wall_clock(
     moves: list[tuple[int, bool, Timestamp]],

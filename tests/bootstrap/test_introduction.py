@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from scale import examples
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
@@ -164,6 +165,7 @@ def test_malformed_introduction_is_refused(what: str) -> None:
         open_introduction(MALFORMED[what](), "main", NOW_MS)
 
 
+@examples(100, as_written=1000)
 @given(raw=st.binary(max_size=400), at=st.integers(0, 250), flipped=st.integers(1, 255))
 def test_arbitrary_bytes_raise_only_remote_errors(raw: bytes, at: int, flipped: int) -> None:
     good = bytearray(made())

@@ -8,12 +8,14 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from scale import examples
 
 from p2pnet.data import corpora
 from p2pnet.data.corpora import decode, is_text, open_text, samples
 from p2pnet.errors import UsageError
 
 
+@examples(100, as_written=1000)
 @given(st.integers(1, 20), st.integers(0, 100))
 def test_target_of_each_byte_is_the_next_byte(length: int, more: int) -> None:
     tokens = np.arange(length + 1 + more)

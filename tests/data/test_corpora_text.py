@@ -5,10 +5,12 @@ from __future__ import annotations
 import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
+from scale import examples
 
 from p2pnet.data.corpora import Decoder, decode, encode
 
 
+@examples(100, as_written=1000)
 @given(st.text())
 def test_every_text_round_trips(text: str) -> None:
     text = text.encode("utf-8", "replace").decode()
@@ -25,6 +27,7 @@ def test_incomplete_character_is_buffered() -> None:
     assert decoder.finish() == ""
 
 
+@examples(100, as_written=1000)
 @given(st.lists(st.integers(0, 255)))
 def test_any_bytes_decode(tokens: list[int]) -> None:
     decoder = Decoder()

@@ -22,11 +22,17 @@ SCALE = Scale()
 
 
 def examples(short: int, *, as_written: int) -> settings:
-    """Hypothesis settings with a fixed set of examples and no deadline."""
-    from hypothesis import settings  # takes a second to import
+    """Hypothesis settings with a fixed set of examples and no limit of time."""
+    from hypothesis import HealthCheck, settings  # takes a second to import
 
     count = as_written if SCALE.as_written else short
-    return settings(max_examples=count, deadline=None, derandomize=True, database=None)
+    return settings(
+        max_examples=count,
+        deadline=None,
+        derandomize=True,
+        database=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
 
 
 def parts(short: int, *, as_written: int) -> list[Any]:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from scale import examples
 
 from p2pnet.base.clock import Causality
 from p2pnet.base.hlc import Timestamp
@@ -185,6 +186,7 @@ def test_invalid_event_is_malformed(line: str) -> None:
         parse_event(line)
 
 
+@examples(100, as_written=1000)
 @given(st.text(max_size=60))
 def test_any_line_parses_or_is_malformed(line: str) -> None:
     try:

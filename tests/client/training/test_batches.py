@@ -9,6 +9,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from scale import examples
 from small_network import batch, small_graph
 
 from p2pnet.client.training.batches import inputs_by_name, validate_batch
@@ -35,6 +36,7 @@ def two_inputs() -> CompiledGraph:
     )
 
 
+@examples(100, as_written=1000)
 @given(st.integers(1, 64), st.integers(0, 100))
 def test_micro_batches_match_numpy_array_split(parts: int, more: int) -> None:
     samples = parts + more

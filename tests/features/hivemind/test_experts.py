@@ -7,6 +7,7 @@ import re
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from scale import examples
 
 from p2pnet.features.hivemind.experts.uids import uid_of, uids_of
 
@@ -48,6 +49,7 @@ def test_a_duplicate_uid_gets_another_zero() -> None:
     assert uids_of("ffn", [], taken=["ffn.0"]) == {"": "ffn.0.0"}
 
 
+@examples(100, as_written=1000)
 @given(network=NAMES, parts=st.lists(NAMES, unique=True, max_size=8), others=st.lists(NAMES))
 @pytest.mark.medium
 def test_every_part_has_a_uid_of_its_own(network: str, parts: list[str], others: list[str]) -> None:

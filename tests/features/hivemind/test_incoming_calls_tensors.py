@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from scale import examples
 
 from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, Packed, TensorAssembler
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot, experts_of
@@ -60,6 +61,7 @@ def test_a_call_in_one_message_for_each_tensor() -> None:
     assert second == Packed((2, 2), "int64", 0, bytearray(32))
 
 
+@examples(100, as_written=1000)
 @given(cuts=st.lists(st.integers(0, 32), max_size=5))
 def test_a_tensor_in_several_messages_is_the_same(cuts: list[int]) -> None:
     data, edges = bytes(range(32)), [0, *sorted(cuts), 32]
