@@ -84,14 +84,6 @@ def current_user() -> str:
         return str(os.getuid())
 
 
-def is_own_temporary(path: Path) -> bool:
-    """Whether an entry of the temporary directory is this user's. On Windows nobody shares that."""
-    if sys.platform == "win32":
-        return True
-    else:
-        return path.lstat().st_uid == os.getuid()
-
-
 def make_private(path: Path) -> None:
     """Lets only this user open a file or folder."""
     if sys.platform == "win32":

@@ -21,7 +21,8 @@ from p2pnet.base.datadir import SOCKET_PATH_BYTES_MAX, lock_file, read_ports, wr
 from p2pnet.errors import ResourceError, file_errors
 from p2pnet.platforms.file_systems import keeps_permissions
 from p2pnet.platforms.files import open_descriptor
-from p2pnet.platforms.permissions import current_user, is_own_temporary
+from p2pnet.platforms.permissions import current_user
+from p2pnet.platforms.temporary import is_own_temporary
 
 _RUN = "run-"
 _SOCKET_NAME_BYTES = 40  # the longest one, including `run-…/`

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from p2pnet.errors import NotFoundError, file_errors
 from p2pnet.platforms.files import lock, open_shared
-from p2pnet.platforms.permissions import is_own_temporary
+from p2pnet.platforms.temporary import is_own_temporary
 
 FOLDER_KEPT_S = 3600.0
 SPREADSHEET_BYTES_MAX = 16 << 20  # a workbook is unpacked in the node's memory
