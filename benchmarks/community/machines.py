@@ -106,6 +106,10 @@ class Machine:
         """The size of the weights and data that it stores."""
         return blob_bytes(self._path)
 
+    def held_release(self) -> bytes:
+        """The log of the verified model with which it answers its owner."""
+        return (self._path / "release_log").read_bytes()
+
     def _start(self, program: Sequence[str], *words: object) -> Process:
         command = [*program, *map(str, words), "--json", "--data-dir", str(self._path)]
         if self._internet is not None:

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.community.machines import JOB_S, EventLog, Machine, found_community
-from benchmarks.processes import Processes
+from benchmarks.community.machines import JOB_S, Machine, found_community
+from benchmarks.processes import Failed, Processes
 from benchmarks.runtime import models
 from benchmarks.runtime.home_links import HomeLinks
 from benchmarks.runtime.results import P2PNET, Line, Results, Run, summarize
@@ -119,13 +119,21 @@ def _week(stages: _Stages, week: str, data: Path, *job: object) -> None:
     proposal = "propose", "--release", "latest", "--of", week, "--as", release
     with stages.measuring(f"{week}, merge and compare"):
         founder.finish(*proposal, "--compare-only")
-    served = EventLog(member)
-    served.keep_only(release)
     with stages.measuring(f"{week}, release until the member has it"):
+        earlier = member.held_release()
         founder.finish(*proposal)
-        served.wait_for("serving", timeout_s=JOB_S)
+        _wait_for_another_release(member, earlier)
     with stages.measuring(f"{week}, the member's chats"):
         stages.ask("bench", week)
+
+
+def _wait_for_another_release(member: Machine, earlier: bytes) -> None:
+    """No event says so: while a job's model fills its memory, it only fetches the release."""
+    until = time.monotonic() + JOB_S
+    while member.held_release() == earlier:
+        if time.monotonic() > until:
+            raise Failed(f"the member does not hold the new release within {JOB_S:g} s")
+        time.sleep(1)
 
 
 def _report(text: str) -> None:
