@@ -53,20 +53,20 @@ async def with_usual_version(
     has_trusted = bool((await session.policy()).trusted)
     if not graph.rounds or not (graph.is_packed or has_trusted):
         return graph
-    version = named or await _latest_known(session, graph)
+    version = named or await latest_known(session, graph.name, graph.training_version)
     plans_steps = graph.plans_steps or (may_plan and RULES[version].has_planned_steps)
     return replace(graph, training_version=version, plans_steps=plans_steps)
 
 
-async def _latest_known(session: Session, graph: CompiledGraph) -> int:
-    """The latest version without `outdated_peers`, but at least the one that a graph needs."""
-    for version in range(graph.training_version, TRAINING_VERSION):
+async def latest_known(session: Session, name: str, least: int) -> int:
+    """The latest version without `outdated_peers`, but at least the one that a network needs."""
+    for version in range(least, TRAINING_VERSION):
         if outdated := await outdated_peers(session, version + 1):
             kind = "trusted node(s)" if (await session.policy()).trusted else "hosting peer(s)"
             logger.warning(
                 "%d %s run a version before %s, so %s will train by the slower rules of training "
                 "version %d: for the latest, update p2pnet on %s and start anew",
-                len(outdated), kind, RULES[version + 1].first_release, graph.name, version,
+                len(outdated), kind, RULES[version + 1].first_release, name, version,
                 named_peers(outdated),
             )  # fmt: skip
             return version

@@ -31,6 +31,8 @@ class TrainingRules:
         defers_commits: in a community, several rounds of gradients may share a commit.
         rounds_by_bucket: a pseudo-gradient's rounding noise is drawn like a gradient's, which is
             faster than seeding it for each tensor.
+        rounds_less_alone: a packed network's only trainer rounds its update to 8 bits instead of 4,
+            and so does the outer step. No averaging would cancel the errors.
         has_wsd: a job may have the schedule `wsd`, which is the default of a packed network.
         shares_prefixes: in rounds, the samples of a pack compute a common prompt once.
         packs_by_prefix: samples with a common prompt go into the same pack, in whose size that
@@ -38,6 +40,7 @@ class TrainingRules:
         shares_queries: on a CPU, attention computes a common prompt's queries once, too.
         fuses_products: in rounds, a short pack is multiplied by quantized weights in a CPU kernel
             that also dequantizes them. Its last bits differ from those of torch.
+        fuses_layers: there, an adapted attention or MLP runs wholly in kernels, and Adam is fused.
         has_objectives: a job may train by DPO or GRPO.
         has_rehearsal: a job may rehearse. A small job on conversations does so by default, gets
             enough epochs to learn them, and learns only the newest reply to a question.
@@ -72,11 +75,13 @@ class TrainingRules:
     shrinks_rounds: bool
     defers_commits: bool
     rounds_by_bucket: bool
+    rounds_less_alone: bool
     has_wsd: bool
     shares_prefixes: bool
     packs_by_prefix: bool
     shares_queries: bool
     fuses_products: bool
+    fuses_layers: bool
     has_objectives: bool
     has_rehearsal: bool
     has_small_rollouts: bool
@@ -105,11 +110,13 @@ RULES = {
         shrinks_rounds=False,
         defers_commits=False,
         rounds_by_bucket=False,
+        rounds_less_alone=False,
         has_wsd=False,
         shares_prefixes=False,
         packs_by_prefix=False,
         shares_queries=False,
         fuses_products=False,
+        fuses_layers=False,
         has_objectives=False,
         has_rehearsal=False,
         has_small_rollouts=False,
@@ -163,3 +170,4 @@ RULES[4] = replace(
     rounds_by_bucket=True,
     delta_grain=9,  # its noise has a quarter of the variance of an update's
 )
+RULES[5] = replace(RULES[4], first_release="0.6.0", fuses_layers=True, rounds_less_alone=True)

@@ -17,20 +17,25 @@ BORROW = ContextVar[Borrow | None]("borrow", default=None)
 JOIN = ContextVar[Callable[[Sequence[Future[None]]], object]]("join", default=wait)  # for them
 TILE_WORKERS = ContextVar[int]("tile_workers", default=0)  # see `tiling`
 FUSES_PRODUCTS = ContextVar[bool]("fuses_products", default=False)
+FUSES_LAYERS = ContextVar[bool]("fuses_layers", default=False)
 
 
 @contextmanager
-def tiling(workers: int, *, fuses_products: bool = False) -> Iterator[None]:
+def tiling(
+    workers: int, *, fuses_products: bool = False, fuses_layers: bool = False
+) -> Iterator[None]:
     """Has this thread's layers compute in tiles, on up to this many workers; 0: without tiles.
 
-    For `fuses_products`, see `TrainingRules`.
+    For the flags, see `TrainingRules`.
     """
     token, fuses_token = TILE_WORKERS.set(workers), FUSES_PRODUCTS.set(fuses_products)
+    layers_token = FUSES_LAYERS.set(fuses_layers)
     try:
         yield
     finally:
         TILE_WORKERS.reset(token)
         FUSES_PRODUCTS.reset(fuses_token)
+        FUSES_LAYERS.reset(layers_token)
 
 
 def in_parallel(fn: Callable[[Item], T], items: Sequence[Item], width: int) -> list[T]:

@@ -6,6 +6,7 @@ See `p2pnet.graph.packed`. Importing this module imports torch.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, cast
 
 import numpy as np
@@ -34,6 +35,7 @@ class SharedPrefixes:
     Attributes:
         lengths: of the complete samples.
         shared_lengths: how many tokens each of them shares.
+        every_token: those of all complete samples, as places in the pack.
         shares_queries: see `TrainingRules`.
     """
 
@@ -48,11 +50,11 @@ class SharedPrefixes:
             samples.append(np.concatenate([samples[-1][: row[own[0]]], own]))
         self.lengths, every = [*map(len, samples[1:])], np.concatenate(samples)
         indices = every, np.unique(every, return_index=True)[1]
-        self._every, self._first = (torch.from_numpy(each).to(device) for each in indices)
+        self.every_token, self._first = (torch.from_numpy(each).to(device) for each in indices)
 
     def expand(self, x: Tensor, dim: int) -> Tensor:
         """Repeats the shared tokens, so that all samples are complete."""
-        return x.index_select(dim, self._every)
+        return x.index_select(dim, self.every_token)
 
     def compact(self, x: Tensor, dim: int) -> Tensor:
         """The inverse of `expand`."""
@@ -91,12 +93,19 @@ def forward_packed(
         raise ValueError("each token must have a position")
     if not may_share:
         return _forward_samples(module, inputs, lengths_of(positions))
-    shared = SharedPrefixes(positions, inputs[0].device, shares_queries)
+    shared = _shared_prefixes(tuple(positions[0].tolist()), inputs[0].device, shares_queries)
     if getattr(module, "shares_prefixes", False):
         output: Tensor = cast(Any, module).forward_packed(shared.lengths, *inputs, shared=shared)
         return output
     complete = [shared.expand(x, 1) if x.ndim == 3 else x for x in inputs]
     return shared.compact(_forward_samples(module, complete, shared.lengths), 1)
+
+
+@lru_cache(maxsize=8)  # the same in all layers
+def _shared_prefixes(
+    positions: tuple[int, ...], device: torch.device, shares_queries: bool
+) -> SharedPrefixes:
+    return SharedPrefixes(torch.tensor([positions]), device, shares_queries)
 
 
 def _forward_samples(module: nn.Module, inputs: Sequence[Tensor], lengths: list[int]) -> Tensor:

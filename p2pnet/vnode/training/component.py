@@ -302,12 +302,14 @@ class Component(InferenceComponent):
         buffers: Mapping[str, Tensor] | None = None,
         terms: TrainingTerms = NO_TERMS,
         step: int = 0,
+        is_fused: bool = False,
     ) -> None:
         """Takes one optimizer step with the parameter gradients, in torch's order.
 
         Without gradients the optimizer is skipped, as the VNode did not take part in the step. With
         `clip_norm` they are clipped like torch.nn.utils.clip_grad_norm_ does, for the global norm
-        `norm`. `buffers` replace the committed buffers; by default the held ones do.
+        `norm`. `buffers` replace the committed buffers; by default the held ones do. For
+        `is_fused`, see `Optimizer.step`.
         """
         if self._frozen:
             return
@@ -323,7 +325,7 @@ class Component(InferenceComponent):
             if self._stash:
                 self._copy_params()
             params = {name: each.to(self._optimizer_device) for name, each in self._params.items()}
-            self._optimizer.step(params, here, terms, step)
+            self._optimizer.step(params, here, terms, step, is_fused=is_fused)
             for name in params if self._optimizer_device != self.device else ():
                 self._params[name].detach().copy_(params[name].detach())
         self._buffers.replace(self._buffers.held if buffers is None else buffers)

@@ -89,10 +89,13 @@ class Optimizer:
         gradients: Sequence[Tensor],
         terms: TrainingTerms = NO_TERMS,
         step: int = 0,
+        *,
+        is_fused: bool = False,
     ) -> None:
         """Updates the parameters in place, at the learning rate that `terms` give for `step`.
 
-        Gradients are in the order of the parameters.
+        Gradients are in the order of the parameters. With `is_fused`, Adam on a CPU takes one call
+        for all of them, and its last bits depend on the instruction set.
         """
         config = terms.optimizer(self._config, step)
         is_coupled = terms.vocabulary and self.type in ("Adam", "AdamW", MUON)
@@ -108,9 +111,9 @@ class Optimizer:
                 decay = 0.0 if is_exempt else config["weight_decay"]
                 groups.setdefault(decay, []).append((state, param, gradient))
         for decay, group in groups.items():
-            self._group_step(group, config | {"weight_decay": decay})
+            self._group_step(group, config | {"weight_decay": decay}, is_fused)
 
-    def _group_step(self, group: Sequence[_Param], config: dict[str, Any]) -> None:
+    def _group_step(self, group: Sequence[_Param], config: dict[str, Any], is_fused: bool) -> None:
         """Updates one of torch's parameter groups."""
         states = [state for state, _, _ in group]
         given = [param for _, param, _ in group], [gradient for _, _, gradient in group]
@@ -126,6 +129,7 @@ class Optimizer:
         if self.type != "RMSprop":
             config["beta1"], config["beta2"] = config.pop("betas")
             config |= {"amsgrad": False, "maximize": False}
+            config["fused"] = is_fused and all(param.is_cpu for _, param, _ in group)
         function, keys = _KINDS[self.type]
         columns = [[state[key] for state in states if key in state] for key in keys]
         # Only CUDA has kernels that update several tensors in one launch. SGD does without them,

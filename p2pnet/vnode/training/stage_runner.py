@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Self
 
@@ -244,7 +245,7 @@ class StageRunner(InferenceRunner):
         if micro_batches:
             self._micro_batches[step] = micro_batches
         run, last = self._runs[stage], micro_batch == self._micro_batches_in(step) - 1
-        with tiling(self.tile_workers, fuses_products=self.fuses_products):
+        with self._tiling():
             values, metrics = self._forward(run, step, micro_batch, inputs, last=last)
         if micro_batch and metrics == _NO_LABELS and has_fillers(self.graph):
             metrics = Metrics(0.0, 0, 0)  # a filler
@@ -266,7 +267,7 @@ class StageRunner(InferenceRunner):
         run = self._runs[0]
         ops = tuple(replace(op, wants_gradient=(False,) * len(op.sources)) for op in run.ops)
         plan = StagePlan(replace(run.shape, learns=False), ops)
-        with tiling(self.tile_workers, fuses_products=self.fuses_products):
+        with self._tiling():
             self._forward(plan, self.step + 1, micro_batch, inputs, last=False)
 
     def _forward(
@@ -340,7 +341,7 @@ class StageRunner(InferenceRunner):
             MalformedError: a gradient does not have its output's shape, or has NaN or infinity.
         """
         weight, run = self._weights.pop((stage, step, micro_batch)), self._runs[stage]
-        with tiling(self.tile_workers, fuses_products=self.fuses_products):
+        with self._tiling():
             found = self._backward(run, step, micro_batch, gradients, weight)
         returned: list[Array | None] = [*found]
         for first, *others in run.sums:
@@ -536,6 +537,7 @@ class StageRunner(InferenceRunner):
                 buffers=held.buffers,
                 terms=self.terms,
                 step=step,
+                is_fused=self._fuses_layers,
             )
 
         self._partly_applied = True  # until all VNodes have applied it
@@ -586,6 +588,14 @@ class StageRunner(InferenceRunner):
         return [totals[ref] for ref in part.inputs if ref in totals]
 
     # Helpers
+
+    @property
+    def _fuses_layers(self) -> bool:
+        return self.fuses_products and self.graph.is_packed and self.graph.rules.fuses_layers
+
+    def _tiling(self) -> AbstractContextManager[None]:
+        fuses = self.fuses_products
+        return tiling(self.tile_workers, fuses_products=fuses, fuses_layers=self._fuses_layers)
 
     def _check_running(self) -> None:
         preemption_point()

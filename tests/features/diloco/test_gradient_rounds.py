@@ -23,7 +23,9 @@ from p2pnet.data.packing import pack, trained_tokens, with_shared_prefixes
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.features.diloco.algorithm.assignments import Assignment, count
+from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, RoundStart
 from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
+from p2pnet.features.diloco.algorithm.outer_step import parameter_changes, weights_in
 from p2pnet.features.diloco.community.member.aggregator import Aggregator
 from p2pnet.features.diloco.planning.job_view import JobView
 from p2pnet.features.diloco.planning.round_sizes import Conditions, Workload, choose
@@ -125,6 +127,36 @@ async def test_trusted_nodes_repeat_the_outer_step_of_a_single_update(
     async with imported(tmp_path, "ab", trusted="ab") as (_, base):
         await (await base.adapter(2)).train(texts(30), batch_size=1)
     assert repeated == [True] * 3
+
+
+@pytest.mark.parametrize(
+    ("version", "is_alone", "least", "most"),
+    [(5, True, 0, 0.02), (5, False, 0.1, 0.4), (4, True, 0.1, 0.4)],
+)
+async def test_an_only_trainer_hardly_rounds_its_gradient(
+    version: int, is_alone: bool, least: float, most: float
+) -> None:
+    graph = replace(ONE_STEP, training_version=version)
+    trainer, data = LocalTrainer(replace(PLAIN, clip_norm=0.0), {}, 0), batch(5)
+    start = RoundStart(graph, 0, trainer.states())
+    assigned = replace(Assignment.of((range(5),), 1, 1), is_gradient=True, is_alone=is_alone)
+    update, _ = await InnerLoop(InlineCompute()).train(start, "a", data, assigned)
+    found = np.concatenate([*parameter_changes(graph, start.states, update)])
+    list(trainer.passes(pack(PLAIN, *data), applies=False))
+    by_name = trainer.gradients(trainer.metrics.samples)
+    names = (name for vnode in graph.vnodes() for name in weights_in(vnode, start.states[vnode]))
+    exact = np.concatenate([by_name[name].ravel() for name in names])
+    assert least < np.linalg.norm(found - exact) / np.linalg.norm(exact) < most
+
+
+@pytest.mark.parametrize(("version", "is_fine"), [(4, False), (5, True)])
+def test_the_outer_step_hardly_rounds_a_single_update(version: int, is_fine: bool) -> None:
+    graph = with_adapters(PLAIN, Adaptation(rounds="auto", training_version=version))
+    update = np.random.default_rng(0).standard_normal((4, 256), np.float32)
+    optimizer = OuterOptimizer(graph, 10, 20, is_single=True)
+    state = encode_state({"param.w": 0 * update}, 10)
+    new, _ = optimizer.apply("v", state, lambda key: quantize(update))
+    assert (np.std(view_state(new)[0]["param.w"] + update) < 0.02) == is_fine
 
 
 def test_the_gradients_of_unequal_shares_add_up_to_the_batchs() -> None:

@@ -40,6 +40,15 @@ def test_each_peer_adds_a_batch_to_a_step_of_a_long_job(number: int) -> None:
     assert [plan["p0"].step_of(inner) for inner in (0, 29)] == [1, 1 + 29 * number]
 
 
+@pytest.mark.parametrize(
+    ("version", "number", "is_alone"), [(5, 1, True), (5, 2, False), (4, 1, False)]
+)
+def test_an_only_trainer_is_told_so(version: int, number: int, is_alone: bool) -> None:
+    plan = begin(ledger(1000, replace(GRAPH, training_version=version)), AFTER, peers(number))
+    assert [each.is_alone for each in plan.values()] == [is_alone] * number
+    assert Assignment.from_proto(plan["p0"].to_proto()) == plan["p0"]
+
+
 def test_batches_follow_speed_up_to_twice_the_median() -> None:
     plan = begin(ledger(120_000), AFTER, {"a": 1.0, "b": 2.0, "c": 2.0, "d": 2.0, "e": 100.0})
     assert [plan[peer].samples for peer in "abcde"] == pytest.approx([4, 8, 8, 8, 16], abs=1)

@@ -105,6 +105,8 @@ async def test_an_open_swarm_uses_rounds_to_rehearse_or_says_why_not(
 
         assert await has_rounds("talks", conversations(4))
         assert not await has_rounds("texts", [{"text": "a document"}])
+        swarm["a"].training_version = 4
+        assert await has_rounds("earlier", conversations(4))
         assert "cannot rehearse" not in caplog.text
         swarm["a"].training_version = 3
         assert not await has_rounds("outdated", conversations(4))

@@ -26,8 +26,11 @@ from p2pnet.features.diloco.algorithm.inner_loop import Progress
 from p2pnet.features.diloco.host.round_trainer import RoundTrainer
 from p2pnet.v1.pnode_pb2 import Unit
 
-# Digests are compared where torch and the fingerprint are these, and the metrics everywhere.
-MACHINE = ("2.13.0+cpu", "693fb16002b62e3a")
+# Digests are compared where torch and the fingerprint are a version's, and metrics everywhere.
+MACHINES = {
+    **dict.fromkeys((1, 2, 3, 4), ("2.13.0+cpu", "693fb16002b62e3a")),
+    5: ("2.13.0+cpu", "41264360c763a407"),
+}
 # By version and optimizer ("": a classifier): loss, answers, correct ones, the update's digest.
 RECORDED: dict[tuple[int, str], tuple[float, int, int, str]] = {
     (1, ""): (1.275954, 80, 17, "218c1246cdaa821a"),
@@ -37,6 +40,8 @@ RECORDED: dict[tuple[int, str], tuple[float, int, int, str]] = {
     (2, "Muon"): (4.463083, 190, 32, "235da0bda128f00c"),
     (3, "Muon"): (4.463083, 190, 32, "235da0bda128f00c"),
     (4, "Muon"): (4.463083, 190, 32, "c8344ca917dbb482"),
+    (5, "AdamW"): (4.707767, 190, 26, "5d70ce7e455b697b"),
+    (5, "Muon"): (4.463083, 190, 32, "5e605c10dfd556a3"),
 }
 
 
@@ -86,5 +91,5 @@ async def test_an_inner_loop_is_unchanged(
     loss, answers, correct, digest = RECORDED[version, optimizer]
     assert (unit.loss, unit.answers) == (pytest.approx(loss, rel=1e-4), answers)
     assert abs(unit.correct - correct) <= 1
-    if (torch.__version__, unit.fingerprint) == MACHINE:
+    if (torch.__version__, unit.fingerprint) == MACHINES[version]:
         assert sha256(update).hex()[:16] == digest

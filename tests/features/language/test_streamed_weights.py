@@ -12,6 +12,7 @@ from model_families import MODELS, saved
 from random_states import random_state
 
 from p2pnet.base.keys import sha256
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation, with_adapters
@@ -25,9 +26,9 @@ from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 
-def adapter_of(config: dict, weights: str) -> CompiledGraph:
+def adapter_of(config: dict, weights: str, version: int = TRAINING_VERSION) -> CompiledGraph:
     base = load_spec({**design(config).spec, "name": "m", "weights": weights})
-    return with_adapters(base, Adaptation(training_version=4))
+    return with_adapters(base, Adaptation(training_version=version))
 
 
 def llama(*sizes: int, is_tied: bool = False) -> dict:
@@ -75,6 +76,12 @@ def test_every_format_gives_the_same_bits(
 ) -> None:
     graph = adapter_of(llama(96, 64, 96, 4, 4, 2, is_tied=is_tied), weights)
     assert trained(graph, tmp_path, tokens, kernels) == trained(graph, None, tokens, kernels)
+
+
+@pytest.mark.medium
+def test_training_version_4_gives_the_same_bits_too(tmp_path: Path) -> None:
+    graph = adapter_of(llama(96, 64, 96, 2, 4, 2), "int4", version=4)
+    assert trained(graph, tmp_path, 9) == trained(graph, None, 9)
 
 
 @pytest.mark.more

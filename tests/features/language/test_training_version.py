@@ -53,7 +53,7 @@ async def rules(network: AsyncNetwork) -> tuple[int, int | str]:
         ({"rounds": {"steps": "auto", "warmup": 2}}, "their own warmup"),
         ({"rounds": {"steps": "many"}}, "rounds.steps: expected a whole number"),
         ({"rounds": {"steps": None}}, "rounds.steps: expected a whole number"),
-        ({"training_version": 5}, "training_version must be a version, 1 to 4"),
+        ({"training_version": 6}, "training_version must be a version, 1 to 5"),
         ({"training_version": 2, "trainable": False}, "has no training_version"),
     ],
 )
@@ -75,11 +75,11 @@ async def test_open_swarm_upgrades_only_packed_networks(model: Path, tmp_path: P
         assert await rules(await client.submit(IN_ROUNDS)) == (1, 5)
         base = await client.import_model(model, name="base")
         assert await rules(await base.adapter(name="plain")) == (1, 0)
-        assert await rules(await base.adapter(name="five", rounds=5)) == (4, 5)
+        assert await rules(await base.adapter(name="five", rounds=5)) == (5, 5)
         assert await rules(await base.adapter(name="two", rounds=5, training_version=2)) == (2, 5)
         assert await rules(await base.adapter(name="old", rounds=5, training_version=1)) == (1, 5)
         planned = await base.adapter(name="auto", rounds=parse_adaptation("rounds=auto").rounds)
-        assert await rules(planned) == (4, "auto")
+        assert await rules(planned) == (5, "auto")
         for release in (frozen, merged_graph):
             keys = json.loads(release(await planned.graph(), "release").to_json())
             assert not keys.keys() & {"training_version", "plans_steps"}
@@ -120,7 +120,9 @@ async def test_community_waits_for_trusted_nodes_only_and_networks_keep_their_ru
         assert caplog.text.count("run a version before 0.3.0") == 3
 
         swarm["b"].training_version = 4
-        assert await three("latest") == [(4, 5), (4, "auto"), (4, "auto")]
+        assert await three("four") == [(4, 5), (4, "auto"), (4, "auto")]
+        swarm["b"].training_version = 5
+        assert await three("latest") == [(5, 5), (5, "auto"), (5, "auto")]
         assert await three("new") == [(2, 5), (2, "auto"), (2, "auto")]
         assert await rules(await load(name="two", training_version=2)) == (2, "auto")
         assert await rules(await client.submit({**IN_ROUNDS, "training_version": 2}, name="s")) == (

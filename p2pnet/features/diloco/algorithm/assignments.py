@@ -75,6 +75,7 @@ class Assignment:
         span: in a packed network, the job's steps that the whole round is expected to train.
         peers: in a packed network, how many train in the round, as far as that raises the rate.
         is_gradient: it has one step, and its update is that step's gradient.
+        is_alone: no other peer trains in the round; see the rule `rounds_less_alone`.
         length: the mean length of its samples, relative to the job's. It is not sent.
     """
 
@@ -84,6 +85,7 @@ class Assignment:
     span: int = 0
     peers: int = 1
     is_gradient: bool = False
+    is_alone: bool = False
     length: float = field(default=1.0, compare=False)
 
     @classmethod
@@ -108,7 +110,7 @@ class Assignment:
         if not is_valid:
             raise MalformedError("an assignment has invalid steps or samples")
         parsed = cls.of(positions, given.steps, given.span, given.peers)
-        return replace(parsed, is_gradient=given.is_gradient)
+        return replace(parsed, is_gradient=given.is_gradient, is_alone=given.is_alone)
 
     def to_proto(self) -> pnode_pb2.Assignment | None:
         """The wire format; None unless the network is packed."""
@@ -121,6 +123,7 @@ class Assignment:
             span=self.span,
             peers=self.peers,
             is_gradient=self.is_gradient,
+            is_alone=self.is_alone,
         )
 
     def samples_in(self, steps: int) -> int:

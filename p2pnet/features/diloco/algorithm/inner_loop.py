@@ -245,8 +245,9 @@ class InnerLoop:
             encode = partial(outer_step.encode_pseudo_gradient, graph, start.states, after)
         if start.graph.has_gradient_rounds and not trainer.runner.draws:  # seeds would differ
             self._idle = trainer, fixed if objective and objective.reference else None
+        is_fine = assignment.is_alone and graph.rules.rounds_less_alone
         try:
-            update = await asyncio.to_thread(encode, start.step)
+            update = await asyncio.to_thread(encode, start.step, 1 if is_fine else outer_step.GRAIN)
         except UsageError:
             why = "the weights are not finite any more: a lower learning rate may help"
             raise RefusedError(why, code=BAD_REQUEST) from None

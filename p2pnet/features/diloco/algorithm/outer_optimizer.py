@@ -67,7 +67,8 @@ class OuterOptimizer:
         optimize = self._adamw if self.takes_gradients else self._nesterov
         new = {name: own_mean(name) for name in old if name.startswith(BUFFER)}
         delta = dict(new)
-        grain = 1 if self.takes_gradients else rules.delta_grain  # such a step is one machine's
+        is_like_one_machine = self.takes_gradients or (self.is_single and rules.rounds_less_alone)
+        grain = 1 if is_like_one_machine else rules.delta_grain
         random = np.random.Philox(key=self.step << 32 | zlib.crc32(vnode.encode()))
         for bucket in buckets_of(old):
             mean = bucket.dequantize(own_mean) if rules.quantizes_mean else bucket.join(own_mean)

@@ -112,19 +112,22 @@ def peers_factor(peers: int, optimizer: str = "") -> float:
     return max(usual, min(2.0, math.sqrt(peers))) if optimizer == MUON else usual
 
 
-def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, step: int) -> bytes:
+def encode_pseudo_gradient(
+    graph: CompiledGraph, before: States, after: States, step: int, grain: int = GRAIN
+) -> bytes:
     """Encodes the change between two states: parameter differences in int8, and the new buffers.
 
     Args:
         graph: from `local_graph`.
         step: the step of `before`.
+        grain: the values become multiples of so many int8 steps.
 
     Raises:
         UsageError: a parameter is no longer finite.
     """
     if graph.rules.rounds_by_bucket:
         old, new = _all_weights(graph, before), _all_weights(graph, after)
-        return _encode(graph, new, lambda key: old[key] - new[key], step)
+        return _encode(graph, new, lambda key: old[key] - new[key], step, grain)
     found: dict[str, Array] = {}
     coarse = replace(graph, exchange="int8")
     for vnode in trained(graph):
@@ -134,22 +137,26 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
             if name.startswith(BUFFER):
                 found[key] = array
             elif name.startswith(PARAM):
-                change = rounded(flat(old[name] - array), coarse, key, step, (0, 1), grain=GRAIN)
+                change = rounded(flat(old[name] - array), coarse, key, step, (0, 1), grain=grain)
                 found[key] = np.frombuffer(quantize_int8(change), np.uint8)
     return encode_state(found, step)
 
 
-def encode_gradient(graph: CompiledGraph, states: States, gradients: _Tensors, step: int) -> bytes:
+def encode_gradient(
+    graph: CompiledGraph, states: States, gradients: _Tensors, step: int, grain: int = GRAIN
+) -> bytes:
     """Like `encode_pseudo_gradient`, for the gradients of these states by `VNODE/NAME`."""
-    return _encode(graph, _all_weights(graph, states), gradients.__getitem__, step)
+    return _encode(graph, _all_weights(graph, states), gradients.__getitem__, step, grain)
 
 
-def _encode(graph: CompiledGraph, weights: _Tensors, change_of: TensorOf, step: int) -> bytes:
+def _encode(
+    graph: CompiledGraph, weights: _Tensors, change_of: TensorOf, step: int, grain: int
+) -> bytes:
     """An update with the buffers of these weights, and a change of each of their parameters."""
     random, found = np.random.Philox(key=graph.seed), dict[str, Array]()
     for bucket in buckets_of(dict(sorted(weights.items()))):
         noise = rounding_noise(random, bucket.size)
-        found |= bucket.quantize(bucket.join(change_of), noise, GRAIN)
+        found |= bucket.quantize(bucket.join(change_of), noise, grain)
     found |= {key: array for key, array in weights.items() if not is_parameter(key)}
     return encode_state(found, step)
 

@@ -55,8 +55,12 @@ def assign(job: JobView, speeds: Speeds, backlogs: Mapping[str, float]) -> Assig
         return _assign_batch_shares(job, speeds)
     started = {peer: each for peer, each in job.started.items() if peer in speeds}
     if job.plans_gradients:
-        return started or _assign_gradients(job, speeds, backlogs)
-    return _assign_inner_loops(job, speeds, backlogs, started)
+        found = started or _assign_gradients(job, speeds, backlogs)
+    else:
+        found = _assign_inner_loops(job, speeds, backlogs, started)
+    if len(found) == 1 and not started and job.graph.rules.rounds_less_alone:
+        return {peer: replace(own, is_alone=True) for peer, own in found.items()}
+    return found
 
 
 def _assign_batch_shares(job: JobView, speeds: Speeds) -> Assignments:

@@ -39,9 +39,9 @@ _UNROLLED_TERMS = 4, 1
 _LINE_VALUES = 16  # floats in a cache line
 
 
-def add_product(
+def product_plan(
     total: Array, x: Array, matrix: Product, rows: slice, columns: slice, *, transposed: bool
-) -> None:
+) -> Plan:
     """Adds `x @ matrix[rows, columns]` to `total`, or the product with that part's transpose.
 
     Raises:
@@ -54,13 +54,14 @@ def add_product(
     if x.shape != (len(total), len(terms)) or total.shape != (len(x), len(results)):
         raise ValueError(f"the product of {x.shape} and these weights is not {total.shape}")
     if not (x.size and total.size):
-        return
+        return Plan(())
     sizes = (
         *(len(x), _row_stride(x), _row_stride(total)),
         *(terms.start, terms.stop, results.start, results.stop),
     )
     given = total, x, np.array(sizes, np.int64), matrix.tiles, len(matrix.tiles), matrix.groups
-    Plan(((compiled(_add_product, matrix.layout, transposed), given),), total.size * len(terms))()
+    kernel = compiled(_add_product, matrix.layout, transposed)
+    return Plan(((kernel, given),), total.size * len(terms))
 
 
 def _row_stride(array: Array) -> int:

@@ -44,13 +44,18 @@ class Plan:
         return Plan(self.tasks + other.tasks, self.work + other.work, scratch_bytes)
 
     def __call__(self) -> None:
+        if not self.tasks:
+            return
         if self.work >= _SHARED:
-            share(self._launch)
+            share(self.prepare)
         else:
-            self._launch(1)()
+            self.prepare(1)()
 
-    def _launch(self, threads: int) -> Callable[[], None]:
-        """Each launch has its own counters, which are all that a late helper reads."""
+    def prepare(self, threads: int) -> Callable[[], None]:
+        """One launch, as a call that up to this many threads may make; see `share`.
+
+        Each launch has its own counters, which are all that a late helper reads.
+        """
         count, (words, address) = len(self.tasks), self._serialized
         each = min(_PARTS_MAX, 1 + self.work // (count * threads * _PART)) if threads > 1 else 1
         launch = _Launch(threads * each, count, address, address + words.nbytes)

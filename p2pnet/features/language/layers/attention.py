@@ -122,6 +122,11 @@ class RotaryAttention(Fusable):
         shared: SharedPrefixes | None = None,
     ) -> Tensor:
         """See `p2pnet.vnode.layers.packed`. Packed networks are causal."""
+        if layers := self.fused_layers(x, self._sizes, self.o_proj, adapter):
+            from p2pnet.features.language.layers.fused_training import FusedAttention
+
+            if FusedAttention.supports(self, lengths):
+                return FusedAttention(layers, self, lengths, shared)(x, adapter)
         *into, out = pairs(adapter, self._sizes)
         outputs = project(x, self.projections(self._sizes[:-1], into))
         query, key, value = (output.view(x.shape[1], -1, self.head_dim) for output in outputs)

@@ -34,6 +34,11 @@ class GatedMLP(Fusable):
 
     def forward_tokens(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         """See `p2pnet.vnode.layers.packed`. It saves half as much as `forward`."""
+        if layers := self.fused_layers(x, self._sizes, self.down_proj, adapter):
+            from p2pnet.features.language.layers.fused_training import FusedMLP
+
+            if FusedMLP.supports(self.activation):
+                return FusedMLP(layers, self.activation)(x, adapter)
         *into, for_down = pairs(adapter, self._sizes)
         gate, up = project(x.flatten(0, -2), self.projections(self._sizes[:-1], into))
         down = Projection.of(self.down_proj, for_down)

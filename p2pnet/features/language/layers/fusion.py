@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 import torch
 from torch import Tensor, nn
 
-from p2pnet.features.language.layers.projections import FrozenMatrix, Projection, project
+from p2pnet.features.language.layers.projections import FrozenMatrix, Projection, can_fuse, project
 from p2pnet.vnode.layers.lora import Pair, Sizes, adapted, add_lora
 
 
@@ -34,6 +34,15 @@ class Fusable(nn.Module):
             Projection.of(self.joined, pair, slice(*rows))
             for rows, pair in zip(ends, pairs, strict=True)
         ]
+
+    def fused_layers(
+        self, x: Tensor, sizes: Sizes, last: nn.Module, adapter: Tensor | None
+    ) -> list[Projection] | None:
+        """The fusable layers and the `last` one, if `fused_training` may compute them."""
+        if adapter is None:
+            return None
+        layers = [*self.projections(sizes[:-1], [None] * len(self.beside)), Projection.of(last)]
+        return layers if can_fuse(layers, x) else None
 
     def outputs(self, x: Tensor, sizes: Sizes, pairs: Sequence[Pair | None]) -> list[Tensor]:
         """The outputs of the fusable layers, with their LoRA updates."""

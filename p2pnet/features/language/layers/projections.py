@@ -5,7 +5,8 @@ et al., "QLoRA", NeurIPS 2023). The blocks depend only on the layer's shape and 
 bits are the same whether or not a host has fused the layer with others, or laid it out for the
 kernels. Each tile of a product (`p2pnet.graph.tiles`) dequantizes only its own rows or columns.
 
-The exception is a short pack under the rule `fuses_products`, which a kernel multiplies.
+The exception is a short pack under the rule `fuses_products`, which a kernel multiplies. See
+also `fused_training`.
 """
 
 from __future__ import annotations
@@ -13,14 +14,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
+from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.lora import Pair, add_lora, pairs
 from p2pnet.vnode.layers.tiles import in_tiles, product, tiles
-from p2pnet.vnode.parallel import FUSES_PRODUCTS
+from p2pnet.vnode.parallel import FUSES_LAYERS, FUSES_PRODUCTS
+
+if TYPE_CHECKING:
+    from p2pnet.features.language.kernels.launch import Plan
 
 _BLOCK_VALUES = 1 << 21  # smaller blocks make the products slower
 _GPU_BLOCK_VALUES = 1 << 25  # on a GPU, each block costs several kernel launches
@@ -32,7 +37,7 @@ class FrozenMatrix(nn.Module):
 
     Attributes:
         vocabulary, columns: the weight's shape.
-        can_add_product: whether it implements `add_product`.
+        can_add_product: whether it implements `product_plan`.
     """
 
     vocabulary: int
@@ -47,10 +52,10 @@ class FrozenMatrix(nn.Module):
         """
         raise NotImplementedError
 
-    def add_product(
-        self, total: Tensor, x: Tensor, rows: slice, columns: slice, *, transposed: bool
-    ) -> None:
-        """Adds `x @ self.rows(rows, columns)` to `total`, or the product with the transpose."""
+    def product_plan(
+        self, total: Array, x: Array, rows: slice, columns: slice, *, transposed: bool
+    ) -> Plan:
+        """Plans to add `x @ self.rows(rows, columns)` to `total`, or that with the transpose."""
         raise NotImplementedError
 
     def infer(self, x: Tensor) -> Tensor:
@@ -105,7 +110,7 @@ class Projection:
         output = x.new_empty(len(x), self.size)
         # Thin products are up to six times faster with the rank first.
         low = None if self.pair is None else self.pair[0] @ x.T
-        fused, columns = self._fused_for(len(x)), slice(0, x.shape[1])
+        fused, columns = self.fused_for(len(x)), slice(0, x.shape[1])
 
         def compute(tile: slice) -> None:
             if fused is None:
@@ -113,7 +118,7 @@ class Projection:
                     product(x, rows.T, _cut(output, 1, some))
             else:
                 total = _cut(output, 1, tile).zero_()
-                fused.add_product(total, x, self._stored(tile), columns, transposed=True)
+                _add_product(fused, total, x, self.stored(tile), columns, transposed=True)
             if self.bias is not None:
                 _cut(output, 1, tile).add_(_cut(self.bias, 0, tile))
             if self.pair is not None and low is not None:
@@ -131,7 +136,7 @@ class Projection:
         """
         found: list[Tensor | None] = [None] * 4
         for_low = None if self.pair is None else self.pair[1].T.contiguous() @ gradient.T
-        fused, own = self._fused_for(len(gradient)), slice(0, self.size)
+        fused, own = self.fused_for(len(gradient)), slice(0, self.size)
 
         def add_to(total: Tensor, tile: slice) -> None:
             total = _cut(total, 1, tile)
@@ -139,7 +144,7 @@ class Projection:
                 for some, rows in self._blocks(own, tile, total.device):
                     product(_cut(gradient, 1, some), rows, total, beta=1)
             else:
-                fused.add_product(total, gradient, self._stored(own), tile, transposed=False)
+                _add_product(fused, total, gradient, self.stored(own), tile, transposed=False)
             if self.pair is not None and for_low is not None:
                 total.addmm_(for_low.T, _cut(self.pair[0], 1, tile))
 
@@ -153,13 +158,14 @@ class Projection:
             found[2:] = for_low @ x, (low @ gradient).T
         return found
 
-    def _fused_for(self, tokens: int) -> FrozenMatrix | None:
-        """The weight, if its `add_product` is used for a pack of this length."""
+    def fused_for(self, tokens: int) -> FrozenMatrix | None:
+        """The weight, if its `product_plan` is used for a pack of this length."""
         if isinstance(self.weight, Tensor) or not self.weight.can_add_product:
             return None
         return self.weight if FUSES_PRODUCTS.get() and tokens <= _SHORT_PACK_TOKENS else None
 
-    def _stored(self, rows: slice) -> slice:
+    def stored(self, rows: slice) -> slice:
+        """Where some of its rows are in `weight`."""
         return slice(self.first + rows.start, self.first + rows.stop)
 
     def _blocks(
@@ -172,7 +178,20 @@ class Projection:
         step = max(1, values // (columns.stop - columns.start))
         for begin in range(rows.start, rows.stop, step):
             some = slice(begin, min(begin + step, rows.stop))
-            yield some, self.weight.rows(self._stored(some), columns)
+            yield some, self.weight.rows(self.stored(some), columns)
+
+
+def can_fuse(layers: Sequence[Projection], x: Tensor) -> bool:
+    """Whether `fused_training` may compute an adapted component with these layers for a pack."""
+    tokens = x.numel() // x.shape[-1]
+    return FUSES_LAYERS.get() and all(layer.fused_for(tokens) is not None for layer in layers)
+
+
+def _add_product(
+    matrix: FrozenMatrix, total: Tensor, x: Tensor, rows: slice, columns: slice, *, transposed: bool
+) -> None:
+    arrays = total.numpy(), x.detach().contiguous().numpy()
+    matrix.product_plan(*arrays, rows, columns, transposed=transposed)()
 
 
 def _tiles(columns: int, work: int) -> list[slice]:

@@ -23,6 +23,7 @@ from p2pnet.vnode.quantization import dequantize
 from p2pnet.vnode.stored_weights import StoredWeight
 
 if TYPE_CHECKING:
+    from p2pnet.features.language.kernels.launch import Plan
     from p2pnet.features.language.kernels.matmul import Product
 
 logger = logging.getLogger(__name__)
@@ -60,13 +61,12 @@ class KernelLinear(FrozenMatrix):
         self.on_arrays.dequantize(which.numpy(), found.numpy(), begin)
         return found
 
-    def add_product(
-        self, total: Tensor, x: Tensor, rows: slice, columns: slice, *, transposed: bool
-    ) -> None:
-        from p2pnet.features.language.kernels.float_matmul import add_product
+    def product_plan(
+        self, total: Array, x: Array, rows: slice, columns: slice, *, transposed: bool
+    ) -> Plan:
+        from p2pnet.features.language.kernels.float_matmul import product_plan
 
-        arrays = total.numpy(), x.detach().contiguous().numpy()
-        add_product(*arrays, self.on_arrays, rows, columns, transposed=transposed)
+        return product_plan(total, x, self.on_arrays, rows, columns, transposed=transposed)
 
     def infer(self, x: Tensor) -> Tensor:
         return torch.from_numpy(self.on_arrays(x.numpy()))

@@ -6,6 +6,7 @@ They are only for training, where they give the same bits as the layers in memor
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -19,6 +20,9 @@ from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.devices import copied
 from p2pnet.vnode.stored_weights import StoredWeight
 from p2pnet.vnode.streaming.layer_window import LayerWindow
+
+if TYPE_CHECKING:
+    from p2pnet.features.language.kernels.launch import Plan
 
 
 class StreamedRows(FrozenMatrix):
@@ -74,7 +78,7 @@ class StreamedLinear(StreamedRows):
     def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
         return self._loaded().rows(which, columns)
 
-    def add_product(
-        self, total: Tensor, x: Tensor, rows: slice, columns: slice, *, transposed: bool
-    ) -> None:
-        self._loaded().add_product(total, x, rows, columns, transposed=transposed)
+    def product_plan(
+        self, total: Array, x: Array, rows: slice, columns: slice, *, transposed: bool
+    ) -> Plan:
+        return self._loaded().product_plan(total, x, rows, columns, transposed=transposed)

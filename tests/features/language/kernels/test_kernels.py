@@ -1,34 +1,25 @@
 """Kernels match numpy in float64, and give the same bits on every CPU. Needs no torch."""
 
-import ctypes
 import hashlib
 import math
-import mmap
 import operator
-import sys
 from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import pytest
+from kernel_arrays import CPUS, at_the_end, numbers
 
 from p2pnet.features.language.kernels import codegen, matmul
 from p2pnet.features.language.kernels.attention import Attention, Heads
 from p2pnet.features.language.kernels.codegen import Cpu
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Elementwise, Gate, Norm, activation
-from p2pnet.features.language.kernels.float_matmul import add_product
+from p2pnet.features.language.kernels.float_matmul import product_plan
 from p2pnet.features.language.kernels.matmul import PlainProduct, Product
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.vnode.quantization import dequantize, joined, quantize
 
-FMA = ("+avx", "+fma", "+f16c")
-CPUS = {
-    "this": codegen.this_cpu(),
-    "no instruction for sums of products": Cpu("generic", FMA),
-    "AVX2": Cpu("generic", (*FMA, "+avx2")),
-    "AVX512 without VNNI": Cpu("generic", (*FMA, "+avx2", "+avx512bw")),
-}
 FORMS = [
     Heads(3, 1, 64),
     Heads(4, 4, 20, window=70, turned=12),
@@ -36,33 +27,11 @@ FORMS = [
 ]
 
 
-def numbers(*shape: int, seed: int = 0) -> Any:
-    """Values between -2 and 2, the same on every machine."""
-    count = math.prod(shape)
-    drawn = hashlib.shake_128(f"{shape}{seed}".encode()).digest(4 * count)
-    return (np.frombuffer(drawn, "<i4") / 2**30).astype(np.float32).reshape(shape)
-
-
 def packed(kind: str, matrix: Any) -> dict[str, Any]:
     parts = quantize(matrix, "int4" if kind == "Q4_0" else kind)
     if kind == "Q4_0":
         parts["scales"][..., 1] = -8 * parts["scales"][..., 0]
     return parts
-
-
-def at_the_end(array: Any) -> Any:
-    """A copy that is followed by a guard page."""
-    size = -(-array.nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
-    room = np.frombuffer(mmap.mmap(-1, size + mmap.PAGESIZE), np.uint8)
-    guard = ctypes.c_void_p(room.ctypes.data + size), ctypes.c_size_t(1)
-    if sys.platform == "win32":
-        no_access, before = 1, ctypes.c_ulong()
-        assert ctypes.windll.kernel32.VirtualProtect(*guard, no_access, ctypes.byref(before))
-    else:
-        assert not ctypes.CDLL(None).mprotect(*guard, 0)
-    copy = room[size - array.nbytes : size].view(array.dtype).reshape(array.shape)
-    copy[...] = array
-    return copy
 
 
 def fenced(operation: Any, *inputs: Any) -> Any:
@@ -287,7 +256,7 @@ def test_float_product_of_any_part_has_the_same_bits_on_every_cpu(
             weights = weights.T if transposed else weights
             x, before = at_the_end(numbers(15, len(weights))), numbers(15, weights.shape[1] + 5)
             total = at_the_end(before)
-            add_product(total[:, 5:], x, matrix, rows, columns, transposed=transposed)
+            product_plan(total[:, 5:], x, matrix, rows, columns, transposed=transposed)()
             np.testing.assert_allclose(total[:, 5:], before[:, 5:] + x @ weights, atol=2e-4)
             np.testing.assert_array_equal(total[:, :5], before[:, :5])
             results.append(total.tobytes())
@@ -298,4 +267,4 @@ def test_float_product_refuses_what_it_would_overrun() -> None:
     matrix, whole = Product(packed("int8", numbers(8, 32))), slice(None)
     for x in (numbers(2, 31), numbers(3, 32), numbers(32, 2).T, numbers(2, 32).astype(np.float16)):
         with pytest.raises(ValueError, match="product"):
-            add_product(numbers(2, 8), x, matrix, whole, whole, transposed=True)
+            product_plan(numbers(2, 8), x, matrix, whole, whole, transposed=True)
