@@ -31,7 +31,7 @@ pytestmark = [
     pytest.mark.skipif(not can_add_products(), reason="this CPU trains with torch's products"),
 ]
 
-SMALL = LLAMA | {"model_type": "llama", "num_hidden_layers": 2, "max_position_embeddings": 1024}
+SMALL = LLAMA | {"model_type": "llama", "num_hidden_layers": 2, "max_position_embeddings": 2048}
 SHORT = 20, 11, 7
 
 
@@ -57,7 +57,7 @@ def trainer_of(graph: CompiledGraph, spare_bytes: int = 1 << 30) -> LocalTrainer
 def packs_of(graph: CompiledGraph, lengths: tuple[int, ...]) -> list[dict[str, Any]]:
     """The first two samples begin with the same prompt."""
     x, y = np.random.default_rng(0).integers(0, 90, (2, len(lengths), max(lengths)))
-    x[1, :4], y[:, :5] = x[0, :4], IGNORED
+    x[:2, :4], y[:, :5] = x[0, :4], IGNORED
     for row, length in zip(y, lengths, strict=True):
         row[length:] = IGNORED
     return pack_sharing(graph, x, y)
@@ -96,9 +96,10 @@ def fused(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     ("lengths", "expected"),
     [
         (SHORT, {"FusedAttention": 2, "FusedMLP": 2}),
-        ((256, 256, 4), {"FusedAttention": 2, "FusedMLP": 2}),
+        ((256, 256, 6), {"FusedAttention": 2, "FusedMLP": 2}),
         ((257, 9), {"FusedMLP": 2}),
-        ((200, 200, 117), {}),  # a pack of 513 tokens
+        ((1024,), {"FusedMLP": 2}),
+        ((1025,), {}),
     ],
 )
 def test_short_packs_are_fused(

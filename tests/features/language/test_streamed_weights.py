@@ -65,7 +65,7 @@ def trained(graph: CompiledGraph, folder: Path | None, tokens: int, kernels: boo
     ("weights", "is_tied", "tokens", "kernels"),
     [
         ("int4", False, 9, True),
-        ("int4", True, 300, True),  # a long pack is multiplied by the BLAS
+        ("int4", True, 1100, True),  # a long pack is multiplied by the BLAS
         ("int8", True, 9, True),
         ("bfloat16", False, 9, True),
         ("int4", False, 9, False),

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 _BLOCK_VALUES = 1 << 21  # smaller blocks make the products slower
 _GPU_BLOCK_VALUES = 1 << 25  # on a GPU, each block costs several kernel launches
 _SHORT_PACK_TOKENS = 512  # with more, a BLAS makes up for dequantizing into main memory
+_FUSED_PACK_TOKENS = 1024  # the same, if the kernels also save torch's other operations
 
 
 class FrozenMatrix(nn.Module):
@@ -105,12 +106,17 @@ class Projection:
         """Whether `parameter_gradients` needs the input."""
         return any(tensor is not None and tensor.requires_grad for tensor in self.tensors)
 
+    @property
+    def has_kernel(self) -> bool:
+        """Whether its weight has a `product_plan`."""
+        return isinstance(self.weight, FrozenMatrix) and self.weight.can_add_product
+
     def forward(self, x: Tensor) -> tuple[Tensor, Tensor | None]:
         """The output for [tokens, values], and LoRA's low-rank activations, [rank, tokens]."""
         output = x.new_empty(len(x), self.size)
         # Thin products are up to six times faster with the rank first.
         low = None if self.pair is None else self.pair[0] @ x.T
-        fused, columns = self.fused_for(len(x)), slice(0, x.shape[1])
+        fused, columns = self._fused_for(len(x)), slice(0, x.shape[1])
 
         def compute(tile: slice) -> None:
             if fused is None:
@@ -136,7 +142,7 @@ class Projection:
         """
         found: list[Tensor | None] = [None] * 4
         for_low = None if self.pair is None else self.pair[1].T.contiguous() @ gradient.T
-        fused, own = self.fused_for(len(gradient)), slice(0, self.size)
+        fused, own = self._fused_for(len(gradient)), slice(0, self.size)
 
         def add_to(total: Tensor, tile: slice) -> None:
             total = _cut(total, 1, tile)
@@ -158,11 +164,10 @@ class Projection:
             found[2:] = for_low @ x, (low @ gradient).T
         return found
 
-    def fused_for(self, tokens: int) -> FrozenMatrix | None:
+    def _fused_for(self, tokens: int) -> FrozenMatrix | None:
         """The weight, if its `product_plan` is used for a pack of this length."""
-        if isinstance(self.weight, Tensor) or not self.weight.can_add_product:
-            return None
-        return self.weight if FUSES_PRODUCTS.get() and tokens <= _SHORT_PACK_TOKENS else None
+        is_used = self.has_kernel and FUSES_PRODUCTS.get() and tokens <= _SHORT_PACK_TOKENS
+        return cast(FrozenMatrix, self.weight) if is_used else None
 
     def stored(self, rows: slice) -> slice:
         """Where some of its rows are in `weight`."""
@@ -183,8 +188,8 @@ class Projection:
 
 def can_fuse(layers: Sequence[Projection], x: Tensor) -> bool:
     """Whether `fused_training` may compute an adapted component with these layers for a pack."""
-    tokens = x.numel() // x.shape[-1]
-    return FUSES_LAYERS.get() and all(layer.fused_for(tokens) is not None for layer in layers)
+    is_short = x.numel() <= _FUSED_PACK_TOKENS * x.shape[-1]
+    return is_short and FUSES_LAYERS.get() and all(layer.has_kernel for layer in layers)
 
 
 def _add_product(
