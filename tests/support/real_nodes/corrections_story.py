@@ -290,11 +290,14 @@ class Story:
         ann.finish(ann.dialog.locator("[type=submit]").inner_text(), "Released as v1")
 
     def known_by(self, release: str) -> int:
-        """How many facts the member's open chat gets right, once that release is current."""
+        """How many facts the member's open chat gets right, once its machine has that release."""
         bob = self.bob
         bob.open("Overview")
         browsers.expect(bob.section("The model")).to_contain_text(f"{release},")
         self.look(bob.page, f"overview-{release}")
+        bob.ask("Hello!")
+        self.look(bob.page, f"first-chat-{release}")
+        browsers.expect(bob.chat.get_by_text("still preparing")).to_be_hidden(timeout=REPLY_MS)
         known = sum(fact in bob.ask(question) for question, _, fact in self.facts)
         browsers.expect(bob.chat.get_by_label("model")).to_have_value("atlas")
         self.look(bob.page, f"chat-{release}")

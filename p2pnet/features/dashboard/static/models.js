@@ -9,7 +9,7 @@ const GIB = 2 ** 30;
 const MODELS = [
   {size: "135M", download: "260 MiB", memory: 0.9 * GIB, about: "The fastest. Good for trying things out, but often wrong."},
   {size: "360M", download: "690 MiB", memory: 1.6 * GIB, about: "Better replies, and still quick to train on a laptop."},
-  {size: "1.7B", download: "3.2 GiB", memory: 3.2 * GIB, about: "Much better replies, but a training takes an hour or more.", isSlow: true},
+  {size: "1.7B", download: "3.2 GiB", memory: 3.2 * GIB, about: "Much better replies, but training it takes an hour or more.", isSlow: true},
 ];
 
 let hasImported = false;  // the model is listed a moment later

@@ -143,9 +143,10 @@ class Api:
         return web.json_response({"name": community.name, "release": release})
 
     async def readers(self, request: web.Request) -> web.Response:
-        """GET /readers?model=NAME: {"local", "text"}, who would see a prompt.
+        """GET /readers?model=NAME: {"local", "text", "awaited"}, who would see a prompt.
 
-        It is null outside a community, where any host may, unless prompts must stay here.
+        It is null outside a community, where any host may, unless prompts must stay here. `awaited`
+        is the new release for which an earlier model still answers, or null.
         """
         local = self._is_local(request)
         if not local and await self._client.session.community() is None:
@@ -154,8 +155,8 @@ class Api:
             raise UsageError("name a model, as in /readers?model=NAME")
         network = await self._network(name, local=local)
         network = network.local() if local else network
-        text = await network.who_answers()
-        return web.json_response({"local": await network.runs_locally(), "text": text})
+        found = {"text": await network.who_answers(), "local": await network.runs_locally()}
+        return web.json_response(found | {"awaited": network.info.stands_in_for or None})
 
     def _is_local(self, request: web.Request) -> bool:
         return self._local or LOCAL_HEADER in request.headers

@@ -111,6 +111,52 @@ def test_a_prompt_leaves_the_machine_only_after_the_page_has_said_so() -> None:
 
 
 @pytest.mark.more
+def test_a_new_release_is_announced_only_when_it_answers() -> None:
+    community: dict[str, Any] = {"name": "lm", "release": "first"}
+    readers: dict[str, Any] = {"local": True, "text": "It runs here.", "awaited": None}
+    reply = 'data: {"choices": [{"delta": {"content": "Yes"}}]}\n\n'
+
+    async def use() -> None:
+        async with opened() as (page, _):
+            await page.clock.install()
+            await page.route("**/readers?*", lambda route: route.fulfill(json=readers))
+            await page.route("**/community", lambda route: route.fulfill(json=community))
+            await page.route("**/chat/completions", lambda route: route.fulfill(body=reply))
+            await page.reload()
+            await page.get_by_text("It runs here.").wait_for()
+            preparing = page.get_by_text("still preparing the new release, week2-60")
+            switched = page.locator("#talk").get_by_text("has switched to another release")
+
+            async def ask(count: int) -> None:
+                await send_message(page, "Hi")
+                await api.expect(page.locator(".assistant", has_text="Yes")).to_have_count(count)
+                await page.get_by_role("button", name="Send").wait_for()
+
+            await ask(1)
+            community["release"], readers["awaited"] = "second", "week2-60"
+            await ask(2)
+            await api.expect(preparing).to_be_visible()
+            await api.expect(switched).to_have_count(0)
+            readers["awaited"] = None
+            await page.clock.run_for(10_000)
+            await api.expect(preparing).to_have_count(0)
+            await ask(3)
+            await api.expect(switched).to_have_count(1)
+
+            # If others answer with the release, the user must still agree to that.
+            readers["awaited"] = "week2-60"
+            await ask(4)
+            readers.update(awaited=None, local=False, text="The attic sees it.")
+            await page.clock.run_for(10_000)
+            await api.expect(preparing).to_have_count(0)
+            await send_message(page, "Secret")
+            await page.get_by_text("Not sent. The attic sees it.").wait_for()
+            await page.unroute_all(behavior="ignoreErrors")
+
+    asyncio.run(use())
+
+
+@pytest.mark.more
 def test_only_its_own_site_can_frame_the_owners_buttons() -> None:
     async def use() -> None:
         async with opened() as (page, _), server() as (_, other_site):

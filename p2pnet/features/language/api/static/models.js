@@ -4,6 +4,7 @@ import {ask, isElsewhere, isGuest} from "./access.js";
 import {$, element, saveSetting, sentence, setting} from "./common.js";
 
 export const LOCAL_ONLY = {"X-Local-Only": "1"};
+const AWAITED_POLL_MS = 10_000;
 const KINDS = {
   community: {label: "Your community's model", about: "Your community's current release."},
   imported: {label: "Imported, before any training here", about: "An imported model, without any training here."},
@@ -14,7 +15,7 @@ const KINDS = {
 
 /** Who sees prompts, as the page says: {local, text}; null outside a community. */
 export let readers;
-let readersAsked = 0;
+let readersAsked = 0, awaitedPoll;
 let models = [], listing;
 let release;  // the community's when the page last looked: "" if it had none, and null if the page never has
 
@@ -30,7 +31,10 @@ function drawModels(wanted) {
 }
 
 function explainModel() {
-  $("model-about").textContent = KINDS[models.find(({id}) => id == $("model").value)?.kind]?.about ?? "";
+  const about = KINDS[models.find(({id}) => id == $("model").value)?.kind]?.about ?? "";
+  const awaited = readers?.awaited && `This machine is still preparing the new release, ${readers.awaited}. Until then, the earlier model answers.`;
+  $("model-about").textContent = awaited || about;
+  $("model-about").className = awaited ? "warning" : "hint";
 }
 
 async function loadModels() {
@@ -72,26 +76,32 @@ export async function chooseModel(signal) {
 async function followRelease(signal) {
   const community = await ask("GET", "community", undefined, {signal}), before = release;
   if (!community) return "";
-  saveSetting("release", release = community.release ?? "");
-  if (!release || before == release) return "";
-  if (!before && models[0]?.kind != "community") {
+  const isNew = community.release && community.release != before;
+  if (isNew && !before && models[0]?.kind != "community") {
     models = [{id: community.name, kind: "community"}, ...models.filter(({id}) => id != community.name)];
     drawModels(community.name);
   }
-  if (before === null || $("model").value != community.name) return "";
-  return `${community.name} has switched to another release, which answers from here on.`;
+  const switches = isNew && before !== null && $("model").value == community.name;
+  if (switches && (await checkReaders(signal))?.awaited) return "";
+  saveSetting("release", release = community.release ?? "");
+  return switches ? `${community.name} has switched to another release, which answers from here on.` : "";
 }
 
 /** Asks who would see a prompt, shows that, and returns it. It waits while this machine loads the model. */
-async function checkReaders(signal, wait) {
+async function checkReaders(signal, wait, isPoll = false) {
   const number = ++readersAsked;
   const headers = {...($("local").checked && LOCAL_ONLY), ...(wait && {"X-Wait-Id": wait.id})};
   const show = (found, text) => {
     if (number != readersAsked) return;
+    // A change that the user may not notice must not count as their consent to other readers.
+    if (isPoll && readers?.local && !found?.local) [found, text] = [{...readers, awaited: null}, ""];
     readers = found;
     const server = isElsewhere ? `The server ${location.hostname} sees your prompts. It says: ` : "";
     $("privacy").hidden = found === null;
     $("who-reads").textContent = text ? server + text : "";
+    explainModel();
+    clearTimeout(awaitedPoll);
+    if (found?.awaited) awaitedPoll = setTimeout(() => checkReaders(undefined, undefined, true).catch(() => {}), AWAITED_POLL_MS);
   };
   try {
     const found = await ask("GET", `readers?${new URLSearchParams({model: $("model").value})}`, undefined, {signal, headers});
@@ -124,8 +134,8 @@ export function startModels() {
   $("model").onfocus = refreshModels;
   $("model").onchange = () => {
     saveSetting("model", $("model").value);
-    explainModel();
     refreshReaders();
+    explainModel();
   };
   $("local").checked = !!setting("local");
   $("local").onchange = () => {
