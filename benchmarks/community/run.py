@@ -21,6 +21,7 @@ from benchmarks.community import (
     pretraining,
     releases,
     simulated,
+    tasks,
     weeks,
 )
 from benchmarks.outcomes import Outcomes
@@ -49,6 +50,10 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     "community-needs": ("What a trusted node and a volunteer need", needs.measure),
     "community-release": ("A release over home links", releases.measure_release),
     "community-serving": ("Chats on one and on three hosts", releases.measure_serving),
+    "tasks-few": ("2,000 rows of Banking77", tasks.measure_few_rows),
+    "tasks-all": ("All rows of Banking77", tasks.measure_all_rows),
+    "tasks-fields": ("ViGGO's attributes", tasks.measure_fields),
+    "tasks-steps": ("A step of short samples", tasks.measure_steps),
     "laptop-weeks": ("Two weeks of a founder and a member", weeks.measure),
     "laptop-founder": ("SmolLM2-1.7B on a founder's laptop", laptop.measure_founder),
     "laptop-chat": ("A chat with SmolLM2-1.7B", laptop.measure_chat),

@@ -1,10 +1,10 @@
 """llama.cpp's server, at its defaults and with one thread; driven over a pipe.
 
-    python -m benchmarks.peers.llama_cpp [MODEL] FILE.gguf
+    python -m benchmarks.peers.llama_cpp [MODEL | --chat] FILE.gguf
 
 It first converts MODEL, which must have SmolLM2's architecture, to FILE.gguf. Like
 `llama-quantize`, it uses Q4_0 with an 8-bit embedding. Without MODEL, it serves FILE.gguf with
-little memory, and reports its peak.
+little memory, and reports its peak. With --chat, it answers questions with FILE.gguf.
 """
 
 from __future__ import annotations
@@ -94,6 +94,18 @@ def _write(port: int, prompt: list[int], tokens: int) -> dict[str, Any]:
     return {"took_s": time.perf_counter() - began}
 
 
+def _reply(port: int, question: str, tokens: int) -> str:
+    """A greedy reply, by the file's chat template."""
+    messages = [{"role": "user", "content": question}]
+    body = json.dumps({"messages": messages, "max_tokens": tokens, "temperature": 0})
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=240)) as connection:
+        connection.request("POST", "/v1/chat/completions", body)
+        answer = connection.getresponse().read()
+    if b"Failed to parse input" in answer:  # see `_write`
+        return ""
+    return str(json.loads(answer)["choices"][0]["message"]["content"])
+
+
 @contextmanager
 def _server(path: str, *options: str) -> Iterator[int]:
     """Runs a server; yields its port once it answers."""
@@ -135,8 +147,19 @@ def report_memory(path: str) -> None:
             control.write_reply(peak=1024 * int(status.partition("VmHWM:")[2].split()[0]))
 
 
+def chat(path: str) -> None:
+    """Like `main`, for commands with `questions` and `tokens`."""
+    with _server(path, "--threads", "1", "--parallel", "1") as port:
+        control.write_reply(ready=True)
+        while command := control.listen():
+            replies = [_reply(port, each, command["tokens"]) for each in command["questions"]]
+            control.write_reply(replies=replies)
+
+
 if __name__ == "__main__":
-    if len(sys.argv) == 2:
+    if sys.argv[1] == "--chat":
+        chat(sys.argv[2])
+    elif len(sys.argv) == 2:
         report_memory(sys.argv[1])
     else:
         main(*sys.argv[1:])

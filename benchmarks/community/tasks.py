@@ -1,0 +1,194 @@
+"""SmolLM2-135M learns published tasks, by the guide's commands and with the default flags.
+
+Each row is one run in a new community, whose nodes have one core each. Scores are the share of
+whole replies that are right, on the whole test file. CPU times include the commands. `task_tables`
+says where the data comes from.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from benchmarks.community.machines import JOB_S, Event, Machine, found_community
+from benchmarks.community.task_tables import BANKING, VIGGO, Row, Task, percent_right
+from benchmarks.processes import Process, Processes, Skipped, cpu_s_of
+from benchmarks.runtime import models
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
+from benchmarks.systems import ROOT
+from p2pnet.client.training.task_recipe import TASK_BATCH_SIZE, TASK_LR_FACTOR, task_epochs
+from p2pnet.graph.adapters import NARROW_LR
+
+PEFT, TRANSFORMERS, FEW_SHOT = "peft", "transformers", "five examples"
+FEW_ROWS, PROMPT_EXAMPLES, STEP_ROWS = 2000, 5, (1, 2, 8, 32)
+_LONG_S = 4 * JOB_S
+_ADAPTER, _LABEL_TOKENS, _FIELDS_TOKENS = "tuned", 24, 128
+_TIMED_ROWS = 320  # of a job that shows the time of a step
+
+
+class _Community:
+    """A trusted node with the model, and its registered volunteers."""
+
+    def __init__(self, processes: Processes, directory: Path, run: Run, nodes: int) -> None:
+        def join(name: str, *link: str) -> Machine:
+            return Machine(processes, None, None, directory / name, *link, memory="4GiB")
+
+        self.processes, self.directory = processes, directory
+        self.model = models.checkpoint(run.size(models.SMOL, models.TINY), directory, run)
+        self.members = found_community(join, nodes, is_registered=nodes > 1)
+        self.command("import", self.model, "--name", "smol")
+
+    def command(self, *words: object) -> tuple[Event, float]:
+        """Runs it on the trusted node, and returns its last line and the CPU seconds of all."""
+        before_s = self._cpu_s()
+        found: Event = json.loads(self.members[0].start(*words).last_line(_LONG_S))
+        used_s = self._cpu_s() - before_s
+        print(f"{words[0]} took {used_s:.0f} s of CPU", file=sys.stderr, flush=True)
+        return found, used_s
+
+    def train(self, task: Task, rows: Sequence[Row], *flags: object, name: str = _ADAPTER) -> float:
+        """Returns the CPU seconds."""
+        data = task.write(self.directory / f"{name}.csv", rows)
+        job = "smol", "--adapter", "r=8", "--name", name, "--data", data, *task.flags
+        return self.command("train", *job, *flags)[1]
+
+    def evaluate(self, task: Task, rows: Sequence[Row]) -> float:
+        """The percentage of right replies."""
+        data = task.write(self.directory / "test.csv", rows)
+        found, _ = self.command("evaluate", _ADAPTER, "--data", data)
+        print(json.dumps(found["replies"] | {"wrong": None}), file=sys.stderr, flush=True)
+        return float(100 * found["replies"]["share"])
+
+    def infer(
+        self, name: str, task: Task, rows: Sequence[Row], *flags: object
+    ) -> tuple[list[str], float]:
+        """The replies, and the CPU seconds."""
+        given, output = task.write(self.directory / "new.csv", rows), self.directory / "output.csv"
+        _, used_s = self.command("infer", name, "--input", given, "--output", output, *flags)
+        return task.added_replies(output), used_s
+
+    def peer(self, name: str, *arguments: object) -> Process:
+        """Starts one of `benchmarks.peers`."""
+        command = [sys.executable, "-m", f"benchmarks.peers.{name}", *map(str, arguments)]
+        process = self.processes.start(command, ROOT)
+        process.line(JOB_S)
+        return process
+
+    def _cpu_s(self) -> float:
+        commands = resource.getrusage(resource.RUSAGE_CHILDREN)
+        nodes_s = cpu_s_of(member.node for member in self.members)
+        return commands.ru_utime + commands.ru_stime + nodes_s
+
+
+@contextmanager
+def _community(directory: Path, run: Run, nodes: int = 1) -> Iterator[_Community]:
+    with Processes(directory) as processes:
+        yield _Community(processes, directory, run, nodes)
+
+
+def _line(name: str, unit: str, goal: Goal | None = None, **figures: float) -> Line:
+    """The second figure is the rival's."""
+    summaries = {who: summarize([value]) for who, value in figures.items()}
+    return Line(name, unit, summaries, rival=[*figures, ""][1], goal=goal)
+
+
+def measure_few_rows(directory: Path, run: Run) -> Results:
+    """2,000 random rows of Banking77. peft trains at the same time, with the same recipe.
+
+    It gets all rows, while a community holds out 5 % of them for the comparison of releases.
+    """
+    rows, test = BANKING.rows("train", run)[:FEW_ROWS], BANKING.rows("test", run)
+    steps = round(task_epochs(len(rows)) * len(rows) / TASK_BATCH_SIZE)
+    with _community(directory, run) as community:
+        rival = community.peer("peft_task", community.model)
+        recipe = {"steps": steps, "batch": TASK_BATCH_SIZE, "lr": TASK_LR_FACTOR * NARROW_LR}
+        rival.send(do="train", rows=rows, **recipe)
+        rival.send(do="answer", questions=[text for text, _ in test], tokens=_LABEL_TOKENS)
+        train_s = community.train(BANKING, rows)
+        right = community.evaluate(BANKING, test)
+        labels, infer_s = community.infer(_ADAPTER, BANKING, test)
+        trained, answered = (json.loads(rival.line(_LONG_S)) for _ in range(2))
+    theirs = percent_right(test, answered["replies"])
+    speeds = {P2PNET: len(test) / infer_s, TRANSFORMERS: len(test) / answered["cpu_s"]}
+    lines = [
+        _line(
+            "right replies", "%", Goal(value_min=max(82, theirs - 1.5)), p2pnet=right, peft=theirs
+        ),
+        _line("right labels of infer", "%", p2pnet=percent_right(test, labels)),
+        _line("training", "CPU min", p2pnet=train_s / 60, peft=trained["cpu_s"] / 60),
+        _line("labelling", "rows/CPU s", Goal(ratio_min=2), **speeds),
+    ]
+    return Results(lines)
+
+
+def measure_all_rows(directory: Path, run: Run) -> Results:
+    """All of Banking77, with a registered volunteer. llama.cpp scores the exported file."""
+    rows, test = BANKING.rows("train", run), BANKING.rows("test", run)
+    if not shutil.which("llama-server"):
+        raise Skipped("llama.cpp's llama-server is not on the PATH")
+    with _community(directory, run, nodes=2) as community:
+        train_s = community.train(BANKING, rows)
+        community.command("export", _ADAPTER, "--output", exported := directory / "tuned.gguf")
+        server = community.peer("llama_cpp", "--chat", exported)
+        server.send(questions=[text for text, _ in test], tokens=_LABEL_TOKENS)
+        right = community.evaluate(BANKING, test)
+        replies = json.loads(server.line(_LONG_S))["replies"]
+    lines = [
+        _line("right replies", "%", Goal(value_min=92), p2pnet=right),
+        _line("those of its GGUF file in llama.cpp", "%", p2pnet=percent_right(test, replies)),
+        _line("training", "CPU min", Goal(value_max=150), p2pnet=train_s / 60),
+    ]
+    return Results(lines)
+
+
+def measure_fields(directory: Path, run: Run) -> Results:
+    """ViGGO, from a sentence to its attributes, with a registered volunteer."""
+    rows, test = VIGGO.rows("train", run), VIGGO.rows("test", run)
+    prompts = [(_with_examples(rows[:PROMPT_EXAMPLES], text), reply) for text, reply in test]
+    length = "--reply-length", run.size(_FIELDS_TOKENS, 4)
+    with _community(directory, run, nodes=2) as community:
+        train_s = community.train(VIGGO, rows)
+        right = community.evaluate(VIGGO, test)
+        replies, _ = community.infer("smol", VIGGO, prompts, "--columns", VIGGO.input, *length)
+    first_lines = [
+        reply.removeprefix("Attributes:").strip().partition("\n")[0] for reply in replies
+    ]
+    scores = {P2PNET: right, FEW_SHOT: percent_right(test, first_lines)}
+    lines = [
+        _line("right replies", "%", Goal(value_min=80), **scores),
+        _line("training", "CPU min", p2pnet=train_s / 60),
+    ]
+    return Results(lines)
+
+
+def _with_examples(examples: Sequence[Row], text: str) -> str:
+    shown = "".join(f"Sentence: {given}\nAttributes: {reply}\n\n" for given, reply in examples)
+    return f"Give the attributes of the last sentence.\n\n{shown}Sentence: {text}\nAttributes:"
+
+
+def measure_steps(directory: Path, run: Run) -> Results:
+    """A step of Banking77's rows on one node, against peft with its defaults.
+
+    Ours is the difference between two jobs, which leaves out loading, but not the rounds' ends.
+    """
+    rows, lines = BANKING.rows("train", run), []
+    with _community(directory, run) as community:
+        rival = community.peer("peft_task", community.model)
+        community.train(BANKING, rows[:8], "--epochs", 1, name="warm-up")
+        for batch in run.size(STEP_ROWS, STEP_ROWS[2:3]):
+            steps = run.size(min(40, _TIMED_ROWS // batch), 1)
+            own, flags = rows[: min(steps * batch, 160)], ("--batch-size", batch, "--epochs")
+            epochs = steps * batch // len(own)
+            short_s = community.train(BANKING, own[:batch], *flags, 1, name=f"short-{batch}")
+            long_s = community.train(BANKING, own, *flags, epochs, name=f"long-{batch}")
+            recipe = {"batch": batch, "lr": NARROW_LR, "is_plain": True}
+            theirs = rival.ask("train", JOB_S, rows=own, steps=(few := -(-steps // 4)), **recipe)
+            rates = {P2PNET: max(1, steps - 1) / (long_s - short_s), PEFT: few / theirs["cpu_s"]}
+            goal = Goal(ratio_min=2.8) if batch == 8 else None
+            lines.append(_line(f"batches of {batch}", "steps/CPU s", goal, **rates))
+    return Results(lines)
