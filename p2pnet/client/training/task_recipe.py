@@ -22,7 +22,7 @@ SMALL_TASK_ROWS, SMALL_TASK_EPOCHS = 2_000, 4.0
 LARGE_TASK_ROWS, LARGE_TASK_EPOCHS = 10_000, 2.0
 TASK_EPOCHS_MAX = 16.0
 TASK_BATCH_SIZE = 16
-TASK_LR_FACTOR = 1.0  # of a new adapter's `usual_lr`
+TASK_LR_FACTOR = 2.0  # of a new adapter's `usual_lr`
 
 HELD_OUT_SHARE, HELD_OUT_ROWS_MAX = 0.05, 200
 SMALL_TABLE_ROWS = 200  # it holds out none, since a score on so few would say nothing

@@ -22,6 +22,7 @@ from p2pnet.features.language.quality import own_conversations, rehearsal_data
 from p2pnet.features.language.quality.chat_format import ChatFormat
 from p2pnet.features.language.quality.job_examples import examples_in
 from p2pnet.features.verification import audit
+from p2pnet.graph.adapters import NARROW_LR
 from p2pnet.log.jobs import begun
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
@@ -54,6 +55,7 @@ async def test_a_task_in_the_mix(tmp_path: Path, caplog: pytest.LogCaptureFixtur
         job, chat = begun((await tuned.status()).job.begin), ChatFormat.of(await base.tokenizer())
         assert not job.HasField("rehearsal")
         assert (job.batch_size, job.schedule.kind) == (task_recipe.TASK_BATCH_SIZE, "wsd")
+        assert (await tuned.graph()).optimizer.config["lr"] == 2 * NARROW_LR
         assert job.steps == job.validate_every == planned["job"]["steps"]
         trained = await examples_in(ann.session, chat, [job.dataset])
         held_out = await examples_in(ann.session, chat, [job.validation])
