@@ -28,7 +28,7 @@ from p2pnet.features.language.kernels.elementwise import LANES, exp
 from p2pnet.features.language.kernels.launch import Plan
 from p2pnet.hops.tensors import Array
 
-KEYS_MAX = 256  # of a query
+SHORT_SAMPLE_TOKENS = 256  # the longest; their keys and values still fit into the cache
 _LOWEST = -3e38
 _FIELDS = 3  # of a token in `Pack.table`
 
@@ -56,13 +56,13 @@ class Pack:
             skipped: by sample, how many of its first tokens belong to an earlier one.
             tokens: those of all samples, one sample after another.
         """
-        if max(lengths) > KEYS_MAX:
-            raise ValueError(f"a sample has more than {KEYS_MAX} tokens")
+        if max(lengths) > SHORT_SAMPLE_TOKENS:
+            raise ValueError(f"a sample has more than {SHORT_SAMPLE_TOKENS} tokens")
         own = [np.arange(skip, length) for skip, length in zip(skipped, lengths, strict=True)]
         positions = np.concatenate(own)
         starts = 1 + _FIELDS * len(positions) + np.cumsum([0, *lengths[:-1]])
         ends = np.repeat(starts, [*map(len, own)]) + positions + 1
-        counts = np.minimum(positions + 1, window or KEYS_MAX)
+        counts = np.minimum(positions + 1, window or SHORT_SAMPLE_TOKENS)
         fields = np.stack([positions, ends - counts, ends], 1).ravel()
         table = np.concatenate([[len(positions)], fields, tokens], dtype=np.int64)
         return cls(table, max(lengths), int(counts.sum()))
@@ -165,7 +165,7 @@ class _Query:
 
     def dot_products(self, vector: Value, matrix: Memory) -> Memory:
         """The product of a vector with each of its keys, or values."""
-        found = self._code.room(F32, KEYS_MAX)
+        found = self._code.room(F32, SHORT_SAMPLE_TOKENS)
         for number, at in self.each_key():
             (found + number).store((vector * (matrix + at).load(vector.lanes)).total())
         return found

@@ -122,11 +122,8 @@ class RotaryAttention(Fusable):
         shared: SharedPrefixes | None = None,
     ) -> Tensor:
         """See `p2pnet.vnode.layers.packed`. Packed networks are causal."""
-        if layers := self.fused_layers(x, self._sizes, self.o_proj, adapter):
-            from p2pnet.features.language.layers.fused_training import FusedAttention
-
-            if FusedAttention.supports(self, lengths):
-                return FusedAttention(layers, self, lengths, shared)(x, adapter)
+        if (fused := self._forward_fused(lengths, x, adapter, shared)) is not None:
+            return fused
         *into, out = pairs(adapter, self._sizes)
         outputs = project(x, self.projections(self._sizes[:-1], into))
         query, key, value = (output.view(x.shape[1], -1, self.head_dim) for output in outputs)
@@ -143,6 +140,25 @@ class RotaryAttention(Fusable):
         if gate is not None:
             output = output * gate.sigmoid()
         return project(output.flatten(1)[None], [Projection.of(self.o_proj, out)])[0]
+
+    def _forward_fused(
+        self,
+        lengths: Sequence[int],
+        x: Tensor,
+        adapter: Tensor | None,
+        shared: SharedPrefixes | None,
+    ) -> Tensor | None:
+        """`forward_packed` in kernels; None where they do not apply."""
+        layers = self.fused_layers(x, self._sizes, self.o_proj, adapter)
+        if not layers or self.sinks is not None or self.gated or self.scales_queries:
+            return None
+        from p2pnet.features.language.layers.fused_training import FusedAttention, short_pack
+
+        if (pack := short_pack(tuple(lengths), shared, self.window)) is None:
+            return None
+        norms = [norm for norm in (self.q_norm, self.k_norm) if norm is not None]
+        angles = () if self.rope is None else pack_angles(self.rope, (pack.longest,), x.device)
+        return FusedAttention(layers, pack, self.head_dim, norms, angles)(x, adapter)
 
     def _attend_packed(
         self,

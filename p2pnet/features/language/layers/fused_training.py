@@ -26,16 +26,13 @@ from p2pnet.features.language.kernels import (
 )
 from p2pnet.features.language.kernels.elementwise import Norm
 from p2pnet.features.language.kernels.launch import Plan
-from p2pnet.features.language.layers.attention import pack_angles
 from p2pnet.features.language.layers.projections import FrozenMatrix, Projection
 from p2pnet.graph.tiles import TILE_WORK_MIN
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.devices import CPU_DEVICE
 from p2pnet.vnode.layers.tiles import in_tiles
 from p2pnet.vnode.parallel import TILE_WORKERS
 
 if TYPE_CHECKING:
-    from p2pnet.features.language.layers.attention import RotaryAttention
     from p2pnet.vnode.layers.packed import SharedPrefixes
 
 
@@ -212,32 +209,29 @@ class FusedMLP(_FusedComponent):
 
 
 class FusedAttention(_FusedComponent):
-    """A `RotaryAttention` for a pack of short samples."""
+    """A `RotaryAttention` without sinks or gates, for a pack of short samples.
+
+    Args:
+        norms: of the queries and the keys, or none.
+        angles: RoPE's cosines and sines by position, or none.
+    """
 
     def __init__(
         self,
         layers: Sequence[Projection],
-        module: RotaryAttention,
-        lengths: Sequence[int],
-        shared: SharedPrefixes | None,
+        pack: short_attention.Pack,
+        head_dim: int,
+        norms: Sequence[nn.RMSNorm],
+        angles: Sequence[Tensor],
     ) -> None:
         super().__init__(layers)
-        self._module, self._pack = module, _pack(tuple(lengths), shared, module.window)
-        self._norms = [norm for norm in (module.q_norm, module.k_norm) if norm is not None]
-        self._angles: list[Array] = []
-        if module.rope is not None:
-            angles = pack_angles(module.rope, (short_attention.KEYS_MAX,), CPU_DEVICE)
-            self._angles = [*map(_array, angles)]
+        self._pack, self._head_dim, self._norms = pack, head_dim, norms
+        self._angles = [*map(_array, angles)]
         self._unnormalized: list[Array] = []
         self._saved: list[Array] = []
 
-    @staticmethod
-    def supports(module: RotaryAttention, lengths: Sequence[int]) -> bool:
-        is_usual = module.sinks is None and not (module.gated or module.scales_queries)
-        return is_usual and max(lengths) <= short_attention.KEYS_MAX
-
     def _combine(self, launch: _Launch, outputs: list[Array]) -> Array:
-        heads = [each.reshape(len(each), -1, self._module.head_dim) for each in outputs]
+        heads = [each.reshape(len(each), -1, self._head_dim) for each in outputs]
         for place, norm in enumerate(self._norms):
             given, heads[place] = heads[place], _empty(*heads[place].shape)
             launch.add(Norm(_eps(norm), _array(norm.weight)).plan(heads[place], given))
@@ -272,9 +266,12 @@ def _eps(norm: nn.RMSNorm) -> float:
 
 
 @lru_cache(maxsize=8)  # the same in all layers
-def _pack(
+def short_pack(
     lengths: tuple[int, ...], shared: SharedPrefixes | None, window: int
-) -> short_attention.Pack:
+) -> short_attention.Pack | None:
+    """The pack for `FusedAttention`; None if a sample is too long for it."""
+    if max(lengths) > short_attention.SHORT_SAMPLE_TOKENS:
+        return None
     if shared is None:
         skipped, tokens = [0] * len(lengths), np.arange(sum(lengths))
     else:

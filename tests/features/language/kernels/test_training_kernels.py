@@ -16,7 +16,7 @@ from p2pnet.features.language.kernels import (
     short_attention,
     thin_matmul,
 )
-from p2pnet.features.language.kernels.short_attention import KEYS_MAX, Pack
+from p2pnet.features.language.kernels.short_attention import SHORT_SAMPLE_TOKENS, Pack
 
 OnCpus = Callable[[Callable[[], list[Any]]], list[Any]]
 
@@ -96,7 +96,7 @@ def test_the_gradient_of_a_norm(on_cpus: OnCpus) -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("window", "last"), [(0, KEYS_MAX), (5, 18)])
+@pytest.mark.parametrize(("window", "last"), [(0, SHORT_SAMPLE_TOKENS), (5, 18)])
 def test_attention_with_a_shared_prefix(window: int, last: int, on_cpus: OnCpus) -> None:
     samples = [[*range(7)], [0, 1, 2, 7], [*range(8, 8 + last)]]
     pack = Pack.of([7, 4, last], [0, 3, 0], np.concatenate(samples), window)
@@ -125,7 +125,7 @@ def test_plans_refuse_what_they_would_overrun() -> None:
     pack, x = Pack.of([4], [0], np.arange(4), 0), numbers(4, 2, 8)
     matrix, angles = numbers(4, 8), numbers(4, 1, 4)
     for plan in (
-        lambda: Pack.of([KEYS_MAX + 1], [0], np.arange(KEYS_MAX + 1), 0),
+        lambda: Pack.of([SHORT_SAMPLE_TOKENS + 1], [0], np.arange(SHORT_SAMPLE_TOKENS + 1), 0),
         lambda: short_attention.attention_plan(x, x, x[:3], x[:3], pack),
         lambda: short_attention.attention_plan(x, x, *[numbers(4, 3, 8)] * 2, pack),
         lambda: short_attention.rotation_plan(x, pack, angles[:3], angles[:3], 1),
