@@ -20,7 +20,6 @@ from versions import (
     RELEASES,
     SLOW_S,
     VERSION_0_2,
-    VERSION_0_5,
     WITH_COMMUNITIES,
     WITH_LANGUAGE_MODELS,
     WORKING_TREE,
@@ -185,7 +184,7 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
         assert not ann.ask("quarantine", "list", name), "no honest node is penalized"
 
 
-@pytest.mark.parametrize("release", WITH_COMMUNITIES[: WITH_COMMUNITIES.index(VERSION_0_5)])
+@pytest.mark.parametrize("release", WITH_COMMUNITIES)
 def test_outdated_volunteer_is_told_to_update_and_still_uses_releases(
     release: str, swarm: Swarm
 ) -> None:
@@ -194,7 +193,7 @@ def test_outdated_volunteer_is_told_to_update_and_still_uses_releases(
     add_model_and_data(folder, ann, bob)
     trained = ann.attempt("train", folder / "model", "--adapter", "r=4", "--name", "tuned")
     assert trained.rc == 0, trained
-    assert "1 of 2 machines run a version before 0.5.0, and cannot train tuned" in trained.err
+    assert "1 of 2 machines run a version before 0.6.0, and cannot train tuned" in trained.err
     assert "update this one" in bob.attempt("status", "tuned").err
     assert not ann.ask("quarantine", "list", "tuned")
     ann.ask("propose", "--release", "latest", "--of", "tuned")

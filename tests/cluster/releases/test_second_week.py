@@ -128,7 +128,7 @@ def found(week: Week) -> None:
 
 def first_generation(week: Week) -> None:
     trained = week.train(week.folder / "model", "first", "--epochs 3")
-    assert re.search("1 of . machines run a version before 0.5.0", trained)
+    assert re.search("1 of . machines run a version before 0.6.0", trained)
     assert "update this one" in week.dan.attempt("p2pnet status first").sentence()
     week.updates("first")
     week.ann.type("p2pnet propose --release latest --of first")

@@ -336,7 +336,8 @@ async def test_objectives_train_in_rounds_of_one_step(
         assert (found.is_clear, found.host, found.why) == (True, "", "")
 
         grpo = await base.adapter(2, lr=0.05, rounds=1, name="grpo")
-        first, _, last = await grpo.train(prompts(range(16)), epochs=3, **GRPO)
+        # With the default of 4 replies, the gain depends mostly on the seed.
+        first, _, last = await grpo.train(prompts(range(16)), epochs=3, group_size=16, **GRPO)
         assert last["reward"] > first["reward"] + 0.1
 
 
