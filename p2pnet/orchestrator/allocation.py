@@ -93,14 +93,12 @@ class PendingAllocation:
     Attributes:
         replicas: the chosen placement.
         without: hosts of further replicas that did not accept.
-        terms: the training terms that were sent to the hosts.
         why_not: why the allocation failed; "" if it has not.
     """
 
     def __init__(self, network: ControllerState) -> None:
         self.replicas: Replicas = {}
         self.without: dict[str, None] = {}
-        self.terms = network.history.terms
         self.why_not = ""
         self._network = network
         self._asked: dict[str, None] = {}  # hosts that have not answered yet
@@ -135,7 +133,7 @@ class PendingAllocation:
         network = self._network
         self._acceptances.clear()
         self.without.clear()
-        self.terms, self.why_not = network.history.terms, ""
+        self.why_not = ""
         requests = allocate_requests(
             network.history,
             network.graph,

@@ -105,6 +105,7 @@ class Controller:
             self._refuse(event)
         else:
             self._handle(event)
+            self._write_requested()
         if network.ready:
             self._heartbeats.push_changes()
             self.training.track_progress()
@@ -286,14 +287,10 @@ class Controller:
         self._heartbeats.begin_term()
         network.emit("placed", epoch=network.term, placement=dict(network.placement))
         self.training.begin_term()
-        if self._recovery.pending.terms != network.history.terms:  # changed during allocation
-            network.feeder.dirty = True  # so the next run starts with a new allocation
         for host in self._recovery.pending.without:
             self._recovery.recover("it did not accept its replicas", host)
         if network.ready:
             self._serve_requests()
-        if self._requests.has(m.StatementRequested):  # it arrived before the claim
-            self._write()
 
     # The log
 
@@ -358,7 +355,8 @@ class Controller:
                 return
             if ours is Entry.STATEMENT:
                 self._requests.stated()
-                network.feeder.dirty |= history.terms != terms  # see `_placed`
+                # Hosts get new terms with an allocation, so the next run starts with one.
+                network.feeder.dirty |= history.terms != terms
                 if network.job is not None:
                     self._recovery.wanted()
             if history.access != access:
@@ -394,6 +392,11 @@ class Controller:
         if not self._log.writing and (entry := self._next_entry()) is not None:
             self._log.append(*entry)
 
+    def _write_requested(self) -> None:
+        """Appends an entry that a user has requested, as soon as nothing holds it up."""
+        if not self._log.writing and (entry := self._requests.entry()) is not None:
+            self._log.append(*entry)
+
     def _next_entry(self) -> tuple[Entry, common_pb2.Signed] | None:
         network = self.network
         if requested := self._requests.entry():
@@ -426,8 +429,8 @@ class Controller:
     def _requested(self, event: m.Request) -> None:
         self._requests.add(event)
         if isinstance(event, m.CancelRequested | m.StatementRequested):
-            self._write()
-        elif self.network.ready:
+            return  # see `_write_requested`
+        if self.network.ready:
             self._serve_requests()
         elif self._requests.has(m.Resign) and self.network.phase is not Phase.CLAIMING:
             self._resign()  # the next orchestrator continues from the log

@@ -14,7 +14,7 @@ from p2pnet.log.new_entries import new_access_entry, new_closing, new_job_entry
 from p2pnet.log.permissions import Signer
 from p2pnet.log.restrictions import check_new_entry
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.controller_state import ControllerState, Phase
 from p2pnet.orchestrator.log_access import Entry
 from p2pnet.orchestrator.training.feeder_state import why_busy
 from p2pnet.orchestrator.training.strategy import TrainingStrategy
@@ -100,8 +100,13 @@ class PendingRequests:
         return next((peer for peer in leaving if peer in hosts), "")
 
     def entry(self) -> tuple[Entry, common_pb2.Signed] | None:
-        """The next log entry that a user has requested; invalid requests are refused."""
+        """The next log entry that a user has requested; invalid requests are refused.
+
+        None is written during an allocation, since its hosts have been sent the log's state.
+        """
         network = self._network
+        if network.phase is Phase.ALLOCATING:
+            return None
         for closing in self._all(m.CancelRequested):
             try:
                 entry = new_closing(network.history, network.key, closing.cancellation)

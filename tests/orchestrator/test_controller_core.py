@@ -13,7 +13,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import MANIFEST
 from p2pnet.hops.refusals import STILL_STORING
 from p2pnet.log.history import History
-from p2pnet.log.new_entries import new_claim
+from p2pnet.log.new_entries import new_access, new_cancellation, new_claim
 from p2pnet.log.replication.quorum import LOG_REPLICAS
 from p2pnet.log.timings import IDLE_HEARTBEAT_S
 from p2pnet.orchestrator import controller_events as m
@@ -23,9 +23,10 @@ from p2pnet.orchestrator.heartbeats import IDLE_AFTER_S
 from p2pnet.orchestrator.migrations import MORE_LOG_REPLICAS_S
 from p2pnet.orchestrator.requests import SNAPSHOT_S
 from p2pnet.orchestrator.training.snapshots import copies_of
+from p2pnet.records.access import Access
 from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, records_pb2, vnode_pb2
-from p2pnet.v1.pnode_pb2 import HeartbeatRequest
+from p2pnet.v1.pnode_pb2 import DropRequest, HeartbeatRequest
 
 
 def ready(**fields: Any) -> SingleController:
@@ -201,6 +202,36 @@ def test_every_request_is_answered_when_the_controller_stops() -> None:
     one.feed(m.SnapshotRequested(3), m.FeederConnected(4, B))
     assert one.effects_of(m.Answer)[-1].ask == 3
     assert one.effects_of(m.SendToFeeder)[-1].event.HasField("refused")
+
+
+def request_to_log(kind: str, network_id: str) -> m.Request:
+    owner = keypair_of("owner")
+    if kind == "closing":
+        return m.CancelRequested(1, new_cancellation(owner, network_id, "", 1))
+    return m.StatementRequested(1, "access", new_access(owner, network_id, Access(), 1))
+
+
+@pytest.mark.parametrize("kind", ["closing", "access"])
+@pytest.mark.parametrize("claim", ["placed", "refused by its host", "not written"])
+def test_a_request_that_arrives_during_a_claim_is_written_after_it(kind: str, claim: str) -> None:
+    one = ready()
+    answer = one.answer
+    one.answer = lambda effect: None if isinstance(effect, m.Append) else answer(effect)
+    one.hosts = [C]
+    one.feed(m.MemberGone(B, "has failed"))
+    assert one.core.network.phase is Phase.CLAIMING
+    one.feed(request_to_log(kind, one.core.network.network_id))
+    assert not one.effects_of(m.Answer)
+
+    one.answer = answer
+    if claim == "refused by its host":
+        one.refuses[C] = common_pb2.REFUSAL_CODE_NO_MEMORY
+    entry = one.effects_of(m.Append)[-1].entry
+    one.feed(m.NotAppended("no majority") if claim == "not written" else m.Appended(entry))
+    assert one.effects_of(m.Answer) == [m.Answer(1, None)]
+    assert one.entries()[-1].HasField(kind)
+    if (kind, claim) == ("closing", "placed"):
+        assert C in [call.host for call in one.asked(DropRequest)]
 
 
 def test_a_commit_that_times_out_in_a_recovery_may_be_asked_for_again() -> None:
