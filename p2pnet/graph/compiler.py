@@ -55,7 +55,7 @@ from p2pnet.graph.draft import (
 from p2pnet.graph.validation import check_graph
 
 JSON_BYTES_MAX = 4 << 20
-_LENGTHS_KEPT = 32
+_LENGTHS_KEPT = 64
 _DEFAULTS = Settings()
 
 T = TypeVar("T")

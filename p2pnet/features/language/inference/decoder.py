@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
     from p2pnet.vnode.layers.components import InferenceComponent
 
-_GRAPHS_PER_STAGE = 8  # captured graphs; each batch size needs its own
-_PREFILL_GRAPHS_PER_STAGE = 16  # and so does each length of a chunk
-_CAPTURED_TOKENS_MAX = 24  # in a longer chunk, the arithmetic outweighs the dispatch
+_CAPTURED_TOKENS_MAX = 32  # in a longer chunk, the arithmetic outweighs the dispatch
+_GRAPHS_PER_STAGE = 16  # captured graphs; each batch size needs its own
+_PREFILL_GRAPHS_PER_STAGE = 40  # and so does each length of a chunk
 _SCORED_AT_ONCE, _TIMED_TOKENS = 64, 8
 
 
