@@ -23,10 +23,7 @@ COMMAND_S, JOB_S = 300.0, 3600.0
 HOME_LINK = Speed()
 # Another version's command, such as an earlier release's, can be measured instead of this one.
 _P2PNET = shlex.split(os.environ.get("BENCH_P2PNET", "")) or [sys.executable, "-m", "p2pnet"]
-_JOIN = (
-    *("--until-eof", "--no-lan", "--no-port-mapping"),
-    *("--device", "cpu", "--dedicated", "--cpus", "1"),
-)
+_JOIN = "--until-eof", "--no-lan", "--no-port-mapping", "--device", "cpu", "--dedicated"
 
 
 class Machine:
@@ -47,6 +44,7 @@ class Machine:
         path: Path,
         *link: str,
         memory: str = "2GiB",
+        cpus: int = 1,
         speed: Speed | None = HOME_LINK,
         program: Sequence[str] = _P2PNET,
     ) -> None:
@@ -59,9 +57,8 @@ class Machine:
         if shares is not None:
             self._group = shares.add()
             program = shares.command(self._group, *program)
-        self.node = self._start(
-            program, "join", *link, *_JOIN, "--listen", listen, "--memory", memory
-        )
+        flags = "--listen", listen, "--memory", memory, "--cpus", cpus
+        self.node = self._start(program, "join", *link, *_JOIN, *flags)
 
     def wait_for(self, event: str) -> Event:
         """Waits until `join` prints an event."""

@@ -1,8 +1,8 @@
 """SmolLM2-135M learns published tasks, by the guide's commands and with the default flags.
 
-Each row is one run in a new community, whose nodes have one core each. Scores are the share of
-whole replies that are right, on the whole test file. CPU times include the commands. `task_tables`
-says where the data comes from.
+Each row is one run in a new community, whose nodes have one core each unless it says otherwise.
+Scores are the share of whole replies that are right, on the whole test file. CPU times include the
+commands. `task_tables` says where the data comes from.
 """
 
 from __future__ import annotations
@@ -29,14 +29,17 @@ FEW_ROWS, PROMPT_EXAMPLES, STEP_ROWS = 2000, 5, (1, 2, 8, 32)
 _LONG_S = 4 * JOB_S
 _ADAPTER, _LABEL_TOKENS, _FIELDS_TOKENS = "tuned", 24, 128
 _TIMED_ROWS = 320  # of a job that shows the time of a step
+_PROMPTED_ROWS = 200  # of the test file; with examples, a prompt is several times as long
 
 
 class _Community:
     """A trusted node with the model, and its registered volunteers."""
 
-    def __init__(self, processes: Processes, directory: Path, run: Run, nodes: int) -> None:
+    def __init__(
+        self, processes: Processes, directory: Path, run: Run, nodes: int, cpus: int
+    ) -> None:
         def join(name: str, *link: str) -> Machine:
-            return Machine(processes, None, None, directory / name, *link, memory="4GiB")
+            return Machine(processes, None, None, directory / name, *link, memory="4GiB", cpus=cpus)
 
         self.processes, self.directory = processes, directory
         self.model = models.checkpoint(run.size(models.SMOL, models.TINY), directory, run)
@@ -86,9 +89,9 @@ class _Community:
 
 
 @contextmanager
-def _community(directory: Path, run: Run, nodes: int = 1) -> Iterator[_Community]:
+def _community(directory: Path, run: Run, nodes: int = 1, cpus: int = 1) -> Iterator[_Community]:
     with Processes(directory) as processes:
-        yield _Community(processes, directory, run, nodes)
+        yield _Community(processes, directory, run, nodes, cpus)
 
 
 def _line(name: str, unit: str, goal: Goal | None = None, **figures: float) -> Line:
@@ -147,18 +150,22 @@ def measure_all_rows(directory: Path, run: Run) -> Results:
 
 
 def measure_fields(directory: Path, run: Run) -> Results:
-    """ViGGO, from a sentence to its attributes, with a registered volunteer."""
+    """ViGGO, from a sentence to its attributes, on one node with two cores.
+
+    The base model, with examples in its prompt, gets only a random part of the test file.
+    """
     rows, test = VIGGO.rows("train", run), VIGGO.rows("test", run)
-    prompts = [(_with_examples(rows[:PROMPT_EXAMPLES], text), reply) for text, reply in test]
+    examples, prompted = rows[:PROMPT_EXAMPLES], test[:_PROMPTED_ROWS]
+    prompts = [(_with_examples(examples, text), reply) for text, reply in prompted]
     length = "--reply-length", run.size(_FIELDS_TOKENS, 4)
-    with _community(directory, run, nodes=2) as community:
+    with _community(directory, run, cpus=2) as community:
         train_s = community.train(VIGGO, rows)
         right = community.evaluate(VIGGO, test)
         replies, _ = community.infer("smol", VIGGO, prompts, "--columns", VIGGO.input, *length)
     first_lines = [
         reply.removeprefix("Attributes:").strip().partition("\n")[0] for reply in replies
     ]
-    scores = {P2PNET: right, FEW_SHOT: percent_right(test, first_lines)}
+    scores = {P2PNET: right, FEW_SHOT: percent_right(prompted, first_lines)}
     lines = [
         _line("right replies", "%", Goal(value_min=80), **scores),
         _line("training", "CPU min", p2pnet=train_s / 60),
