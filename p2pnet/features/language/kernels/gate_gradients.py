@@ -6,11 +6,9 @@ import math
 from collections.abc import Callable, Mapping
 from functools import cache
 
-import numpy as np
-
 from p2pnet.features.language.kernels.codegen import F32, Code, Value, compiled
 from p2pnet.features.language.kernels.elementwise import LANES, Elementwise, sigmoid
-from p2pnet.features.language.kernels.launch import Plan, floats
+from p2pnet.features.language.kernels.launch import Plan, check_rows
 from p2pnet.hops.tensors import Array
 
 _COST = 32  # per value, for `Plan.work`
@@ -45,10 +43,9 @@ def gradients_plan(
 
 
 def _check(*arrays: Array) -> None:
-    if len({floats(array) for array in arrays}) > 1 or np.ndim(arrays[0]) != 2:
+    check_rows(*arrays)
+    if len({array.shape for array in arrays}) > 1 or arrays[0].ndim != 2:
         raise ValueError("an activation needs matrices of one shape")
-    if not all(array.flags.c_contiguous for array in arrays):
-        raise ValueError("an activation needs contiguous rows")
 
 
 @cache

@@ -137,6 +137,13 @@ def floats(array: Array) -> tuple[int, ...]:
     return tuple(array.shape)
 
 
+def check_rows(*arrays: Array) -> None:
+    """Raises ValueError unless all are contiguous and pass `floats`."""
+    for array in arrays:
+        if floats(array) and not array.flags.c_contiguous:
+            raise ValueError(f"an array of {array.shape} does not have contiguous rows")
+
+
 def with_columns(shape: tuple[int, ...], columns: int, outputs: int) -> tuple[int, ...]:
     """Replaces a shape's last dimension, `columns`, by `outputs`; raises ValueError."""
     if shape[-1] != columns:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pnet.features.language.kernels.codegen import F32, Code, Variable, compiled
 from p2pnet.features.language.kernels.elementwise import LANES
-from p2pnet.features.language.kernels.launch import Plan, floats
+from p2pnet.features.language.kernels.launch import Plan, check_rows
 from p2pnet.hops.tensors import Array
 
 _COST = 16  # per value, for `Plan.work`
@@ -12,10 +12,9 @@ _COST = 16  # per value, for `Plan.work`
 
 def gradient_plan(gradient: Array, x: Array, weight: Array, eps: float) -> Plan:
     """Replaces `gradient`, that of the output, by that of the input `x`. Raises ValueError."""
-    if floats(gradient) != floats(x) or floats(weight) != x.shape[-1:]:
+    check_rows(gradient, x, weight)
+    if gradient.shape != x.shape or weight.shape != x.shape[-1:]:
         raise ValueError(f"{gradient.shape} is not the gradient of this norm")
-    if not all(array.flags.c_contiguous for array in (gradient, x, weight)):
-        raise ValueError("a norm needs contiguous rows")
     given = gradient, x, weight, x.size // len(weight), len(weight)
     return Plan(((compiled(_gradient, eps), given),), _COST * x.size)
 

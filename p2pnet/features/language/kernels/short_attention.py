@@ -1,8 +1,8 @@
 """Causal attention with RoPE over a pack of short samples, and its gradients.
 
 Such samples would need hundreds of tiny matrix products, and copies of the keys that they share.
-Here each query reads its keys where they are, one at a time. That is as fast as a BLAS while they
-stay in the cache. The backward pass recomputes the scores.
+Here each query reads its keys where they are, one at a time. That suits samples whose keys stay in
+the cache. The backward pass recomputes the scores.
 
 Arrays are contiguous float32 [tokens, heads, values]. A thread takes whole KV heads, so each
 gradient is summed in the order of the tokens.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from p2pnet.features.language.kernels.codegen import F32, I64, Code, Variable, compiled
-from p2pnet.features.language.kernels.launch import Plan
+from p2pnet.features.language.kernels.launch import Plan, check_rows, floats
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.hops.tensors import Array
 
@@ -18,25 +18,24 @@ _WIDTH_MAX = 32  # of a block's columns, on any CPU
 
 def dot_products_plan(found: Array, left: Array, right: Array) -> Plan:
     """Writes `left @ right.T`. Raises ValueError."""
-    _check(found, left, right.T, contiguous=(found, left, right))
+    check_rows(found, left, right)
+    _check_factors(found, left, right.T)
     return PlainProduct(right).plan(found, left)
 
 
 def product_plan(found: Array, left: Array, right: Array, *, adds: bool = False) -> Plan:
     """Writes or adds `left @ right`, of which `left` may be transposed. Raises ValueError."""
-    _check(found, left, right, contiguous=(found, right))
+    check_rows(found, right)
+    _check_factors(found, left, right)
     steps = (stride // left.itemsize for stride in left.strides)
     sizes = np.array((*found.shape, len(right), *steps), np.int64)
     kernel = compiled(_multiply, adds, found.shape[1] % _WIDTH_MAX > 0)
     return Plan(((kernel, (found, left, right, sizes)),), found.size * len(right))
 
 
-def _check(found: Array, left: Array, right: Array, contiguous: tuple[Array, ...]) -> None:
-    if left.shape != (len(found), len(right)) or right.shape[1:] != found.shape[1:]:
+def _check_factors(found: Array, left: Array, right: Array) -> None:
+    if floats(left) != (len(found), len(right)) or right.shape[1:] != found.shape[1:]:
         raise ValueError(f"the product of {left.shape} and {right.shape} is not {found.shape}")
-    is_float = found.dtype == left.dtype == right.dtype == np.float32
-    if not (is_float and all(array.flags.c_contiguous for array in contiguous)):
-        raise ValueError("a product needs contiguous rows of float32")
 
 
 def _multiply(code: Code, adds: bool, is_masked: bool) -> None:

@@ -29,6 +29,7 @@ from p2pnet.features.language.kernels.launch import Plan
 from p2pnet.features.language.layers.projections import FrozenMatrix, Projection
 from p2pnet.graph.tiles import TILE_WORK_MIN
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode.layers.lora import Pair, pairs
 from p2pnet.vnode.layers.tiles import in_tiles
 from p2pnet.vnode.parallel import TILE_WORKERS
 
@@ -49,18 +50,15 @@ class _Launch:
     """Collects the kernels of a pass. Their results exist only after `run`."""
 
     def __init__(self) -> None:
-        self._plans: list[Plan] = []
+        self._plan = Plan(())  # it keeps alive what the kernels read
 
     def add(self, *plans: Plan) -> None:
-        self._plans += plans
+        self._plan = sum(plans, self._plan)
 
     def run(self) -> None:
         """Idle workers help. The bits do not depend on their number."""
-        tasks = tuple(task for plan in self._plans for task in plan.tasks)
-        work = sum(plan.work for plan in self._plans)
-        workers = max(1, min(TILE_WORKERS.get(), work // TILE_WORK_MIN))
-        plan = Plan(tasks, work)  # it keeps alive what the call reads
-        call = plan.prepare(workers)
+        workers = max(1, min(TILE_WORKERS.get(), self._plan.work // TILE_WORK_MIN))
+        call = self._plan.prepare(workers)
         in_tiles(lambda _: call(), range(workers))
 
 
@@ -127,14 +125,11 @@ class _FusedComponent(ABC):
         found: Tensor = _Fused.apply(self, x, adapter)  # type: ignore[no-untyped-call]
         return found
 
-    def forward(self, x: Array, adapter: Array) -> Array:
-        """`adapter` has all matrices A, and then all B; see `lora.pairs`."""
+    def forward(self, x: Array, adapter: Tensor) -> Array:
+        """Returns the output."""
         sizes = [(cast(FrozenMatrix, each.weight).columns, each.size) for each in self._frozen]
-        rank = len(adapter) // sum(map(sum, sizes))
-        down_at, up_at = 0, rank * sum(columns for columns, _ in sizes)
-        for layer, (columns, outputs) in zip(self._frozen, sizes, strict=True):
-            down = adapter[down_at : (down_at := down_at + rank * columns)].reshape(rank, columns)
-            up = adapter[up_at : (up_at := up_at + rank * outputs)].reshape(outputs, rank)
+        for layer, pair in zip(self._frozen, pairs(adapter, sizes), strict=True):
+            down, up = map(_array, cast(Pair, pair))
             self._layers.append(_LoraLinear(layer, down, up))
         launch, (*first, last) = _Launch(), self._layers
         hidden = self._combine(launch, [layer.forward(launch, x) for layer in first])
@@ -172,7 +167,7 @@ class _Fused(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, component: _FusedComponent, x: Tensor, adapter: Tensor) -> Tensor:
         ctx.component, ctx.x, ctx.shape = component, _array(x).reshape(-1, x.shape[-1]), x.shape
-        output = component.forward(ctx.x, _array(adapter).reshape(-1))
+        output = component.forward(ctx.x, adapter.detach())
         return torch.from_numpy(output.reshape(x.shape))
 
     @staticmethod
