@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 import select
 import shlex
 import signal
@@ -175,6 +176,12 @@ class Process:
 def cpu_s_of(processes: Iterable[Process]) -> float:
     """Their total CPU time."""
     return sum(process.cpu_s() for process in processes)
+
+
+def cpu_s_with_commands(nodes: Iterable[Process]) -> float:
+    """Their total CPU time, and that of all our child processes which have ended."""
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return ended.ru_utime + ended.ru_stime + cpu_s_of(nodes)
 
 
 class Processes:

@@ -8,7 +8,6 @@ commands. `task_tables` says where the data comes from.
 from __future__ import annotations
 
 import json
-import resource
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
@@ -17,7 +16,7 @@ from pathlib import Path
 
 from benchmarks.community.machines import JOB_S, Event, Machine, found_community
 from benchmarks.community.task_tables import BANKING, VIGGO, Row, Task, percent_right
-from benchmarks.processes import Process, Processes, Skipped, cpu_s_of
+from benchmarks.processes import Process, Processes, Skipped, cpu_s_with_commands
 from benchmarks.runtime import models
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
@@ -83,9 +82,7 @@ class _Community:
         return process
 
     def _cpu_s(self) -> float:
-        commands = resource.getrusage(resource.RUSAGE_CHILDREN)
-        nodes_s = cpu_s_of(member.node for member in self.members)
-        return commands.ru_utime + commands.ru_stime + nodes_s
+        return cpu_s_with_commands(member.node for member in self.members)
 
 
 @contextmanager

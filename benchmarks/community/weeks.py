@@ -6,7 +6,6 @@ a few steps. Both releases are compared. At the end the founder is off, and the 
 
 from __future__ import annotations
 
-import resource
 import sys
 import time
 from collections.abc import Iterator
@@ -14,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.community.machines import JOB_S, Machine, found_community
-from benchmarks.processes import Failed, Processes
+from benchmarks.processes import Failed, Processes, cpu_s_with_commands
 from benchmarks.runtime import models
 from benchmarks.runtime.home_links import HomeLinks
 from benchmarks.runtime.results import P2PNET, Line, Results, Run, summarize
@@ -76,9 +75,7 @@ class _Stages:
             _report(self.replies[-1])
 
     def _cpu_s(self) -> float:
-        commands = resource.getrusage(resource.RUSAGE_CHILDREN)
-        nodes_s = self.founder.node.cpu_s() + self.member.node.cpu_s()
-        return commands.ru_utime + commands.ru_stime + nodes_s
+        return cpu_s_with_commands((self.founder.node, self.member.node))
 
 
 def measure(directory: Path, run: Run) -> Results:
