@@ -92,11 +92,11 @@ def graph_of(config: Mapping[str, Any]) -> CompiledGraph:
     return graph
 
 
-def adapter_of(config: Mapping[str, Any], weights: str) -> CompiledGraph:
+def adapter_of(config: Mapping[str, Any], weights: str, rank: int = 8) -> CompiledGraph:
     """A community's default adapter of a model, whose frozen `weights` have this format."""
     spec = design(config, config["max_position_embeddings"]).spec
     base = load_spec({"name": "base", "weights": weights, **spec})
-    return with_adapters(base, Adaptation(rounds="auto", training_version=TRAINING_VERSION))
+    return with_adapters(base, Adaptation(rank, rounds="auto", training_version=TRAINING_VERSION))
 
 
 def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:

@@ -21,6 +21,7 @@ from benchmarks.community import (
     pretraining,
     releases,
     simulated,
+    sizes,
     tasks,
     weeks,
 )
@@ -46,6 +47,7 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
     NODES: ("Real nodes pre-train a small Llama", pretraining.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
     "community-lab": ("A lab's adapter in the simulator", simulated.measure_lab),
+    "community-sizes": ("Jobs of many sizes in the simulator", sizes.measure),
     "community-base": ("A base model's way to the volunteers", simulated.measure_base),
     "community-needs": ("What a trusted node and a volunteer need", needs.measure),
     "community-release": ("A release over home links", releases.measure_release),
