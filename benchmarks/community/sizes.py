@@ -68,7 +68,7 @@ class Job:
         trainers = min(self.batch, average_trainers(1, self.machines - 1, replays))
         return self.steps * (self.step_s + self.batch * self.sample_s / trainers)
 
-    def simulate(self, seed: int = 0) -> Span:
+    def simulate(self) -> Span:
         """Raises `processes.Failed`."""
         setup = Setup(
             adapter_of(_MODEL, "bfloat16", _RANK),
@@ -79,7 +79,6 @@ class Job:
             scale=256,
             has_standing=True,
             is_registered=self.is_registered,
-            seed=seed,
         )
         return time_job(setup, self.steps)
 

@@ -140,7 +140,8 @@ def floats(array: Array) -> tuple[int, ...]:
 def check_rows(*arrays: Array) -> None:
     """Raises ValueError unless all are contiguous and pass `floats`."""
     for array in arrays:
-        if floats(array) and not array.flags.c_contiguous:
+        floats(array)
+        if not array.flags.c_contiguous:
             raise ValueError(f"an array of {array.shape} does not have contiguous rows")
 
 
