@@ -252,13 +252,17 @@ class TextGenerator:
         Raises like `score`.
         """
         self._check_generates()
-        session, probability = self._session_for(np.array(prompt, np.int64)), 1.0
+        session, top = self._session_for(np.array(prompt, np.int64)), TopLogits(best=BATCHED_TOP_K)
+        probability, fed = 1.0, 0
         try:
             while labels.branches:
                 self.check_length(text := [*prompt, *labels.prefix])
                 window = np.array(text, np.int64)
                 await self._budget.reserve(session, self._fixed + len(window))
-                logits = await session.read(window, TopLogits(best=BATCHED_TOP_K), ahead=False)
+                if fed and not self._budget.is_quiet:  # hosts batch only chunks of equal length
+                    for end in range(fed + 1, len(window)):
+                        await session.read(window[:end], top, ahead=False)
+                logits, fed = await session.read(window, top, ahead=False), len(window)
                 if not labels.is_decided_by(logits):
                     session.end()
                     logits = await session.read(window, ALL_LOGITS, ahead=False)

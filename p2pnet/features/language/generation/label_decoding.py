@@ -1,6 +1,6 @@
 """Greedy decoding that is constrained to a closed set of replies, by a trie of tokens. Sans-I/O.
 
-The model is asked only where the replies branch. Tokens between two branches are fed in one pass
+The model decides only where the replies branch. Tokens between two branches can be fed in one pass
 (jump-forward decoding), and those after the last one are never computed.
 """
 

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from p2pnet.data.token_samples import TokenSamples
+from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.features.language.quality.chat_model import in_batches
 from p2pnet.features.language.tasks.exact_match import differences, is_match, wilson_interval
 from p2pnet.features.language.tasks.task_model import TaskModel
@@ -51,7 +52,7 @@ async def judge_replies(
         elif is_task:  # otherwise the score would depend on which rows were asked
             wrong.remove(row)
 
-    await in_batches(f"{model.name} answers the rows that it missed", asked, ask, model.at_once)
+    await in_batches(f"{model.name} answers the rows that it missed", asked, ask, TEXTS_MAX)
     rows, right = len(verbatim), len(verbatim) - len(wrong)
     low, high = wilson_interval(right, rows)
     commonest = sorted(counts, key=lambda pair: (-counts[pair], pair))[:mistakes]

@@ -22,8 +22,6 @@ from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.text.reasoning import with_reasoning_apart
 from p2pnet.features.language.text.tokenizer import Tokenizer
 
-# A label needs hardly any decode steps to batch, and each session computes the common prefix.
-LABELS_AT_ONCE = 3
 EMPTY_INPUT, LONG_INPUT, CUT_REPLY = "empty", "too_long", "cut_off"
 _ANY_TEXT = "x"
 
@@ -32,9 +30,6 @@ class TaskModel:
     """A language model with its weights after `step`, and the columns and labels that it knows.
 
     Its methods raise RemoteError if the hosts do not answer.
-
-    Attributes:
-        at_once: the number of rows to ask concurrently.
     """
 
     def __init__(
@@ -42,7 +37,6 @@ class TaskModel:
     ) -> None:
         router.require_step(step)
         self.name, self.names, self.step = router.graph.name, names, step
-        self.at_once = LABELS_AT_ONCE if names.classes else TEXTS_MAX
         self._tokenizer = tokenizer
         self._generator = TextGenerator(router, tokenizer, together=True, background=True)
         self._encoder = RecordEncoder(tokenizer, self._generator.context, datetime.now(UTC))
@@ -53,7 +47,7 @@ class TaskModel:
 
     async def replies(self, questions: Iterable[str], tokens: int) -> AsyncGenerator[Reply, None]:
         """Yields the replies in order, and reads only a few questions ahead."""
-        slots, pending = asyncio.Semaphore(self.at_once), deque[asyncio.Task[Reply]]()
+        slots, pending = asyncio.Semaphore(TEXTS_MAX), deque[asyncio.Task[Reply]]()
 
         async def ask(question: str) -> Reply:
             async with slots:
@@ -62,7 +56,7 @@ class TaskModel:
         try:
             for question in questions:
                 pending.append(asyncio.create_task(ask(question)))
-                if len(pending) == 2 * self.at_once:  # a long reply must not empty the batch
+                if len(pending) == 2 * TEXTS_MAX:  # a long reply must not empty the batch
                     yield await pending.popleft()
             while pending:
                 yield await pending.popleft()

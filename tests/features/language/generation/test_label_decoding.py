@@ -1,5 +1,6 @@
 """A label takes one pass for each branch, and has its probability among the labels."""
 
+import asyncio
 import math
 
 import numpy as np
@@ -26,6 +27,7 @@ class Model(ScriptedReplyModel):
 
     async def try_once(self, inputs, part):
         self.chunks.append(next(iter(inputs.values()))[0].tolist())
+        await asyncio.sleep(0)  # other rows are sent meanwhile
         logits = np.zeros((1, 1, VOCABULARY), np.float32)
         logits[0, 0, [1, 4, 99]] = math.log(3), math.log(4), 20
         return part.choice.of(logits)
@@ -37,6 +39,13 @@ async def test_only_new_tokens_up_to_the_last_branch_are_computed():
         found = await model.choose([50, 51, question], LABELS)
         assert found == ("card_lost", pytest.approx(3 / 4 * 4 / 5))
     assert model.chunks == [[50, 51, 60], [1, 2, 3], [61], [1, 2, 3]]
+
+
+async def test_concurrent_rows_feed_single_tokens_which_a_host_can_batch():
+    model = Model()
+    found = await asyncio.gather(*(model.choose([50, question], LABELS) for question in (60, 61)))
+    assert found == [("card_lost", pytest.approx(3 / 4 * 4 / 5))] * 2
+    assert model.chunks == [[50, 60], [50, 61], [1], [1], [2], [2], [3], [3]]
 
 
 @pytest.mark.parametrize("top_k", [1, 3])
