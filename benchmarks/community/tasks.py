@@ -108,11 +108,12 @@ def measure_few_rows(directory: Path, run: Run) -> Results:
         rival = community.peer("peft_task", community.model)
         recipe = {"steps": steps, "batch": TASK_BATCH_SIZE, "lr": TASK_LR_FACTOR * NARROW_LR}
         rival.send(do="train", rows=rows, **recipe)
-        rival.send(do="answer", questions=[text for text, _ in test], tokens=_LABEL_TOKENS)
         train_s = community.train(BANKING, rows)
+        trained = json.loads(rival.line(_LONG_S))  # until then, a full pipe would block this side
+        rival.send(do="answer", questions=[text for text, _ in test], tokens=_LABEL_TOKENS)
         right = community.evaluate(BANKING, test)
         labels, infer_s = community.infer(_ADAPTER, BANKING, test)
-        trained, answered = (json.loads(rival.line(_LONG_S)) for _ in range(2))
+        answered = json.loads(rival.line(_LONG_S))
     theirs = percent_right(test, answered["replies"])
     speeds = {P2PNET: len(test) / infer_s, TRANSFORMERS: len(test) / answered["cpu_s"]}
     lines = [

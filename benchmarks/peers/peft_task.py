@@ -7,6 +7,7 @@ The adapter, the loss, AdamW, clipping and the schedule are those of `p2pnet tra
 
 from __future__ import annotations
 
+import os
 import random
 import sys
 import time
@@ -24,7 +25,6 @@ from p2pnet.graph.draft import USUAL_CLIP_NORM
 from p2pnet.graph.lr_schedule import usual_schedule
 
 _RANK, _IGNORED = 8, -100
-_MICRO_BATCH = 4  # rows of similar length
 _GENERATED_AT_ONCE = 32
 
 Sample = tuple[list[int], list[int]]  # the tokens of a prompt, and of its reply
@@ -53,15 +53,13 @@ class Rival:
         params = [param for param in self._model.parameters() if param.requires_grad]
         optimizer, schedule = torch.optim.AdamW(params), usual_schedule(steps, None)
         waiting: list[Sample] = []
+        loss_of = self._padded_loss if is_plain else self._packed_loss
         began_s = time.process_time()
         for step in range(1, steps + 1):
             while len(waiting) < batch:
                 waiting += rng.sample(samples, len(samples))
-            own = sorted(waiting[:batch], key=lambda sample: sum(map(len, sample)))
+            loss_of(waiting[:batch]).backward()
             del waiting[:batch]
-            targets, size = sum(len(reply) for _, reply in own), batch if is_plain else _MICRO_BATCH
-            for at in range(0, batch, size):
-                (self._summed_loss(own[at : at + size], is_plain) / targets).backward()
             torch.nn.utils.clip_grad_norm_(params, USUAL_CLIP_NORM)
             optimizer.param_groups[0]["lr"] = lr * schedule.rate(step, steps)
             optimizer.step()
@@ -88,14 +86,34 @@ class Rival:
                 replies[row] = self._tokenizer.decode(reply, skip_special_tokens=True).strip()
         return {"cpu_s": time.process_time() - began_s, "replies": replies}
 
-    def _summed_loss(self, samples: Sequence[Sample], is_plain: bool) -> Any:
+    def _padded_loss(self, samples: Sequence[Sample]) -> Any:
         x = _padded([(prompt + reply)[:-1] for prompt, reply in samples], 0)
-        y = _padded([[_IGNORED] * (len(prompt) - 1) + reply for prompt, reply in samples], _IGNORED)
+        y = _padded([*map(_targets, samples)], _IGNORED)
+        logits = self._model(input_ids=x, use_cache=False).logits
+        return F.cross_entropy(logits.flatten(0, 1), y.flatten())
+
+    def _packed_loss(self, samples: Sequence[Sample]) -> Any:
+        """The samples are one sequence, which has their prompts' common start only once."""
+        common = os.path.commonprefix([prompt[:-1] for prompt, _ in samples])
+        start = len(common)
+        tokens, targets = list(common), [_IGNORED] * start
+        positions, owners = list(range(start)), [0] * start
+        for number, (prompt, reply) in enumerate(samples, 1):
+            own = (prompt + reply)[start:-1]
+            tokens += own
+            targets += _targets((prompt, reply))[start:]
+            positions += range(start, start + len(own))
+            owners += [number] * len(own)
+        owner, y = torch.tensor(owners), torch.tensor(targets)
+        visible = ((owner[:, None] == owner) | (owner == 0)).tril()
         model = self._model.get_base_model()
-        hidden = model.model(input_ids=x, use_cache=False).last_hidden_state
-        if not is_plain:
-            hidden, y = hidden[y != _IGNORED], y[y != _IGNORED]
-        return F.cross_entropy(model.lm_head(hidden).flatten(0, -2), y.flatten(), reduction="sum")
+        hidden = model.model(
+            input_ids=torch.tensor([tokens]),
+            position_ids=torch.tensor([positions]),
+            attention_mask=visible[None, None],
+            use_cache=False,
+        ).last_hidden_state[0]
+        return F.cross_entropy(model.lm_head(hidden[y != _IGNORED]), y[y != _IGNORED])
 
     def _prompt(self, question: str) -> list[int]:
         messages = [{"role": "user", "content": question}]
@@ -109,6 +127,11 @@ class Rival:
 
     def _encode(self, text: str) -> list[int]:
         return list(self._tokenizer.encode(text, add_special_tokens=False))
+
+
+def _targets(sample: Sample) -> list[int]:
+    prompt, reply = sample
+    return [_IGNORED] * (len(prompt) - 1) + reply
 
 
 def _padded(rows: Sequence[list[int]], value: int, side: str = "right") -> torch.Tensor:

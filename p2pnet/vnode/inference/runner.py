@@ -5,6 +5,7 @@ The `do_...` methods run in compute workers, the only threads that import torch.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -219,9 +220,7 @@ def as_received(tensor: Tensor, codec: str, node: str, step: int = 0) -> Tensor:
 
 def finite(tensor: Tensor) -> bool:
     """Whether there is neither NaN nor infinity."""
-    import torch
-
     if not tensor.is_floating_point():
         return True
     # Summing is much faster than testing each value, which is needed only if the sum overflows.
-    return bool(torch.isfinite(tensor.sum())) or bool(torch.isfinite(tensor).all())
+    return math.isfinite(tensor.sum().item()) or bool(tensor.isfinite().all())
