@@ -52,7 +52,7 @@ def timeline_lines(shown: Mapping[str, Any], waits_max: int = WAITS_LISTED_MAX) 
     """Says where the machines' time went, given the result of `timeline_json`."""
     if whole := sum(shown["activities"].values()):
         shares = (f"{kind} {seconds / whole:.0%}" for kind, seconds in shown["activities"].items())
-        yield f"the machines' time in its last job: {', '.join(shares)}"
+        yield f"the machines' time in its latest job: {', '.join(shares)}"
         for why, seconds in list(shown["waits"].items())[:waits_max]:
             yield f"  {seconds / whole:.0%} waiting: {why}"
 

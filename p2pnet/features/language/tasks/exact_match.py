@@ -9,7 +9,8 @@ from difflib import SequenceMatcher
 from typing import Any
 
 _Z_95 = 1.959964
-_PART_END = re.compile(r"[,;]\s+|[()\n]")
+# Up to a comma, semicolon, parenthesis or line break, unless that is in a `field[value]`.
+_PART = re.compile(r"(?:\w\[[^][]*]|[^,;()\n]|[,;](?!\s))+")
 _PARTS_COMPARED_MAX = 200
 
 
@@ -61,4 +62,5 @@ def _field(fields: dict[str, Any], key: str) -> str:
 
 
 def _parts(text: str) -> list[str]:
-    return list(filter(None, _PART_END.split(text, _PARTS_COMPARED_MAX)))
+    found = (part.strip() for part in _PART.findall(text)[:_PARTS_COMPARED_MAX])
+    return list(filter(None, found))

@@ -19,6 +19,9 @@ def test_only_the_form_of_json_is_ignored():
 def test_a_mistake_is_the_field_that_differs():
     assert differences('{"a": 1, "b": 2}', '{"b": 2, "c": 3}') == [("a: 1", ""), ("", "c: 3")]
     assert differences("ask(name[A], pc[no])", "ask(name[A], pc[yes])") == [("pc[no]", "pc[yes]")]
+    wrong = differences("ask(by[A, Inc.], pc[no])", "ask(by[B (C), Inc.], pc[no])")
+    assert wrong == [("by[A, Inc.]", "by[B (C), Inc.]")]
+    assert differences("[1, 2, 3]", "[1, 5, 3]") == [("2", "5")]
     assert differences("a, b", "a; b") == [("a, b", "a; b")]
 
 
