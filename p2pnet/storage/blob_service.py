@@ -139,15 +139,17 @@ class BlobService:
         copy_to: Sequence[str],
         state_url: str,
         guard: common_pb2.Signed | None = None,
+        digest: bytes = b"",
     ) -> common_pb2.BlobRef:
         """Stores a state locally and on the peers `copy_to`; the result lists its holders.
 
-        `guard` is the network's manifest, if the network restricts `export`.
+        `guard` is the network's manifest, if the network restricts `export`. `digest` may be given
+        if the caller has just computed it.
 
         Raises:
             ResourceError: no peer could store it, or none of `copy_to` could.
         """
-        digest = await asyncio.to_thread(sha256, data)
+        digest = digest or await asyncio.to_thread(sha256, data)
         ref = common_pb2.BlobRef(digest=digest, size_bytes=len(data))
         if state_url:
             shared = self._shared.get(state_url) or open_state(state_url, BLOBS_BYTES_MAX)

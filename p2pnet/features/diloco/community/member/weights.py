@@ -24,6 +24,7 @@ from p2pnet.vnode.state import encode_state, view_state
 logger = logging.getLogger(__name__)
 
 GROUP_BYTES = 256 << 20  # VNodes share a blob up to this size
+_FRESH_BYTES_MAX = 16 << 20  # new weights up to this size stay in memory until they are first used
 
 
 class RoundWeights:
@@ -41,6 +42,7 @@ class RoundWeights:
         self._published: list[pnode_pb2.RoundStart] = []
         self._held: set[bytes] = set()  # the digests of those that are on this disk
         self._fetching = asyncio.Lock()
+        self._fresh: dict[bytes, bytes] = {}  # the blob that was stored last, by its digest
 
     def follow(self, listed: Sequence[pnode_pb2.RoundStart]) -> None:
         """Takes the orchestrator's list, and forgets all other weights."""
@@ -160,15 +162,20 @@ class RoundWeights:
         delta = await self._read(net, after.delta)
         for old, new in zip(before.weights, after.weights, strict=True):
             await self._store(
-                net, await asyncio.to_thread(applied, await self._read(net, old), new)
+                net, await asyncio.to_thread(applied, await self._read(net, old), new), new.digest
             )
         self._held.add(after.base)
 
     async def _read(self, net: HostedNetwork, ref: common_pb2.BlobRef) -> bytes:
-        return await self._blobs.fetch(ref, net.network_id, "", net.guard)
+        fresh = self._fresh.pop(ref.digest, None)  # from the disk, it would be hashed again
+        return fresh or await self._blobs.fetch(ref, net.network_id, "", net.guard)
 
-    async def _store(self, net: HostedNetwork, data: bytes) -> common_pb2.BlobRef:
-        return await self._blobs.store(data, net.network_id, (), "", net.guard)
+    async def _store(
+        self, net: HostedNetwork, data: bytes, digest: bytes = b""
+    ) -> common_pb2.BlobRef:
+        ref = await self._blobs.store(data, net.network_id, (), "", net.guard, digest)
+        self._fresh = {ref.digest: data} if len(data) <= _FRESH_BYTES_MAX else {}
+        return ref
 
 
 def _copied_weights(vnode: str, state: bytes) -> dict[str, Array]:
