@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
 from unittest.mock import patch
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -37,6 +38,8 @@ from p2pnet.vnode.state import PARAM, encode_state, view_state
 _VECTOR = f"{PARAM}weight"
 _TRAINED_VNODES = 3
 _FORWARD_SHARE = 1 / 3  # of a sample's time in training
+_TIMED_STEPS = 20  # after which a machine knows its fixed cost; real samples differ in length
+_STEPS_DONE = WeakKeyDictionary[InnerLoop, int]()
 
 
 def initial_states(graph: CompiledGraph, scale: int) -> dict[str, bytes]:
@@ -104,6 +107,12 @@ async def _train(
         await asyncio.to_thread(meter.owe, TRAINING, costs.step_s + samples * costs.sample_s)
         progress.steps = progress.micro_batches = step + 1
         progress.seconds = loop_time() - began
+    _STEPS_DONE[loop] = _STEPS_DONE.get(loop, 0) + progress.steps
+    if _STEPS_DONE[loop] >= _TIMED_STEPS and progress.steps:
+        work_s = (
+            progress.steps * costs.step_s + assignment.samples_in(progress.steps) * costs.sample_s
+        )
+        progress.fixed_s = costs.step_s * progress.seconds / work_s
     await asyncio.to_thread(meter.owe_per_parameter, "save")
 
     rng = np.random.default_rng((zlib.crc32(peer.encode()), start.step, progress.steps))

@@ -56,6 +56,21 @@ def pack_sharing(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Arr
     return min(shared, key=lambda packs: sum(each[TARGET].size for each in packs))
 
 
+def pack_numbered(
+    graph: CompiledGraph, x: Array, y: Array, rows: slice
+) -> list[tuple[dict[str, Array], Array]]:
+    """`pack_sharing` for some rows. Each pack comes with its targets' numbers among all of `y`."""
+    is_trained = y != IGNORED
+    numbered = np.where(is_trained, is_trained.cumsum().reshape(y.shape) - 1, IGNORED)[rows]
+    found = []
+    for packed in pack_sharing(graph, x[rows], numbered) if len(numbered) else ():
+        places = packed[TARGET] != IGNORED
+        numbers = packed[TARGET][places]
+        packed[TARGET][places] = y[is_trained][numbers]
+        found.append((packed, numbers))
+    return found
+
+
 def with_shared_prefixes(graph: CompiledGraph, packed: dict[str, Array]) -> dict[str, Array]:
     """A pack in which samples with the same untrained start, as a system prompt, have it once.
 

@@ -44,6 +44,7 @@ class TrainingRules:
         has_objectives: a job may train by DPO or GRPO.
         has_rehearsal: a job may rehearse. A small job on conversations does so by default, gets
             enough epochs to learn them, and learns only the newest reply to a question.
+        mixes_rehearsal: rehearsed conversations share packs with the job's samples.
         has_small_rollouts: GRPO's defaults sample fewer and shorter replies, which suits CPUs.
         has_tiles: a packed network computes in the tiles of `p2pnet.graph.tiles`.
         records_untrained: a commit lists the samples that are left, so that a new orchestrator
@@ -84,6 +85,7 @@ class TrainingRules:
     fuses_layers: bool
     has_objectives: bool
     has_rehearsal: bool
+    mixes_rehearsal: bool
     has_small_rollouts: bool
     has_tiles: bool
     records_untrained: bool
@@ -119,6 +121,7 @@ RULES = {
         fuses_layers=False,
         has_objectives=False,
         has_rehearsal=False,
+        mixes_rehearsal=False,
         has_small_rollouts=False,
         has_tiles=False,
         records_untrained=False,
@@ -170,4 +173,10 @@ RULES[4] = replace(
     rounds_by_bucket=True,
     delta_grain=9,  # its noise has a quarter of the variance of an update's
 )
-RULES[5] = replace(RULES[4], first_release="0.6.0", fuses_layers=True, rounds_less_alone=True)
+RULES[5] = replace(
+    RULES[4],
+    first_release="0.6.0",
+    fuses_layers=True,
+    mixes_rehearsal=True,
+    rounds_less_alone=True,
+)

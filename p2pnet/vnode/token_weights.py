@@ -20,10 +20,12 @@ class TokenWeights(ABC):
         temperature: divides the logits.
         baseline: `GradientRecorder.gradient` of a reference model with the same head, which is
             subtracted. The targets cancel, and the gradient of KL(reference || model) remains.
+        is_likeliest: whether each target is the predicted token. The head sets it before `of`.
     """
 
     temperature = 1.0
     baseline: Array | None = None
+    is_likeliest: Array
 
     @abstractmethod
     def of(self, logprobs: Array) -> Array:

@@ -108,11 +108,13 @@ def head_loss(
         else:
             found = _by_vocabulary(head, x, wanted, cap, x.requires_grad)
         right, top, best, total, *gradients = found
-        correct = (best[:, 0] == wanted).sum().float()
+        correct = (best[:, 0] == wanted).float()
         losses = top - right + total.log()
-        sums = torch.stack([losses.sum(), correct])[None]
+        sums = torch.stack([losses.sum(), correct.sum()])[None]
         if weights is not None:
-            factors = x.new_tensor(weights.of(-losses[:, 0].cpu().numpy()))
+            logprobs, hits = torch.stack([-losses[:, 0], correct]).cpu().numpy()  # in one copy
+            weights.is_likeliest = hits > 0
+            factors = x.new_tensor(weights.of(logprobs))
             for gradient in gradients:
                 if weights.baseline is not None:
                     gradient.sub_(x.new_tensor(weights.baseline))

@@ -113,13 +113,11 @@ class LocalTrainer:
         token_weights: Sequence[TokenWeights] = (),
         *,
         applies: bool = True,
-        reported: int | None = None,
     ) -> Iterator[int]:
         """Like `step`, but yields how many micro-batches are done, after one for each worker.
 
         Weights change only after the last micro-batch, which yields nothing. Without `applies`
-        they stay, and only `gradients` may follow. With `reported`, `metrics` covers only that many
-        micro-batches.
+        they stay, and only `gradients` may follow.
         """
         runner, number = self.runner, self.runner.step + 1
         runner.terms, runner.token_weights = terms, token_weights
@@ -146,8 +144,6 @@ class LocalTrainer:
             self._all_reduce.applied(number)
         self._record_numbers(number, shards)
         self.metrics = shards[0] if len(shards) == 1 else combined(shards)
-        if reported is not None:
-            self.metrics = combined(found[:reported])
         if applies:
             runner.do_apply(number, self._gradient_norm(number))
 

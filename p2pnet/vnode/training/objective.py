@@ -40,14 +40,12 @@ class WeightedBatch:
     Attributes:
         token_weights: by micro-batch. The weighted sum is divided by the number of all targets.
         metrics: returns those of the objective, after the step; None: the network's own.
-        reported: the network's own metrics cover only this many micro-batches; None: all.
     """
 
     micro_batches: Sequence[Mapping[str, Array]]
     token_weights: Sequence[TokenWeights] = ()
     metrics: Callable[[], Metrics] | None = None
     rollouts: RolloutTotals = field(default_factory=RolloutTotals)
-    reported: int | None = None
 
 
 class Objective(ABC):
@@ -65,6 +63,10 @@ class Objective(ABC):
     def at(self, positions: Sequence[range]) -> Objective:
         """The objective of an inner loop whose data has these positions in the job."""
         return self
+
+    def added_tokens(self, position: int) -> int:
+        """The work that it adds to the sample at a position in the job, in trained tokens."""
+        return 0
 
     @abstractmethod
     def batch(

@@ -25,6 +25,7 @@ from p2pnet.data.packing import pack_sharing
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco.algorithm import outer_step
 from p2pnet.features.diloco.algorithm.assignments import Assignment
+from p2pnet.features.diloco.algorithm.step_times import StepTimes
 from p2pnet.features.diloco.algorithm.update_weights import targets_of
 from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
@@ -79,6 +80,7 @@ class Progress:
     Attributes:
         step_share: about how much of the current step is done.
         seconds: the duration of the finished steps.
+        fixed_s: at its end, see `StepTimes`.
         steps_max: it ends after this many steps.
         wraps_up: it ends as soon as it has a step, and drops one that is less than half done.
     """
@@ -86,6 +88,7 @@ class Progress:
     steps: int = 0
     micro_batches: int = 0
     seconds: float = 0.0
+    fixed_s: float = 0.0
     steps_max: float = math.inf
     wraps_up: bool = False
     step_share: float = 0.0
@@ -122,6 +125,7 @@ class InnerLoop:
         # The last inner loop's trainer, and its reference model, if they can be used again.
         self._idle: tuple[LocalTrainer | None, LocalTrainer | None] = None, None
         self._loading = asyncio.Lock()
+        self._step_times = StepTimes()
 
     @property
     def fingerprint(self) -> str:
@@ -134,7 +138,7 @@ class InnerLoop:
     async def move_to(self, device: str) -> None:
         """Unloads the frozen VNodes, while no inner loop runs. `load_frozen` must follow."""
         async with self._loading:
-            self.device, self._frozen = device, None
+            self.device, self._frozen, self._step_times = device, None, StepTimes()
             self.release()
 
     def release(self) -> None:
@@ -211,19 +215,19 @@ class InnerLoop:
                     if (made := await self._make_batch(making, progress)) is None:
                         break
                     batch = made
-                passes = trainer.passes(
-                    batch.micro_batches,
-                    terms,
-                    batch.token_weights,
-                    applies=not assignment.is_gradient,
-                    reported=batch.reported,
-                )
-                if not await self._step(passes, len(batch.micro_batches), progress):
+                packs, applies = batch.micro_batches, not assignment.is_gradient
+                passes = trainer.passes(packs, terms, batch.token_weights, applies=applies)
+                step_began = loop_time()
+                if not await self._step(passes, len(packs), progress):
                     break
+            if graph.is_packed:
+                tokens = sum(each[TARGET].size for each in packs)
+                self._step_times.add(len(packs), tokens, loop_time() - step_began)
             done.append(batch.metrics() if batch.metrics else trainer.metrics)
             add_rollouts(rollouts, batch.rollouts)
             progress.steps, progress.seconds = len(done), loop_time() - began
             progress.step_share = 0.0
+        progress.fixed_s = self._step_times.fixed_s()
         unit = pnode_pb2.Unit(
             steps=len(done),
             samples=len(batches[0]),

@@ -285,10 +285,14 @@ class RoundTrainer:
         return await run()
 
     async def sample_lengths(self, base: StartingPoint, positions: Sequence[int]) -> list[int]:
-        """The tokens of the job's samples at these positions."""
+        """The tokens of the job's samples at these positions, with what its objective adds."""
         if not positions:
             return []
-        return await self._data.lengths(base.net.graph, base.job, ranges_of(positions))
+        lengths = await self._data.lengths(base.net.graph, base.job, ranges_of(positions))
+        if (objective := base.start.objective) is None:
+            return lengths
+        added = await asyncio.to_thread(list, map(objective.added_tokens, positions))
+        return [own + more for own, more in zip(lengths, added, strict=True)]
 
     async def publish(
         self, base: StartingPoint, unit: pnode_pb2.Unit, update: bytes, stored: list[bytes]
@@ -312,6 +316,7 @@ class RoundTrainer:
             micro_batches=progress.micro_batches,
             step_share=progress.step_share,
             seconds=progress.seconds,
+            fixed_seconds=progress.fixed_s,
             fingerprint=self._inner_loop.fingerprint,
             software=self.software,
             preempted=clock.now() < self._compute.preempted_at + PREEMPTED_S,

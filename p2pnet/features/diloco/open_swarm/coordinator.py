@@ -314,7 +314,7 @@ class DilocoTraining(RoundStrategy):
                 return
             self._made[host], count = reply.unit, samples_of(unit)
             seconds = self._workers.trained(host, count, reply.seconds, network.now - self._began)
-            self._times.reported(count, seconds, network.now - self._began)
+            self._times.reported(count, seconds, network.now - self._began, reply.fixed_seconds)
             made = SignedUpdate(host, unit.update.digest, unit.fingerprint, reply.unit)
             waits = self._verifier is not None and self._verifier.sample(
                 made, self._after, seconds, self._workers.verifiers()

@@ -49,6 +49,7 @@ TO_LOOPS_GAIN_MIN, TO_GRADIENTS_GAIN_MIN = 1.1, 1.5
 FROZEN_PASS_TOKENS = 40  # a pass reads the frozen weights in about the time of so many tokens
 # If steps are much slower than a machine's advertised speed explains, their samples are the cause.
 STEP_COST_SLOWDOWN_MAX = 2.0
+FIXED_SHARE_MAX = 0.9  # of a step; a measurement cannot tell how much less its samples take
 TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
 USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
@@ -71,6 +72,7 @@ class Conditions:
         machines: how many peers could work on the job, including those that would verify.
         trainers: how many of them could train in a round, on average, given enough trainer slots.
         speed: the median trainer's samples per second.
+        fixed_s: the part of its step's time that does not depend on the batch, as measured.
         overhead_s: by how much recent rounds took longer than their inner loops.
         overhead_trainers: how many peers trained in those rounds.
         up_bytes_per_s, down_bytes_per_s: of the aggregator, or without one of the slowest peer.
@@ -94,6 +96,7 @@ class Conditions:
     trainer_down_bytes_per_s: float = 0.0
     lead: float = 1.0
     gflops: float = 0.0
+    fixed_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +109,8 @@ class Workload:
         slots: the most peers that can train in one round.
         steps: a round's inner steps; 0 if they are to be chosen.
         values: the number of trained values.
-        step_cost: the part of a step's time that does not depend on its batch, in samples.
+        step_cost: the part of a step's time that does not depend on its batch, in samples. It is
+            an estimate, which holds until the machines have measured theirs.
         step_cost_s_max: the most that this part takes on a machine with `USUAL_GFLOPS` or more.
         usual_speed: samples per second at `batch_size`, until a speed is measured.
         is_divided: the trainers share one batch, however long the job is.
@@ -278,8 +282,7 @@ def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all:
     """Chooses the number of trainers, and finds what limits it."""
     batch = (given.speed and measured_batch) or work.batch_size
     step_s = batch / (given.speed or work.usual_speed)
-    fixed_s_max = work.step_cost_s_max * max(1.0, USUAL_GFLOPS / (given.gflops or USUAL_GFLOPS))
-    sample_s = max(step_s / (batch + work.step_cost), (step_s - fixed_s_max) / batch)
+    sample_s = _sample_s(work, given, step_s, batch)
     work = replace(work, step_cost=step_s / sample_s - batch)
     most = max(1.0, min(given.trainers, work.slots))
     counts = [most] if uses_all else [*range(1, math.ceil(most)), most]
@@ -306,6 +309,14 @@ def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all:
         limit = "verification" if each_needs > 1 else "machines"
     machines = 1 if best.trainers == 1 else round(best.trainers * each_needs)
     return replace(best, machines=machines, limit=limit)
+
+
+def _sample_s(work: Workload, given: Conditions, step_s: float, batch: float) -> float:
+    """What each sample adds to the fixed cost of a step, which takes so long with this batch."""
+    if given.fixed_s:
+        return (step_s - min(given.fixed_s, FIXED_SHARE_MAX * step_s)) / batch
+    fixed_s_max = work.step_cost_s_max * max(1.0, USUAL_GFLOPS / (given.gflops or USUAL_GFLOPS))
+    return max(step_s / (batch + work.step_cost), (step_s - fixed_s_max) / batch)
 
 
 def _option(work: Workload, given: Conditions, sample_s: float, trainers: float) -> Choice:

@@ -20,6 +20,7 @@ class _Round:
     trainers: int
     speed: float
     overhead_s: float
+    fixed_s: float = 0.0
 
 
 class RoundTimes:
@@ -30,24 +31,29 @@ class RoundTimes:
 
     def __init__(self) -> None:
         self._reports: list[tuple[float, float]] = []  # speed, and the time besides training
+        self._fixed_costs: list[float] = []  # of the peers that have measured theirs
         self._rounds: deque[_Round] = deque(maxlen=ROUNDS_TIMED)
 
-    def reported(self, samples: float, seconds: float, elapsed_s: float) -> float:
+    def reported(self, samples: float, seconds: float, elapsed_s: float, fixed_s: float) -> float:
         """Takes a peer's inner loop, which took `seconds` of the `elapsed_s` until its report.
 
-        Returns its samples per second.
+        Returns its samples per second. For `fixed_s`, see `StepTimes`.
         """
         seconds = min(seconds, elapsed_s) if seconds > 0 else elapsed_s
         speed = samples / max(1e-6, seconds)
         self._reports.append((speed, elapsed_s - seconds))
+        if 0 < fixed_s <= seconds:
+            self._fixed_costs.append(fixed_s)
         return speed
 
     def ended(self, outer_s: float) -> None:
         """Ends a round, which needed this long to collect its updates and apply the outer step."""
         if reports := self._reports:
             speed, besides_s = (median(column) for column in zip(*reports, strict=True))
-            self._rounds.append(_Round(len(reports), speed, besides_s + outer_s))
-        self._reports = []
+            is_measured = 2 * len(self._fixed_costs) > len(reports)
+            fixed_s = median(self._fixed_costs) if is_measured else 0.0
+            self._rounds.append(_Round(len(reports), speed, besides_s + outer_s, fixed_s))
+        self._reports, self._fixed_costs = [], []
 
     def conditions(
         self, links: Sequence[MemberView | None], *, has_aggregator: bool = False
@@ -61,6 +67,7 @@ class RoundTimes:
             machines=len(links),
             trainers=len(links),
             speed=median(each.speed for each in rounds),
+            fixed_s=median([each.fixed_s for each in rounds if each.fixed_s] or [0.0]),
             overhead_s=median(each.overhead_s for each in rounds),
             overhead_trainers=median(each.trainers for each in rounds),
             up_bytes_per_s=_slowest(each.up_bytes_per_s for each in known),

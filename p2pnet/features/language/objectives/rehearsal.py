@@ -11,22 +11,26 @@ import math
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pnet.data.packing import pack_sharing
-from p2pnet.data.token_samples import Array
-from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.hops.targets import batch_samples
+from p2pnet.data.packing import pack_numbered, sample_lengths
+from p2pnet.data.token_samples import IGNORED, Array
+from p2pnet.hops.targets import trained_tokens
 from p2pnet.vnode.token_weights import GradientRecorder, TokenWeights
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
+from p2pnet.vnode.training.step_events import Metrics, combined
 
 if TYPE_CHECKING:
     from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 KL_WEIGHT = 6.0  # of a rehearsed token, if one of the job's has 1; a rule of the training version
+_PASSES = 1.5  # over a rehearsed token: the reference's forward pass is half of training it
+
+Samples = tuple[Array, Array]  # inputs and targets
 
 
 @dataclass
@@ -41,7 +45,7 @@ class Rehearsal(Objective):
         positions: of the inner loop's samples.
     """
 
-    conversations: tuple[Array, Array]
+    conversations: Samples
     share: Fraction
     reference: Mapping[str, bytes] | None
     positions: Sequence[int] = ()
@@ -49,34 +53,80 @@ class Rehearsal(Objective):
     def at(self, positions: Sequence[range]) -> Rehearsal:
         return replace(self, positions=list(chain(*positions)))
 
+    def added_tokens(self, position: int) -> int:
+        _, targets = _rows_of(self.conversations, self._rehearsed_with([position]))
+        return round(_PASSES * sample_lengths(targets).sum())
+
     def batch(
-        self, fixed: LocalTrainer, data: tuple[Array, Array], rows: Array, seed: str
+        self, fixed: LocalTrainer, data: Samples, rows: Array, seed: str
     ) -> Generator[None, None, WeightedBatch]:
         graph = fixed.runner.graph
-        taught = _packs(graph, data, rows)
-        rehearsed = _packs(graph, self.conversations, self._rehearsed_with(rows))
-        recorders = [GradientRecorder() for _ in rehearsed]
-        yield from fixed.record(rehearsed, recorders)
-        scale = batch_samples(graph, taught + rehearsed) / batch_samples(graph, taught)
-        weights = [_EqualWeights(scale) for _ in taught]
-        weights += [_EqualWeights(scale * KL_WEIGHT, each.gradient) for each in recorders]
-        return WeightedBatch(taught + rehearsed, weights, reported=len(taught))
+        rehearsed_rows = self._rehearsed_with([self.positions[row] for row in rows])
+        x, y = _stacked(_rows_of(data, rows), _rows_of(self.conversations, rehearsed_rows))
+        taught, rehearsed = slice(len(rows)), slice(len(rows), None)
 
-    def _rehearsed_with(self, rows: Array) -> Array:
+        rehearsed_packs = pack_numbered(graph, x, y, rehearsed)
+        recorders = [GradientRecorder() for _ in rehearsed_packs]
+        yield from fixed.record([pack for pack, _ in rehearsed_packs], recorders)
+        baselines: dict[int, Array] = {}  # by a rehearsed target's number
+        for (_, numbers), recorder in zip(rehearsed_packs, recorders, strict=True):
+            baselines |= zip(numbers.tolist(), recorder.gradient, strict=True)
+
+        if graph.rules.mixes_rehearsal:
+            packs = pack_numbered(graph, x, y, slice(None))
+        else:
+            packs = pack_numbered(graph, x, y, taught) + rehearsed_packs
+        scale = max(1, trained_tokens(y)) / max(1, trained_tokens(y[taught]))
+        weights = [_Weights(scale, [*map(baselines.get, numbers.tolist())]) for _, numbers in packs]
+        return WeightedBatch([pack for pack, _ in packs], weights, partial(_metrics, weights))
+
+    def _rehearsed_with(self, positions: Sequence[int]) -> Array:
         numbers: list[int] = []
-        for row in rows:
-            start = self.positions[row] * self.share
+        for position in positions:
+            start = position * self.share
             numbers += range(math.floor(start), math.floor(start + self.share))
         return np.array(numbers, np.int64) % len(self.conversations[1])
 
 
-def _packs(graph: CompiledGraph, data: tuple[Array, Array], rows: Array) -> list[dict[str, Array]]:
-    return pack_sharing(graph, data[0][rows], data[1][rows]) if len(rows) else []
+def _rows_of(samples: Samples, rows: Array) -> Samples:
+    if not len(rows):
+        return np.empty((0, 1), np.int64), np.empty((0, 1), np.int64)
+    return samples[0][rows], samples[1][rows]
 
 
-class _EqualWeights(TokenWeights):
-    def __init__(self, weight: float, baseline: Array | None = None) -> None:
-        self._weight, self.baseline = weight, baseline
+def _stacked(first: Samples, second: Samples) -> Samples:
+    """Concatenates samples, and pads the shorter ones."""
+    width = max(first[0].shape[1], second[0].shape[1])
+
+    def padded(array: Array) -> Array:
+        padding = (0, 0), (0, width - array.shape[1])
+        return np.pad(array.astype(np.int64), padding, constant_values=IGNORED)
+
+    x, y = (np.concatenate([*map(padded, both)]) for both in zip(first, second, strict=True))
+    return x, y
+
+
+class _Weights(TokenWeights):
+    """Weights a pack. The targets that have a baseline are rehearsed, and the others taught.
+
+    Attributes:
+        metrics: of the taught ones, after the pack's forward pass.
+    """
+
+    def __init__(self, scale: float, baselines: Sequence[Array | None]) -> None:
+        self._scale, self._is_taught = scale, np.array([each is None for each in baselines], bool)
+        self.metrics = Metrics(0.0, 0, 0)
+        if rehearsed := [each for each in baselines if each is not None]:
+            self.baseline = np.zeros((len(baselines), len(rehearsed[0])), np.float32)
+            self.baseline[~self._is_taught] = rehearsed
 
     def of(self, logprobs: Array) -> Array:
-        return np.full_like(logprobs, self._weight)
+        if count := int(self._is_taught.sum()):
+            correct = int(self.is_likeliest[self._is_taught].sum())
+            self.metrics = Metrics(-float(logprobs[self._is_taught].mean()), correct, count)
+        weights = np.where(self._is_taught, self._scale, self._scale * KL_WEIGHT)
+        return weights.astype(logprobs.dtype)
+
+
+def _metrics(weights: Sequence[_Weights]) -> Metrics:
+    return combined([each.metrics for each in weights])

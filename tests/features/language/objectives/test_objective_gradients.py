@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
+from dataclasses import replace
 from datetime import datetime
 from fractions import Fraction
 from importlib.util import find_spec
@@ -19,6 +20,7 @@ from objective_jobs import write_model
 from peft_comparison import _LARGE_LR, AdapterPair, Difference, _weights
 from record_samples import assistant, user, written
 
+from p2pnet.data.packing import sample_lengths
 from p2pnet.data.token_samples import write_samples
 from p2pnet.features.language.data.preferences import PreferenceEncoder, pairs_of
 from p2pnet.features.language.data.prompts import PromptEncoder
@@ -35,6 +37,7 @@ from p2pnet.v1 import log_pb2
 from p2pnet.vnode.state import decode_state, encode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.objective import Objective, WeightedBatch
+from p2pnet.vnode.training.step_events import Metrics
 
 needs_trl = [
     pytest.mark.release,
@@ -82,6 +85,10 @@ class Models(AdapterPair):
 
         return list(run())[-1]
 
+    def use_version(self, version: int) -> None:
+        self.graph = replace(self.graph, training_version=version)
+        self.fixed = LocalTrainer(self.graph, self._states, 0)
+
     def move(self, factor: float) -> None:
         for vnode in self._trained():
             tensors = decode_state(self._states[vnode])[0]
@@ -95,6 +102,7 @@ class Models(AdapterPair):
 
     def assert_same_gradients(self, batch: WeightedBatch, loss: Any) -> None:
         trainer = LocalTrainer(self.graph, self._states, 0)
+        trainer.runner.shares_prefixes = True
         list(trainer.passes(batch.micro_batches, token_weights=batch.token_weights))
         before, after = (
             _weights({vnode: states[vnode] for vnode in self._trained()})
@@ -105,7 +113,7 @@ class Models(AdapterPair):
         theirs = {name: param.grad.numpy() for name, param in self._params.items()}
         found = Difference.of(0, self._as_peft("gradients", ours), theirs)
         assert max(found.gradient, found.relative) < 1e-4
-        assert len(batch.micro_batches) > 1
+        assert len(batch.micro_batches) > 1 or self.graph.rules.mixes_rehearsal
 
     def _trained(self) -> list[str]:
         return [vnode for vnode in self._states if not self.graph.is_frozen(vnode)]
@@ -214,13 +222,19 @@ def test_grpo(models: Models, is_aged: bool, by_trl: bool) -> None:
 
 
 @pytest.mark.medium
-def test_rehearsal(models: Models) -> None:
+@pytest.mark.parametrize(("version", "packs"), [(4, 2), (5, 1)])
+def test_rehearsal(models: Models, version: int, packs: int) -> None:
     """Positions 3 to 5 go with the rehearsed conversations 1 and 2."""
+    models.use_version(version)
     taught, own = (
         models.data(RecordEncoder, [{"messages": [user(t[0]), assistant(t[side])]} for t in TEXTS])
         for side in (1, 2)
     )
-    batch = models.batch(Rehearsal(own, Fraction(1, 2), {}).at([range(3, 6)]), taught)
+    rehearsal = Rehearsal(own, Fraction(1, 2), {})
+    batch = models.batch(rehearsal.at([range(3, 6)]), taught)
+    assert len(batch.micro_batches) == packs
+    added = [rehearsal.added_tokens(position) for position in (3, 4)]
+    assert added == [round(1.5 * sample_lengths(own[1])[1]), 0]
 
     def logprobs(x: Any, y: Any) -> Any:
         return models.model(torch.tensor(x)).logits[torch.tensor(y >= 0)].log_softmax(1)
@@ -232,3 +246,5 @@ def test_rehearsal(models: Models) -> None:
     loss = torch.nn.functional.nll_loss(logprobs(*taught), targets)
     models.assert_same_gradients(batch, loss + KL_WEIGHT * divergence / len(targets))
     assert divergence > 0.01
+    correct = int((logprobs(*taught).argmax(1) == targets).sum())
+    assert batch.metrics() == Metrics(pytest.approx(loss.item(), rel=1e-4), correct, len(targets))

@@ -523,7 +523,8 @@ class CommunityTraining(RoundStrategy):
             took_s = current.reported(peer, reply.unit, unit)
             self._timeline.trained_for(peer, reply.seconds, self._network.now)
             load = samples_of(unit) * assigned.length
-            self._roster.claimed_speeds[peer] = self._times.reported(load, reply.seconds, took_s)
+            speed = self._times.reported(load, reply.seconds, took_s, reply.fixed_seconds)
+            self._roster.claimed_speeds[peer] = speed
             return
         current.progressed(peer, reply)
         if current.has_wrapped_up:  # it may not have begun when it was first told
