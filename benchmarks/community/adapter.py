@@ -15,7 +15,8 @@ from pathlib import Path
 from benchmarks.community import adapter_loss, time_to_loss
 from benchmarks.community.adapter_loss import HELD_OUT, Experiment
 from benchmarks.community.simulated import COMMUNITY, ONE
-from benchmarks.community.time_to_loss import REGISTERED, VERIFIED, Commands, Comparison, Curve
+from benchmarks.community.time_to_loss import Commands, Comparison, Curve
+from benchmarks.community.timed_jobs import REGISTERED, VERIFIED
 from benchmarks.community.workload import docstrings
 from benchmarks.runtime import models
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize

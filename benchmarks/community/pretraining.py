@@ -13,15 +13,8 @@ from pathlib import Path
 from benchmarks.community import costs, loss, simulated, time_to_loss, workload
 from benchmarks.community.simulated import COMMUNITY
 from benchmarks.community.swarm import Computer, Setup
-from benchmarks.community.time_to_loss import (
-    EARLIER,
-    REGISTERED,
-    TIMED,
-    VERIFIED,
-    Commands,
-    Comparison,
-    Curve,
-)
+from benchmarks.community.time_to_loss import Commands, Comparison, Curve
+from benchmarks.community.timed_jobs import EARLIER, REGISTERED, TIMED, VERIFIED, share_of
 from benchmarks.community.workload import BATCH, LENGTH
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 
@@ -79,5 +72,5 @@ def _on_one_machine(samples: int, seed: int) -> Curve:
 def _simulate(nodes: int, steps: int, repeats: int) -> simulated.Span:
     graph = costs.graph_of(loss.packed_config(ALONE.model))
     rates = costs.measure(graph, ALONE.batch, repeats)
-    computers, share = [Computer()] * nodes, time_to_loss.share_of(nodes)
+    computers, share = [Computer()] * nodes, share_of(nodes)
     return simulated.simulate(Setup(graph, computers, BATCH, rates, share), steps)

@@ -22,6 +22,7 @@ from benchmarks.community import (
     releases,
     simulated,
     sizes,
+    speedups,
     tasks,
     weeks,
 )
@@ -43,6 +44,8 @@ ROWS: dict[str, tuple[str, runtime.Measure]] = {
         for name, setup in paced.SETUPS.items()
     },
     ADAPTER: ("Real nodes fine-tune SmolLM2-135M", adapter.measure),
+    "community-task": ("Real nodes learn 2,000 rows of Banking77", speedups.measure_task),
+    "community-corrections": ("Real nodes learn 100 corrections", speedups.measure_corrections),
     "community-learning": ("What an adapter learns in rounds", adapter.measure_learning),
     NODES: ("Real nodes pre-train a small Llama", pretraining.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),

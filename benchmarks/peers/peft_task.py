@@ -7,11 +7,11 @@ The adapter, the loss, AdamW, clipping and the schedule are those of `p2pnet tra
 
 from __future__ import annotations
 
-import os
 import random
 import sys
 import time
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any
 
 import peft
@@ -94,7 +94,8 @@ class Rival:
 
     def _packed_loss(self, samples: Sequence[Sample]) -> Any:
         """The samples are one sequence, which has their prompts' common start only once."""
-        common = os.path.commonprefix([prompt[:-1] for prompt, _ in samples])
+        columns = zip(*(prompt[:-1] for prompt, _ in samples), strict=False)
+        common = [each[0] for each in takewhile(lambda each: len(set(each)) == 1, columns)]
         start = len(common)
         tokens, targets = list(common), [_IGNORED] * start
         positions, owners = list(range(start)), [0] * start
