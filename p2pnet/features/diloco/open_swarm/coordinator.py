@@ -44,6 +44,7 @@ from p2pnet.features.diloco.orchestrator.round_ledger import RoundLedger
 from p2pnet.features.diloco.orchestrator.round_status import round_detail, round_status
 from p2pnet.features.diloco.orchestrator.round_strategy import INCOMPLETE, RoundStrategy, opened
 from p2pnet.features.diloco.planning.round_planner import plan_round
+from p2pnet.features.diloco.planning.step_cost import StepCost
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.training_mode import mode_of
@@ -314,7 +315,8 @@ class DilocoTraining(RoundStrategy):
                 return
             self._made[host], count = reply.unit, samples_of(unit)
             seconds = self._workers.trained(host, count, reply.seconds, network.now - self._began)
-            self._times.reported(count, seconds, network.now - self._began, reply.fixed_seconds)
+            cost = StepCost.of(count, unit.steps, seconds, reply.fixed_seconds)
+            self._times.reported(count, seconds, network.now - self._began, cost)
             made = SignedUpdate(host, unit.update.digest, unit.fingerprint, reply.unit)
             waits = self._verifier is not None and self._verifier.sample(
                 made, self._after, seconds, self._workers.verifiers()

@@ -13,7 +13,7 @@ narrows down the `Candidates`, and every step that drops one names an `Idle` rea
 2. `community_planner` chooses a community's trainers, with `speed_estimates` and `trainer_slots`.
 3. `round_planner` gives the trainers their samples, with `sample_shares`.
 4. `round_sizes` is the cost model that says how many trainers and inner steps end a job soonest.
-   `round_times` measures its input, and `forecast` applies it for `p2pnet plan`.
+   `round_times` and `step_cost` measure its input, and `forecast` applies it for `p2pnet plan`.
 
 Language models are *packed* networks: their samples differ in length, and each is assigned to one
 trainer. `graph.rounds` is the number of inner steps in a round, unless the user has left that to

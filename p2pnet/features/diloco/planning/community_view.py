@@ -7,6 +7,8 @@ import statistics
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from p2pnet.features.diloco.planning.step_cost import StepCost
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Machine:
@@ -30,6 +32,7 @@ class Machine:
             It grows with the root of their number, up to the median speed. While a trusted node
             trains alone, the limit is that node's speed, or less if this machine advertises less.
         claimed_speed: of its last inner loop by its own word, without transfers.
+        step_cost: of that inner loop, if it has measured one.
         gflops, up_bytes_per_s, down_bytes_per_s: as it advertises them.
     """
 
@@ -48,6 +51,7 @@ class Machine:
     observed_speed: float = 0.0
     guessed_speed: float = 0.0
     claimed_speed: float = 0.0
+    step_cost: StepCost | None = None
     gflops: float = 0.0
     up_bytes_per_s: int = 0
     down_bytes_per_s: int = 0

@@ -11,6 +11,7 @@ import math
 from dataclasses import dataclass, replace
 
 from p2pnet.features.diloco.algorithm.assignments import RANGES_MAX, TRAINERS_MAX
+from p2pnet.features.diloco.planning.step_cost import StepCost
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import (
     DELTA_BYTES,
@@ -49,7 +50,6 @@ TO_LOOPS_GAIN_MIN, TO_GRADIENTS_GAIN_MIN = 1.1, 1.5
 FROZEN_PASS_TOKENS = 40  # a pass reads the frozen weights in about the time of so many tokens
 # If steps are much slower than a machine's advertised speed explains, their samples are the cause.
 STEP_COST_SLOWDOWN_MAX = 2.0
-FIXED_SHARE_MAX = 0.9  # of a step; a measurement cannot tell how much less its samples take
 TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
 USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
@@ -72,7 +72,7 @@ class Conditions:
         machines: how many peers could work on the job, including those that would verify.
         trainers: how many of them could train in a round, on average, given enough trainer slots.
         speed: the median trainer's samples per second.
-        fixed_s: the part of its step's time that does not depend on the batch, as measured.
+        step_cost: that trainer's, once most trainers have measured theirs.
         overhead_s: by how much recent rounds took longer than their inner loops.
         overhead_trainers: how many peers trained in those rounds.
         up_bytes_per_s, down_bytes_per_s: of the aggregator, or without one of the slowest peer.
@@ -96,7 +96,7 @@ class Conditions:
     trainer_down_bytes_per_s: float = 0.0
     lead: float = 1.0
     gflops: float = 0.0
-    fixed_s: float = 0.0
+    step_cost: StepCost | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,10 +280,8 @@ def size_advice(work: Workload, given: Conditions, measured_batch: float = 0.0) 
 
 def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all: bool) -> Choice:
     """Chooses the number of trainers, and finds what limits it."""
-    batch = (given.speed and measured_batch) or work.batch_size
-    step_s = batch / (given.speed or work.usual_speed)
-    sample_s = _sample_s(work, given, step_s, batch)
-    work = replace(work, step_cost=step_s / sample_s - batch)
+    cost = given.step_cost or _estimated_step_cost(work, given, measured_batch)
+    work, sample_s = replace(work, step_cost=cost.fixed_s / cost.sample_s), cost.sample_s
     most = max(1.0, min(given.trainers, work.slots))
     counts = [most] if uses_all else [*range(1, math.ceil(most)), most]
     options = [_option(work, given, sample_s, trainers) for trainers in counts]
@@ -311,12 +309,13 @@ def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all:
     return replace(best, machines=machines, limit=limit)
 
 
-def _sample_s(work: Workload, given: Conditions, step_s: float, batch: float) -> float:
-    """What each sample adds to the fixed cost of a step, which takes so long with this batch."""
-    if given.fixed_s:
-        return (step_s - min(given.fixed_s, FIXED_SHARE_MAX * step_s)) / batch
+def _estimated_step_cost(work: Workload, given: Conditions, measured_batch: float) -> StepCost:
+    """Splits the time of a step by the cost model."""
+    batch = (given.speed and measured_batch) or work.batch_size
+    step_s = batch / (given.speed or work.usual_speed)
     fixed_s_max = work.step_cost_s_max * max(1.0, USUAL_GFLOPS / (given.gflops or USUAL_GFLOPS))
-    return max(step_s / (batch + work.step_cost), (step_s - fixed_s_max) / batch)
+    sample_s = max(step_s / (batch + work.step_cost), (step_s - fixed_s_max) / batch)
+    return StepCost(step_s - batch * sample_s, sample_s)
 
 
 def _option(work: Workload, given: Conditions, sample_s: float, trainers: float) -> Choice:

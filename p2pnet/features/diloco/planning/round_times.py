@@ -9,6 +9,7 @@ from statistics import median
 
 from p2pnet.features.diloco.planning.community_view import Machine
 from p2pnet.features.diloco.planning.round_sizes import Conditions
+from p2pnet.features.diloco.planning.step_cost import StepCost
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.placement.cost_model import HostView
 
@@ -20,7 +21,7 @@ class _Round:
     trainers: int
     speed: float
     overhead_s: float
-    fixed_s: float = 0.0
+    step_cost: StepCost | None = None
 
 
 class RoundTimes:
@@ -31,29 +32,31 @@ class RoundTimes:
 
     def __init__(self) -> None:
         self._reports: list[tuple[float, float]] = []  # speed, and the time besides training
-        self._fixed_costs: list[float] = []  # of the peers that have measured theirs
+        self._step_costs: list[StepCost] = []  # of the peers that have measured theirs
         self._rounds: deque[_Round] = deque(maxlen=ROUNDS_TIMED)
 
-    def reported(self, samples: float, seconds: float, elapsed_s: float, fixed_s: float) -> float:
+    def reported(
+        self, samples: float, seconds: float, elapsed_s: float, step_cost: StepCost | None
+    ) -> float:
         """Takes a peer's inner loop, which took `seconds` of the `elapsed_s` until its report.
 
-        Returns its samples per second. For `fixed_s`, see `StepTimes`.
+        Returns its samples per second.
         """
         seconds = min(seconds, elapsed_s) if seconds > 0 else elapsed_s
         speed = samples / max(1e-6, seconds)
         self._reports.append((speed, elapsed_s - seconds))
-        if 0 < fixed_s <= seconds:
-            self._fixed_costs.append(fixed_s)
+        if step_cost is not None:
+            self._step_costs.append(step_cost)
         return speed
 
     def ended(self, outer_s: float) -> None:
         """Ends a round, which needed this long to collect its updates and apply the outer step."""
         if reports := self._reports:
             speed, besides_s = (median(column) for column in zip(*reports, strict=True))
-            is_measured = 2 * len(self._fixed_costs) > len(reports)
-            fixed_s = median(self._fixed_costs) if is_measured else 0.0
-            self._rounds.append(_Round(len(reports), speed, besides_s + outer_s, fixed_s))
-        self._reports, self._fixed_costs = [], []
+            is_measured = 2 * len(self._step_costs) > len(reports)
+            cost = StepCost.median(self._step_costs) if is_measured else None
+            self._rounds.append(_Round(len(reports), speed, besides_s + outer_s, cost))
+        self._reports, self._step_costs = [], []
 
     def conditions(
         self, links: Sequence[MemberView | None], *, has_aggregator: bool = False
@@ -63,11 +66,12 @@ class RoundTimes:
         A community names only its aggregator here, and its planner adds the other machines.
         """
         known, rounds = list(filter(None, links)), self._rounds or [_Round(0, 0.0, 0.0)]
+        costs = [each.step_cost for each in rounds if each.step_cost]
         return Conditions(
             machines=len(links),
             trainers=len(links),
             speed=median(each.speed for each in rounds),
-            fixed_s=median([each.fixed_s for each in rounds if each.fixed_s] or [0.0]),
+            step_cost=StepCost.median(costs) if costs else None,
             overhead_s=median(each.overhead_s for each in rounds),
             overhead_trainers=median(each.trainers for each in rounds),
             up_bytes_per_s=_slowest(each.up_bytes_per_s for each in known),

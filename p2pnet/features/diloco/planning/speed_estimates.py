@@ -11,6 +11,8 @@ import statistics
 from p2pnet.features.diloco.planning.community_view import Machine, Machines
 from p2pnet.features.diloco.planning.trainer_slots import FAST_SHARE, capped
 
+CORRECTION_MAX = 4.0  # of an observed speed, by what its machine claims
+
 
 def fastest_trusted(machines: Machines) -> str:
     """The fastest trusted node among machines that include one."""
@@ -26,6 +28,19 @@ def assumed(machines: Machines) -> dict[str, float]:
 def expected(machines: Machines) -> dict[str, float]:
     """Like `assumed`, but an unknown speed is the median, or less if advertised so."""
     return _with_unknown(machines, assumed(machines))
+
+
+def in_steps_of(step_s: float, machines: Machines) -> dict[str, float]:
+    """Like `expected`, if each machine gets the batch for which it needs so long.
+
+    A small batch is slower per sample. Without this correction, a machine that once had a small
+    share would seem slow, and keep getting one.
+    """
+    speeds = expected(machines)
+    for peer, each in machines.items():
+        if each.step_cost and each.claimed_speed and not each.guessed_speed:
+            speeds[peer] *= min(CORRECTION_MAX, each.step_cost.speed(step_s) / each.claimed_speed)
+    return speeds
 
 
 def assumed_or_slow(machines: Machines) -> dict[str, float]:

@@ -35,6 +35,7 @@ from p2pnet.features.diloco.orchestrator.participants import Participant
 from p2pnet.features.diloco.orchestrator.round_status import lost_work, round_detail, round_status
 from p2pnet.features.diloco.orchestrator.round_strategy import RoundStrategy
 from p2pnet.features.diloco.planning.round_plan import Wait
+from p2pnet.features.diloco.planning.step_cost import StepCost
 from p2pnet.features.diloco.timings import IDLE_POLL_S, POLL_WAIT_S
 from p2pnet.graph.round_needs import UNCOMMITTED_MAX
 from p2pnet.graph.training_mode import mode_of
@@ -523,8 +524,9 @@ class CommunityTraining(RoundStrategy):
             took_s = current.reported(peer, reply.unit, unit)
             self._timeline.trained_for(peer, reply.seconds, self._network.now)
             load = samples_of(unit) * assigned.length
-            speed = self._times.reported(load, reply.seconds, took_s, reply.fixed_seconds)
-            self._roster.claimed_speeds[peer] = speed
+            cost = StepCost.of(load, unit.steps, min(reply.seconds, took_s), reply.fixed_seconds)
+            speed = self._times.reported(load, reply.seconds, took_s, cost)
+            self._roster.claimed_speeds[peer], self._roster.step_costs[peer] = speed, cost
             return
         current.progressed(peer, reply)
         if current.has_wrapped_up:  # it may not have begun when it was first told

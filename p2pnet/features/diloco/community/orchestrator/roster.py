@@ -9,6 +9,7 @@ from p2pnet.features.diloco.community.orchestrator.backoff import Backoff, Backo
 from p2pnet.features.diloco.community.orchestrator.compatibility import Compatibility
 from p2pnet.features.diloco.community.orchestrator.trust import Trust, TrustRecords
 from p2pnet.features.diloco.orchestrator.participants import Participant, Participants
+from p2pnet.features.diloco.planning.step_cost import StepCost
 from p2pnet.features.diloco.timings import IDLE_POLL_S
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
@@ -32,6 +33,7 @@ class Roster(Participants):
         trial_speeds: by peer, the most samples per second that its slow trial suggests.
         claimed_speeds: by peer, the samples per second of its last inner loop, by its own word.
             Unlike `speeds`, they do not include its transfers.
+        step_costs: by peer, that of the same inner loop, if it has measured one.
         fast: the only peers that verify, if a few are much faster than all others together.
     """
 
@@ -47,6 +49,7 @@ class Roster(Participants):
         self.assumed_speeds = AssumedSpeeds(self.speeds)
         self.trial_speeds: dict[str, float] = {}
         self.claimed_speeds: dict[str, float] = {}
+        self.step_costs: dict[str, StepCost | None] = {}
         self.fast: Container[str] = ()
         self._backoffs = Backoffs()
         self._excused_until = -1  # the last round in which missing work is not held against anybody
@@ -60,6 +63,7 @@ class Roster(Participants):
         assert self.weights_held.keys() <= live
         assert self.trial_speeds.keys() <= live
         assert self.claimed_speeds.keys() <= live
+        assert self.step_costs.keys() <= live
         assert self.builds.declared.keys() <= live
         self.trust.check()
         self.builds.check()
@@ -128,6 +132,7 @@ class Roster(Participants):
         self.weights_held.pop(peer, None)
         self.trial_speeds.pop(peer, None)
         self.claimed_speeds.pop(peer, None)
+        self.step_costs.pop(peer, None)
         self._ready_at.pop(peer, None)
         self.builds.forget(peer)
         self.trust.forget(peer)

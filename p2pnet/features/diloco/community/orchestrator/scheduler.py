@@ -147,6 +147,7 @@ class Scheduler:
                     observed_speed=roster.speeds.get(peer, 0.0),
                     guessed_speed=roster.assumed_speeds.guesses.get(peer, 0.0),
                     claimed_speed=roster.claimed_speeds.get(peer, 0.0),
+                    step_cost=roster.step_costs.get(peer),
                     gflops=member.gflops * member.workers if member else 0.0,
                     up_bytes_per_s=member.up_bytes_per_s if member else 0,
                     down_bytes_per_s=member.down_bytes_per_s if member else 0,
