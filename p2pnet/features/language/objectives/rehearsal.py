@@ -55,7 +55,7 @@ class Rehearsal(Objective):
 
     def added_tokens(self, position: int) -> int:
         _, targets = _rows_of(self.conversations, self._rehearsed_with([position]))
-        return round(_PASSES * sample_lengths(targets).sum())
+        return round(_PASSES * int(sample_lengths(targets).sum()))
 
     def batch(
         self, fixed: LocalTrainer, data: Samples, rows: Array, seed: str
