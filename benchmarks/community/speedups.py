@@ -95,8 +95,9 @@ def _compare(directory: Path, run: Run, job: _Job) -> Results:
     """Raises `processes.Failed` and `Skipped`."""
     model = models.checkpoint(run.size(models.SMOL, models.TINY), directory, run)
     setup = [("import", model, "--name", "base"), *job.setup]
-    train = "base", "--adapter", "r=8", *job.data, "--name"
-    earlier, timed = (*train, EARLIER, "--rehearsal", 0), (*train, TIMED)
+    # Short rounds let the volunteer that has the model last begin soon after.
+    earlier = "base", "--adapter", "r=8,rounds=4", *job.data, "--name", EARLIER, "--rehearsal", 0
+    timed = "base", "--adapter", "r=8", *job.data, "--name", TIMED
     remarks: list[str] = []
 
     def measure(name: str, nodes: int, kind: str) -> tuple[TimedJob, float]:
