@@ -30,6 +30,7 @@ from versions import (
     wait_for_each_other,
 )
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.data.datasets import open_data
 from p2pnet.dht.routing_table import K
 from p2pnet.records.keyspace import by_distance, name_key
@@ -170,12 +171,18 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
     ann.ask("train", "tuned", "--epochs", "4", "--detach")
     until(lambda: job()["committed_step"] > steps, SLOW_S, "the second job commits")
     versions = [WORKING_TREE, release] if upgraded == "trusted node" else [release, WORKING_TREE]
+    for machine in (ann, bob):
+        machine.node.kill()
+    cut_ms = wall_ms()
     power_cut([ann, bob], versions)
 
     assert exported(ann, "club", folder) == exported(bob, "club", folder) == weights
     assert bob.ask("generate", "club", *GREEDY)["text"] == text
     until(lambda: job()["job"]["state"] == "done", SLOW_S, "the interrupted job ends")
     assert job()["committed_step"] == 3 * steps
+    events = ann.attempt("events", "--network", "tuned").lines
+    later = [each["event"] for each in events if each["wall_ms"] > cut_ms]
+    assert "round_begun" in later, "the power cut came before the job's end"
     ann.ask(*adapter, "later", "--epochs", "2")
     updates = updates_of_bob()
     ann.ask("train", "tuned", "--epochs", "1000", "--detach")
