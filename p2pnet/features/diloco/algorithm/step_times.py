@@ -11,7 +11,7 @@ from collections import deque
 
 import numpy as np
 
-STEPS_KEPT, FITTED_STEPS_MIN = 200, 8
+STEPS_TIMED, FITTED_STEPS_MIN = 200, 8
 ERROR_SHARE_MAX = 0.1  # of a pack's time, for the standard error of its fixed part
 TIMED_PACK_S_MIN = 0.2  # the time of a faster one is mostly that of waiting for threads
 _DEVIATIONS_PER_MAD = 1.48  # the standard deviation of normal noise, per median absolute deviation
@@ -22,7 +22,7 @@ class StepTimes:
     """The recent steps of one network, in this machine's own inner loops and in its replays."""
 
     def __init__(self) -> None:
-        self._packs: deque[tuple[float, float]] = deque(maxlen=STEPS_KEPT)  # tokens and seconds
+        self._packs: deque[tuple[float, float]] = deque(maxlen=STEPS_TIMED)  # tokens and seconds
 
     def add(self, packs: int, tokens: int, seconds: float) -> None:
         """Takes a step."""
