@@ -15,6 +15,7 @@ from p2pnet.base.tasks import cancellable
 from p2pnet.base.units import format_size
 from p2pnet.client.release_memory import release_warning
 from p2pnet.client.session import Session
+from p2pnet.client.training.batch_size import usual_batch_size
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.client.training.epoch_size import EpochSize, loaded_size
 from p2pnet.client.training.expected_time import planned_s, recipe_json
@@ -24,7 +25,6 @@ from p2pnet.client.training.small_jobs import (
     apply_recipe,
     automatic_options,
     check_rehearsal,
-    usual_batch_size,
 )
 from p2pnet.client.training_version import with_usual_version
 from p2pnet.client.weight_format import bytes_to_train, choose_format, free_bytes, hosts_of
@@ -87,7 +87,8 @@ async def plan_adapter(
     rounds = PLANNED if graph.plans_steps else adaptation.rounds
     adaptation = replace(adaptation, rounds=rounds, training_version=graph.training_version)
     epoch = None if data is None else await _count(session, graph, data)
-    usual = await usual_batch_size(session, graph, terms_of(**request.options), data)
+    known = await session.look_up(graph.name)
+    usual = await usual_batch_size(session, graph, terms_of(**request.options), data, known)
     batch_size = request.options.get("batch_size") or usual
 
     async def plan(model: BaseModel, max_length: int) -> dict[str, Any]:

@@ -25,13 +25,11 @@ from p2pnet.client.training.recipe import (
     unshared_tokens,
 )
 from p2pnet.client.training.repeated_data import JobData, data_by_recipe
-from p2pnet.client.training.task_recipe import TASK_BATCH_SIZE
 from p2pnet.data.token_samples import TokenSamples, samples_of
 from p2pnet.data.token_shards import holds_tokens, token_info
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.training_mode import mode_of
 from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
@@ -168,15 +166,6 @@ async def apply_recipe(
     if job.epoch is not data:
         terms.batch_size = min(terms.batch_size, samples)
     return job
-
-
-async def usual_batch_size(
-    session: Session, graph: CompiledGraph, terms: log_pb2.JobBegin, data: TrainingData | None
-) -> int:
-    """The batch size of a job that names none."""
-    if data and has_recipe(graph, terms) and (await data.table_names(session)).is_task:
-        return TASK_BATCH_SIZE
-    return mode_of(graph).default_batch_size
 
 
 async def state_task(

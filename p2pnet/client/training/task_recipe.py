@@ -23,6 +23,10 @@ LARGE_TASK_ROWS, LARGE_TASK_EPOCHS = 10_000, 2.0
 TASK_EPOCHS_MAX = 16.0
 TASK_BATCH_SIZE = 16
 TASK_LR_FACTOR = 2.0  # of a new adapter's `usual_lr`
+# With fewer rows, a machine spends much of its step on the weights and the prompts' common start.
+MACHINE_ROWS = 8
+# On Banking77, eight machines learn more from batches of 32 than from those of 16.
+TASK_BATCH_SIZE_MAX, LARGE_BATCH_STEPS_MIN = 32, 240  # it was measured with so many steps
 
 HELD_OUT_SHARE, HELD_OUT_ROWS_MAX = 0.05, 200
 SMALL_TABLE_ROWS = 200  # it holds out none, since a score on so few would say nothing
@@ -33,6 +37,12 @@ def task_epochs(rows: int) -> float:
     exponent = math.log(LARGE_TASK_EPOCHS / SMALL_TASK_EPOCHS, LARGE_TASK_ROWS / SMALL_TASK_ROWS)
     epochs = SMALL_TASK_EPOCHS * math.pow(rows / SMALL_TASK_ROWS, exponent)
     return min(TASK_EPOCHS_MAX, max(1.0, round(epochs, 9)))
+
+
+def task_batch_size(rows: int, wanted: int = TASK_BATCH_SIZE_MAX) -> int:
+    """The batch size nearest to `wanted` that leaves a job on so many rows enough steps."""
+    most = min(TASK_BATCH_SIZE_MAX, int(rows * task_epochs(rows) / LARGE_BATCH_STEPS_MIN))
+    return max(TASK_BATCH_SIZE, min(wanted, most))
 
 
 def held_out_rows(tables: Sequence[Iterable[tuple[Array, Array]]]) -> list[Array]:

@@ -24,6 +24,7 @@ from p2pnet.client.results import Job
 from p2pnet.client.session import LocalNodeError
 from p2pnet.client.training import jobs
 from p2pnet.client.training.audits import Audit, AuditedRun
+from p2pnet.client.training.batch_size import usual_batch_size
 from p2pnet.client.training.batches import as_array
 from p2pnet.client.training.community_data import mix_references
 from p2pnet.client.training.data_sources import Data, TrainingData
@@ -59,7 +60,6 @@ from p2pnet.client.training.small_jobs import (
     has_recipe,
     may_add_data,
     state_task,
-    usual_batch_size,
     warn_of_unused_auto,
 )
 from p2pnet.client.training.step_queue import QueuedBatch
@@ -294,7 +294,9 @@ class NetworkTrainer(NetworkBase):
         data.read_for(terms.objective)
         network, epoch = self._network, await self._data.for_job(data)
         if options.get("batch_size") is None and has_recipe(graph, terms):
-            terms.batch_size = await usual_batch_size(network.session, graph, terms, epoch)
+            terms.batch_size = await usual_batch_size(
+                network.session, graph, terms, epoch, network.info
+            )
         set_aside = None
         if automatic_options(options) and has_recipe(graph, terms) and await may_add_data(network):
             epoch, _, set_aside = await apply_recipe(network.session, graph, terms, epoch, options)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from record_samples import written
 from rounding_emulation import emulate_rounding
 from virtual_time import InlineCompute
 
+from p2pnet.client import auto_settings
 from p2pnet.client.inspection.adapter_plan import plan_adapter
 from p2pnet.client.training import recipe, task_recipe
 from p2pnet.client.training.data_sources import opened
@@ -62,6 +64,36 @@ async def test_a_task_in_the_mix(tmp_path: Path, caplog: pytest.LogCaptureFixtur
         assert 5 < len(held_out) < 30
         questions = sorted(each.question for each in trained + held_out)
         assert questions == sorted(f"At {n}?" for n in range(300))
+
+
+@pytest.mark.parametrize(("machines", "batch"), [(2, 16), (3, 24), (20, 32)])
+async def test_a_new_adapters_batch_suits_the_machines_and_later_jobs_keep_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, machines: int, batch: int
+) -> None:
+    real_plan, helping, table = auto_settings.plan, [machines], rows(2000, "high", "low")
+
+    async def plan(*arguments: Any, **options: Any) -> dict[str, Any]:
+        found = await real_plan(*arguments, **options)
+        return found | {"rounds": found["rounds"] | {"machines": helping[0]}}
+
+    async with FedSwarm(tmp_path / "swarm", "az") as swarm:
+        ann = Club(swarm, "a").founder
+        base = await ann.import_model(write_model(tmp_path / "model"), name="tiny")
+        monkeypatch.setattr(auto_settings, "plan", plan)
+        tuned = await base.fine_tune(table, detach=True, **CHOICE)
+        await tuned.stop_job()
+        assert (await tuned.job())["batch_size"] == batch
+
+        helping[0] = 1
+        await tuned.fine_tune(table, detach=True)
+        await tuned.stop_job()
+        assert (await tuned.job())["batch_size"] == batch
+
+
+def test_one_more_row_lowers_a_tasks_steps_by_at_most_a_tenth() -> None:
+    sizes = range(1, 20_000)
+    steps = [n * task_recipe.task_epochs(n) / task_recipe.task_batch_size(n) for n in sizes]
+    assert all(after >= 0.9 * before for before, after in pairwise(steps))
 
 
 async def test_a_faq_keeps_the_recipe_of_conversations(
