@@ -82,12 +82,12 @@ async def test_a_new_adapters_batch_suits_the_machines_and_later_jobs_keep_it(
         monkeypatch.setattr(auto_settings, "plan", plan)
         tuned = await base.fine_tune(table, detach=True, **CHOICE)
         await tuned.stop_job()
-        assert (await tuned.job())["batch_size"] == batch
+        assert begun((await tuned.status()).job.begin).batch_size == batch
 
         helping[0] = 1
         await tuned.fine_tune(table, detach=True)
         await tuned.stop_job()
-        assert (await tuned.job())["batch_size"] == batch
+        assert begun((await tuned.status()).job.begin).batch_size == batch
 
 
 def test_one_more_row_lowers_a_tasks_steps_by_at_most_a_tenth() -> None:
