@@ -34,7 +34,9 @@ def round_status(
         status.advice = speed_advice(job.work, job.conditions, choice, job.measured_batch, left_out)
         status.finish_s = choice.overhead_s
         if choice.machines > choice.trainers:  # nothing overlaps the last round's verification
-            status.finish_s += choice.train_s * min(plan.steps, choice.last_steps) / choice.steps
+            # An earlier round says nothing about the last one, which may have fewer trainers.
+            last_steps = min(plan.steps if plan.is_last else choice.steps, choice.last_steps)
+            status.finish_s += choice.train_s * last_steps / choice.steps
     for peer, part in current.parts.items():
         status.trainers.add(
             host=peer,

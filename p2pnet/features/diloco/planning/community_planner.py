@@ -261,10 +261,7 @@ def _divide(
     free_shares: Mapping[str, float],
 ) -> Decision:
     """Divides the round among the drawn machines by their speeds, which may leave out some more."""
-    if job.work.steps:  # as in `round_sizes`, only planned rounds use the measured step costs
-        expected = speed_estimates.expected(able.machines)
-    else:
-        expected = speed_estimates.in_steps_of(job.choice.train_s / job.choice.steps, able.machines)
+    expected = speed_estimates.in_steps_of(job.choice.train_s / job.choice.steps, able.machines)
     speeds = trainer_slots.capped({peer: expected[peer] for peer in drawn.machines}, ())
     if not (job.plans_gradients or job.has_newcomers):
         for peer in speeds:

@@ -280,8 +280,7 @@ def size_advice(work: Workload, given: Conditions, measured_batch: float = 0.0) 
 
 def _best(work: Workload, given: Conditions, measured_batch: float, *, uses_all: bool) -> Choice:
     """Chooses the number of trainers, and finds what limits it."""
-    measured = None if work.steps else given.step_cost  # it is for sizing planned rounds
-    cost = measured or _estimated_step_cost(work, given, measured_batch)
+    cost = given.step_cost or _estimated_step_cost(work, given, measured_batch)
     work, sample_s = replace(work, step_cost=cost.fixed_s / cost.sample_s), cost.sample_s
     most = max(1.0, min(given.trainers, work.slots))
     counts = [most] if uses_all else [*range(1, math.ceil(most)), most]
