@@ -54,12 +54,15 @@ def three_machines(swarm: Swarm, release: str) -> list[Machine]:
     return machines
 
 
-def power_cut(machines: Sequence[Machine], versions: Sequence[str]) -> None:
+def power_cut(machines: Sequence[Machine], versions: Sequence[str]) -> int:
+    """Returns the time at which all machines were off."""
     for machine in machines:
         machine.node.kill()
+    cut_ms = wall_ms()
     for machine, version in zip(machines, versions, strict=True):
         machine.restart(version)
     wait_for_each_other(machines)
+    return cut_ms
 
 
 def exported(machine: Machine, name: str, folder: Path) -> bytes:
@@ -171,10 +174,7 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
     ann.ask("train", "tuned", "--epochs", "4", "--detach")
     until(lambda: job()["committed_step"] > steps, SLOW_S, "the second job commits")
     versions = [WORKING_TREE, release] if upgraded == "trusted node" else [release, WORKING_TREE]
-    for machine in (ann, bob):
-        machine.node.kill()
-    cut_ms = wall_ms()
-    power_cut([ann, bob], versions)
+    cut_ms = power_cut([ann, bob], versions)
 
     assert exported(ann, "club", folder) == exported(bob, "club", folder) == weights
     assert bob.ask("generate", "club", *GREEDY)["text"] == text
