@@ -87,9 +87,9 @@ async def plan_adapter(
     rounds = PLANNED if graph.plans_steps else adaptation.rounds
     adaptation = replace(adaptation, rounds=rounds, training_version=graph.training_version)
     epoch = None if data is None else await _count(session, graph, data)
-    known = await session.look_up(graph.name)
-    usual = await usual_batch_size(session, graph, terms_of(**request.options), data, known)
-    batch_size = request.options.get("batch_size") or usual
+    batch_size = request.options.get("batch_size") or await usual_batch_size(
+        session, graph, terms_of(**request.options), data, await session.look_up(graph.name)
+    )
 
     async def plan(model: BaseModel, max_length: int) -> dict[str, Any]:
         settings = replace(adaptation, max_length=max_length)
