@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import ADAPTER, COMPONENTS, neighbour_of
 from p2pnet.graph.catalogue.shapes import matrices
-from p2pnet.graph.compiled import CompiledGraph, Node, Optimizer
+from p2pnet.graph.compiled import CompiledGraph, Node, Optimizer, per_graph
 from p2pnet.graph.compiler import changed, draft_of
 from p2pnet.graph.draft import (
     CHAIN,
@@ -124,6 +124,13 @@ def usual_lr(adapted: CompiledGraph) -> float:
     layers = (matrices(adapted.node(node).param_shapes) for node in adapters_of(adapted))
     width = statistics.mode(columns for each in layers for columns, _ in each.values())
     return max(CAUTIOUS_LR, round(NARROW_LR * min(1.0, NARROW_WIDTH / width), 4))
+
+
+@per_graph
+def lr_over_usual(graph: CompiledGraph) -> float:
+    """A LoRA network's learning rate as a multiple of `usual_lr`; 1 for other networks."""
+    lr = graph.optimizer.config.get("lr")
+    return lr / usual_lr(graph) if adapters_of(graph) and isinstance(lr, int | float) else 1.0
 
 
 def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph:

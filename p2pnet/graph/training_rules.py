@@ -18,6 +18,8 @@ class TrainingRules:
         has_muon: the optimizer may be Muon.
         scales_muon_by_batch: Muon's inner rate grows with the batches that a round's peers train
             in a step. Otherwise it grows with the peers, even if they share one batch.
+        limits_adapter_rate: peers that share one batch raise an adapter's inner rate no further
+            than they would raise the usual one.
         has_planned_steps: the planner may choose the inner steps of each round.
         has_gradient_rounds: in a round of one step, peers may return their gradients, to which the
             outer step applies the network's AdamW.
@@ -68,6 +70,7 @@ class TrainingRules:
     first_release: str
     has_muon: bool
     scales_muon_by_batch: bool
+    limits_adapter_rate: bool
     has_planned_steps: bool
     has_gradient_rounds: bool
     clips_once: bool
@@ -104,6 +107,7 @@ RULES = {
         first_release="0.1.0",
         has_muon=False,
         scales_muon_by_batch=False,
+        limits_adapter_rate=False,
         has_planned_steps=False,
         has_gradient_rounds=False,
         clips_once=False,
@@ -179,4 +183,5 @@ RULES[5] = replace(
     fuses_layers=True,
     mixes_rehearsal=True,
     rounds_less_alone=True,
+    limits_adapter_rate=True,
 )

@@ -13,12 +13,14 @@ import pytest
 from planner_inputs import AFTER, AUTO, BATCH, GRAPH, SECOND, begin, ledger, peers, unit
 from tiny_language import CONTEXT, language_graph
 
+from p2pnet.client.training.task_recipe import TASK_LR_FACTOR
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco.algorithm.assignments import Assignment, count, first, merged
 from p2pnet.features.diloco.host.round_samples import locate
 from p2pnet.features.diloco.orchestrator.round_ledger import WholeBatches
 from p2pnet.features.diloco.planning.round_planner import Assignments, note_for, plan_round
 from p2pnet.features.diloco.planning.round_sizes import SEQUENTIAL_STEPS_MIN, Conditions
+from p2pnet.graph.adapters import Adaptation, usual_lr, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.v1 import log_pb2, pnode_pb2
 
@@ -256,3 +258,23 @@ def test_muons_rate_grows_with_whole_batches(version: int, steps: int, for_rate:
     )
     plan = begin(ledger(steps, graph), AFTER, peers(4))
     assert [each.peers for each in plan.values()] == [for_rate] * 4
+
+
+@pytest.mark.parametrize(
+    ("version", "times_usual", "steps", "for_rate"),
+    [
+        (5, 0.5, 100, 8),
+        (5, 1.0, 100, 8),
+        (5, 1.2, 100, 4),
+        (5, TASK_LR_FACTOR, 100, 1),
+        (5, TASK_LR_FACTOR, 4000, 4),
+        (4, TASK_LR_FACTOR, 100, 8),
+    ],
+)
+def test_sharing_a_batch_does_not_raise_an_adapters_high_rate(
+    version: int, times_usual: float, steps: int, for_rate: int
+) -> None:
+    base, usual = GRAPH, Adaptation(rounds=30, max_length=CONTEXT, training_version=version)
+    lr = times_usual * usual_lr(with_adapters(base, usual))
+    plan = begin(ledger(steps, with_adapters(base, replace(usual, lr=lr))), AFTER, peers(8))
+    assert [each.peers for each in plan.values()] == [for_rate] * 8

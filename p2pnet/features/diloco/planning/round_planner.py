@@ -29,6 +29,7 @@ from p2pnet.features.diloco.planning.sample_shares import (
     divide_by_count,
     divide_by_tokens,
 )
+from p2pnet.graph.adapters import lr_over_usual
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 
 # Rounds of up to so many samples are divided by tokens. In larger ones, the lengths average out.
@@ -190,11 +191,18 @@ def _with_length(job: JobView, assigned: Assignment) -> Assignment:
 
 
 def _peers_for_rate(job: JobView, steps: int, shares: Mapping[str, int]) -> int:
-    """The number of peers by which the inner learning rate is scaled."""
-    if job.graph.optimizer.type != MUON or not job.graph.rules.scales_muon_by_batch:
-        return len(shares)
-    batches = sum(shares.values()) / steps / job.work.batch_size
-    return min(len(shares), max(1, round(batches)))
+    """The number of peers by which the inner learning rate is scaled.
+
+    Each batch in a step counts. Peers that share one have noisier gradients, so they must not
+    raise a rate that is high already, such as a task's: the loss would stop falling.
+    """
+    graph, peers = job.graph, len(shares)
+    batches = min(peers, max(1, round(sum(shares.values()) / steps / job.work.batch_size)))
+    if graph.optimizer.type == MUON:
+        return batches if graph.rules.scales_muon_by_batch else peers
+    if graph.rules.limits_adapter_rate and (excess := lr_over_usual(graph)) > 1:
+        return max(batches, round(peers * excess**-4))  # `peers_factor` is the fourth root
+    return peers
 
 
 def note_for(job: JobView, peers: int) -> str:
