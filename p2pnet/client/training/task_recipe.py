@@ -25,7 +25,7 @@ TASK_BATCH_SIZE = 16
 TASK_LR_FACTOR = 2.0  # of a new adapter's `usual_lr`
 # With fewer rows, a machine spends much of its step on the weights and the prompts' common start.
 MACHINE_ROWS = 8
-# On Banking77, eight machines learn more from batches of 32 than from those of 16.
+# On Banking77, eight machines learn almost as much from batches of 32 as one does from 16.
 TASK_BATCH_SIZE_MAX, LARGE_BATCH_STEPS_MIN = 32, 240  # it was measured with so many steps
 
 HELD_OUT_SHARE, HELD_OUT_ROWS_MAX = 0.05, 200
