@@ -113,6 +113,7 @@ def adapter_name(base: CompiledGraph, adaptation: Adaptation) -> str:
     return adaptation.name or f"{base.name}-adapter"
 
 
+@per_graph
 def usual_lr(adapted: CompiledGraph) -> float:
     """The default learning rate of a new LoRA network.
 
@@ -126,11 +127,10 @@ def usual_lr(adapted: CompiledGraph) -> float:
     return max(CAUTIOUS_LR, round(NARROW_LR * min(1.0, NARROW_WIDTH / width), 4))
 
 
-@per_graph
-def lr_over_usual(graph: CompiledGraph) -> float:
-    """A LoRA network's learning rate as a multiple of `usual_lr`; 1 for other networks."""
-    lr = graph.optimizer.config.get("lr")
-    return lr / usual_lr(graph) if adapters_of(graph) and isinstance(lr, int | float) else 1.0
+def lr_over_usual(graph: CompiledGraph, lr: float | None) -> float:
+    """A job's learning rate, or else the spec's, as a multiple of `usual_lr`; 1 without LoRA."""
+    rate = graph.optimizer.config.get("lr") if lr is None else lr
+    return rate / usual_lr(graph) if adapters_of(graph) and isinstance(rate, int | float) else 1.0
 
 
 def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph:

@@ -300,6 +300,11 @@ class TrainingTerms:
     def _found(self) -> _Settings:
         return _settings(self.signed)
 
+    @property
+    def lr(self) -> float | None:
+        """The base learning rate that a job has set in place of the spec's, if any."""
+        return self._found.lr
+
     def optimizer(self, config: Mapping[str, Any], step: int) -> dict[str, Any]:
         """The optimizer's config for a step, given the config in the network's spec."""
         (job, lr), step = self._found, self.at_step or step

@@ -278,3 +278,16 @@ def test_sharing_a_batch_does_not_raise_an_adapters_high_rate(
     lr = times_usual * usual_lr(with_adapters(base, usual))
     plan = begin(ledger(steps, with_adapters(base, replace(usual, lr=lr))), AFTER, peers(8))
     assert [each.peers for each in plan.values()] == [for_rate] * 8
+
+
+@pytest.mark.parametrize(
+    ("of_spec", "of_job", "for_rate"), [(1.0, TASK_LR_FACTOR, 1), (TASK_LR_FACTOR, 1.0, 8)]
+)
+def test_a_jobs_own_rate_counts_instead_of_the_adapters(
+    of_spec: float, of_job: float, for_rate: int
+) -> None:
+    adaptation = Adaptation(rounds=30, max_length=CONTEXT, training_version=5)
+    usual = usual_lr(with_adapters(GRAPH, adaptation))
+    graph = with_adapters(GRAPH, replace(adaptation, lr=of_spec * usual))
+    plan = begin(ledger(100, graph, lr=of_job * usual), AFTER, peers(8))
+    assert [each.peers for each in plan.values()] == [for_rate] * 8

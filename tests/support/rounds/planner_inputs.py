@@ -26,10 +26,12 @@ def ledger(
     graph: CompiledGraph = GRAPH,
     commit: log_pb2.Commit | None = None,
     *,
+    lr: float | None = None,
     keeps_work: bool = True,
 ) -> WholeBatches:
     terms = log_pb2.JobBegin(epochs=1, batch_size=BATCH, after_step=AFTER, steps=steps)
-    return WholeBatches(graph, Job("", common_pb2.Signed(), terms), commit, keeps_work=keeps_work)
+    job = Job("", common_pb2.Signed(), terms)
+    return WholeBatches(graph, job, commit, lr=lr, keeps_work=keeps_work)
 
 
 def begin(

@@ -46,6 +46,7 @@ class RoundLedger(ABC):
     """One job's progress. A shallow copy continues independently, as overlapping rounds need.
 
     Args:
+        lr: see `JobView`.
         keeps_work: inner loops count that began under an earlier plan or orchestrator. That lets
             their peers choose them, so a community does without it.
 
@@ -55,9 +56,11 @@ class RoundLedger(ABC):
 
     wraps_up = False
 
-    def __init__(self, graph: CompiledGraph, job: Job, *, keeps_work: bool = True) -> None:
+    def __init__(
+        self, graph: CompiledGraph, job: Job, *, lr: float | None = None, keeps_work: bool = True
+    ) -> None:
         self._graph, self._job, self._batch_size = graph, job, int(job.begin.batch_size)
-        self._keeps_work = keeps_work
+        self._lr, self._keeps_work = lr, keeps_work
         self._work = Workload.of(graph, self._batch_size, int(job.begin.steps) * self._batch_size)
         if job.begin.objective.kind == GRPO:
             self._work = replace(self._work, waste_share=GRPO_WASTE_SHARE)
@@ -74,6 +77,7 @@ class RoundLedger(ABC):
             conditions=conditions,
             after=after,
             last_step=self._job.last_step,
+            lr=self._lr,
             measured_batch=self._measured_batch,
             lengths=self._lengths,
         )
@@ -197,9 +201,10 @@ class WholeBatches(RoundLedger):
         job: Job,
         commit: log_pb2.Commit | None = None,
         *,
+        lr: float | None = None,
         keeps_work: bool = True,
     ) -> None:
-        super().__init__(graph, job, keeps_work=keeps_work)
+        super().__init__(graph, job, lr=lr, keeps_work=keeps_work)
         self._end = self._work.samples
         self._next = _NextRound()  # known after `conclude`
         self._was_gradient: bool | None = None  # of the last round that has ended
@@ -314,9 +319,14 @@ def _median_batch(units: Sequence[pnode_pb2.Unit]) -> float:
 
 
 def ledger_for(
-    graph: CompiledGraph, job: Job, commit: log_pb2.Commit | None = None, *, keeps_work: bool = True
+    graph: CompiledGraph,
+    job: Job,
+    commit: log_pb2.Commit | None = None,
+    *,
+    lr: float | None = None,
+    keeps_work: bool = True,
 ) -> RoundLedger:
     """The ledger for a network's job, which continues from its last commit."""
     if graph.is_packed:
-        return WholeBatches(graph, job, commit, keeps_work=keeps_work)
-    return DividedBatches(graph, job, keeps_work=keeps_work)
+        return WholeBatches(graph, job, commit, lr=lr, keeps_work=keeps_work)
+    return DividedBatches(graph, job, lr=lr, keeps_work=keeps_work)

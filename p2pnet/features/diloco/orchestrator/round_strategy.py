@@ -194,10 +194,14 @@ class RoundStrategy(TrainingStrategy):
 
     def _new_ledger(self) -> RoundLedger:
         """The ledger for the rest of the job, from the last commit."""
-        network = self._network
+        network, history = self._network, self._network.history
         assert network.job is not None
         return ledger_for(
-            network.graph, network.job, network.history.commit, keeps_work=self._keeps_work
+            network.graph,
+            network.job,
+            history.commit,
+            lr=history.terms.lr,
+            keeps_work=self._keeps_work,
         )
 
     def _may_begin(self, is_anybody_coming: Callable[[], bool]) -> bool:

@@ -19,6 +19,7 @@ class JobView:
     Attributes:
         after: the network's step from which the round starts.
         last_step: the network's step at which the job ends.
+        lr: the learning rate that replaces the spec's, if this job or an earlier one has set any.
         expects_peers: more peers will soon be ready, so the round should be short.
         has_newcomers: likewise, since the next one must wait for most of its updates' replays.
         awaits_downloads: more machines could train, if they had recent weights.
@@ -38,6 +39,7 @@ class JobView:
     conditions: Conditions
     after: int
     last_step: int
+    lr: float | None = None
     expects_peers: bool = False
     has_newcomers: bool = False
     awaits_downloads: bool = False

@@ -200,7 +200,7 @@ def _peers_for_rate(job: JobView, steps: int, shares: Mapping[str, int]) -> int:
     batches = min(peers, max(1, round(sum(shares.values()) / steps / job.work.batch_size)))
     if graph.optimizer.type == MUON:
         return batches if graph.rules.scales_muon_by_batch else peers
-    if graph.rules.limits_adapter_rate and (excess := lr_over_usual(graph)) > 1:
+    if graph.rules.limits_adapter_rate and (excess := lr_over_usual(graph, job.lr)) > 1:
         return max(batches, round(peers * excess**-4))  # `peers_factor` is the fourth root
     return peers
 
