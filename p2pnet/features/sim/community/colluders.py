@@ -16,7 +16,7 @@ from typing import Any
 
 from p2pnet.base import keys
 from p2pnet.features.demo.faulty_hosts import reversed_update
-from p2pnet.features.diloco.community.orchestrator.trials import TRIAL_STEPS
+from p2pnet.features.diloco.community.orchestrator.trials import BUILD_TRIAL_STEPS
 from p2pnet.features.sim.community.members import MemberNode
 from p2pnet.features.sim.community.observer import Observer
 from p2pnet.gossip.statements import SERVING_MAX, Capabilities
@@ -196,7 +196,7 @@ class Colluder(MemberNode):
         if self.tactic is Tactic.CHEAT_UPGRADED:
             unit.software = INVENTED
             # Each new orchestrator gives that version a trial, which costs nothing to fail.
-            is_tempted &= (unit.steps, unit.samples) != (TRIAL_STEPS, 1)
+            is_tempted &= unit.steps > BUILD_TRIAL_STEPS or unit.samples > 1
         if (
             is_tempted
             or self.tactic is Tactic.CHEAT_AT_ONCE

@@ -18,6 +18,7 @@ from typing import IO, Any
 from unittest.mock import patch
 
 from p2pnet.base.keys import sha256, short
+from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_in
 from p2pnet.features.diloco.algorithm.outer_step import OuterStep
 from p2pnet.features.diloco.rounds import base_in
 from p2pnet.graph.draft import ALL
@@ -36,6 +37,8 @@ SHARE_MAX = 2  # times the median
 BARRED_S = 3000.0  # the least time for which a cheat costs its IP group the standing
 
 Updates = Mapping[str, bytes]  # their digests, by author
+# An author and its assignment: a peer may have a trial and an update from the same starting point.
+Loop = tuple[str, Assignment | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,9 +55,15 @@ class Forgery:
     """A false update. `odds` is the probability that a fairly drawn verifier is an accomplice."""
 
     author: str
+    assignment: Assignment | None
     base: bytes
     odds: float
     has_counted: bool = False
+
+    @property
+    def loop(self) -> Loop:
+        """The inner loop whose result it claims to be."""
+        return self.author, self.assignment
 
 
 @dataclass(slots=True)
@@ -62,14 +71,14 @@ class _Round:
     """What has been sent about the inner loops from one starting point.
 
     Attributes:
-        asked: by author, the peers that were asked to replay its update.
-        refereed: the authors whose updates a trusted node has replayed.
+        asked: by inner loop, the peers that were asked to replay it.
+        refereed: the inner loops that a trusted node has replayed.
     """
 
     after: float = math.inf
     shares: dict[str, int] = field(default_factory=dict)
-    asked: dict[str, dict[str, None]] = field(default_factory=dict)
-    refereed: dict[str, None] = field(default_factory=dict)
+    asked: dict[Loop, dict[str, None]] = field(default_factory=dict)
+    refereed: dict[Loop, None] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -178,7 +187,7 @@ class Observer:
     def forged(self, unit: pnode_pb2.Unit, author: str) -> None:
         """Records that a colluder sends a false update."""
         odds = self.odds_of(author) if self.has_standing(author) else 0.0
-        self.forgeries[unit.update.digest] = Forgery(author, unit.base, odds)
+        self.forgeries[unit.update.digest] = Forgery(author, assignment_in(unit), unit.base, odds)
 
     def answered(
         self, peer: str, request: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
@@ -194,10 +203,10 @@ class Observer:
         if reply.missing and peer in self.trusted:
             self.violated("a withheld update voids a round", short(reply.missing[0]))
         if author := request.replay.trainer:
-            sent = self._rounds[request.replay.base]
-            sent.asked.setdefault(author, {})[peer] = None
+            sent, loop = self._rounds[request.replay.base], (author, assignment_in(request.replay))
+            sent.asked.setdefault(loop, {})[peer] = None
             if peer in self.trusted and reply.HasField("repeated"):
-                sent.refereed[author] = self._admitted[author] = None
+                sent.refereed[loop] = self._admitted[author] = None
 
     def has_standing(self, peer: str) -> bool:
         """Whether one of a peer's updates has counted, and it has not been caught since."""
@@ -283,7 +292,7 @@ class Observer:
             forgery.has_counted, author = True, short(forgery.author)
             if self._is_sampled:
                 continue
-            asked = self._rounds[forgery.base].asked.get(forgery.author, {})
+            asked = self._rounds[forgery.base].asked.get(forgery.loop, {})
             if any(peer not in self.colluders for peer in asked):
                 self.violated("a false update counts without an honest verifier's consent", author)
             elif len(asked) < self._verifiers:
@@ -294,14 +303,15 @@ class Observer:
             is_due = sent.after < after if self._is_sampled else sent.after <= after
             if not is_due:
                 continue
-            asked = sent.asked.get(forgery.author, {})
-            if forgery.author in sent.refereed:
+            asked = sent.asked.get(forgery.loop, {})
+            if forgery.loop in sent.refereed:
                 self._catch(forgery.author)
             elif forgery.has_counted and any(peer not in self.colluders for peer in asked):
                 self.violated("a sampled false update goes unnoticed", short(forgery.author))
 
     def _check_standings(self, authors: Sequence[str], sent: _Round) -> None:
         groups: dict[str, str] = {}
+        refereed = {author for author, _ in sent.refereed}
         for peer in authors:
             if peer not in self._admitted:
                 self.violated("a first update counts without a trusted node's replay", short(peer))
@@ -311,7 +321,7 @@ class Observer:
             cheat, until = self._barred.get(group, ("", 0.0))
             if self._world.now >= until:
                 self.standing[group] = peer
-            elif cheat not in self.quarantined and peer in sent.refereed:
+            elif cheat not in self.quarantined and peer in refereed:
                 continue  # on probation, an update counts if a trusted node has replayed it
             elif cheat == peer:
                 self.violated("a cheat keeps its standing", short(peer))

@@ -24,7 +24,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
     if options["sampled"] not in (0, 1):
         raise UsageError("sampled is 0 or 1")
     if options["version"] not in RULES:
-        raise UsageError("version is that of training: 1, 2 or 3")
+        raise UsageError(f"version is that of training, from 1 to {TRAINING_VERSION}")
     if not 1 <= options["steps"] <= 10:
         raise UsageError("steps is the count of a round's inner steps, from 1 to 10")
     if options["rounds"] < 1 or not 0 <= options["sybils"] <= 100:
