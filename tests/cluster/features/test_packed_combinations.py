@@ -81,13 +81,18 @@ def packed_data(folder: Path, text: str) -> Data:
     return Data({}, f"{folder}/long.jsonl", f"{folder}/half.jsonl")
 
 
-def create(case: Case, folder: Path, model: str, check: str) -> None:
+def create(case: Case, folder: Path, model: str, option: str) -> None:
     """Creates the packed network, untrained."""
+    # A verified network has a replica on each node, so that the killed one is a host.
+    is_replicated = option == "kill" and not case.has_rounds
+    check = "all" if option == "check" else "auto" * is_replicated
     rounds = 2 * case.has_rounds
     if model != "from-scratch":
         base = case.swarm.nodes[0].client.network(model)
         lr = 0.01 if case.data.train.startswith("text:") else 0.03
-        if rounds:  # peer ids seed their rounding, and a higher rate amplifies that noise
+        # Peer ids seed the rounding in rounds, and a higher rate amplifies that noise. A run that
+        # is resumed is so long that it ends early in its warm-up, at a fraction of the rate.
+        if rounds and option != "resume":
             lr = 0.004
         base.adapter(4, lr=lr, name=case.name, rounds=rounds, check=check)
         return
@@ -133,9 +138,7 @@ def test_packed_combination(
     swarm: Swarm, language: Path, mode: str, option: str, model: str, text: str
 ) -> None:
     case = Case(swarm, f"packed-{mode}-{option}", mode, packed_data(language, text))
-    # A verified network has a replica on each node, so that the killed one is a host.
-    is_replicated = option == "kill" and not case.has_rounds
-    create(case, language, model, "all" if option == "check" else "auto" * is_replicated)
+    create(case, language, model, option)
     before = case.loss(case.name)
     if option == "kill":
         survives_a_kill(case)
