@@ -23,6 +23,7 @@ from p2pnet.features.governance.releases import releases
 from p2pnet.features.sim.sample_networks import OWNER_KEY
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import frozen_bytes, trusted_needs
+from p2pnet.v1.pnode_pb2 import Inspected
 
 ROUNDS, VALIDATIONS, BATCH, TOKENS = 40, 5, 8, 1024
 PRETRAINING_STEPS_MIN = 4000
@@ -110,15 +111,21 @@ class Job:
         self._late_peers: list[str] = []
         self._stalled_s = 0.0
         self._faults = Counter[str]()  # by group
+        self._has_failed_download = False
 
     def play(self) -> Job:
-        missed = Backoffs.missed
+        missed, fetch_ended = Backoffs.missed, PendingRound.fetch_ended
 
         def blamed(backoffs: Backoffs, group: str, *rest: Any) -> None:
             self._faults[group] += bool(group)
             missed(backoffs, group, *rest)
 
+        def noted(current: PendingRound, signed: Any, found: Inspected) -> None:
+            self._has_failed_download |= bool(found.problem)
+            fetch_ended(current, signed, found)
+
         self._patches = ExitStack()
+        self._patches.enter_context(patch.object(PendingRound, "fetch_ended", noted))
         with self.swarm.running(), patch.object(Backoffs, "missed", blamed), self._patches:
             try:
                 self._train_and_release()
@@ -197,16 +204,26 @@ class Job:
             swarm.stall(swarm.user_loop.machine, seconds)
 
     def _fill_disk(self, round_s: float) -> None:
+        """Fills it when a volunteer has an update to send.
+
+        A commit that needs room may end the round first. So a sole trusted node's disk is filled
+        again, until a download has failed.
+        """
         store, seconds = self.swarm.trusted[0].store, FULL_DISK_ROUNDS * round_s
-        self._stalled_s += seconds
         reported, trusted = PendingRound.reported, self.swarm.community.trusted
 
         def fill_before_upload(current: PendingRound, peer: str, *rest: Any) -> float:
             if peer not in trusted:
                 waiting.stop()
-                self.swarm.world.after(seconds, setattr, store, "bytes_max", store.bytes_max)
+                self._stalled_s += seconds
+                self.swarm.world.after(seconds, make_room, store.bytes_max)
                 store.bytes_max = 0
             return reported(current, peer, *rest)
+
+        def make_room(bytes_max: int) -> None:
+            store.bytes_max = bytes_max
+            if len(trusted) == 1 and not self._has_failed_download:
+                waiting.start()
 
         waiting = patch.object(PendingRound, "reported", fill_before_upload)
         waiting.start()
