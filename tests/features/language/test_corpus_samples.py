@@ -150,13 +150,14 @@ async def use_corpus(folder, megabytes):
 def test_ten_times_the_corpus_takes_the_same_memory(tmp_path):
     """The peak includes mapped pages. The larger corpus has 72 MB more of tokens."""
     program = f"""
-import asyncio, pathlib, re, runpy
+import asyncio, pathlib, re, runpy, sys
+sys.path[:] = {sys.path!r}  # with the tests' helpers
 from p2pnet.features.language.text import documents
 documents.BATCH_CHARS = 1 << 18  # whatever the number of cores
 for size in (4, 40):
     asyncio.run(runpy.run_path({__file__!r})["use_corpus"](pathlib.Path({str(tmp_path)!r}), size))
     print(re.search(r"VmHWM:\\s*(\\d+)", pathlib.Path("/proc/self/status").read_text())[1])
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    done = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, check=True)
     small_kib, large_kib = map(int, done.stdout.split())
     assert large_kib - small_kib < 20 << 10
