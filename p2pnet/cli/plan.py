@@ -262,6 +262,7 @@ def _training_text(found: dict[str, Any]) -> Iterator[str]:
 
 def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
     from p2pnet.base.units import format_duration, format_size
+    from p2pnet.graph.round_needs import PROCESS_BYTES
 
     rounds = found["rounds"]
     if not rounds or "outlook" not in rounds:  # older nodes do not report this
@@ -278,6 +279,8 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
                 f"With less, down to {sizes['least_memory_bytes']}, it reads the weights from its "
                 "disk, layer by layer."
             )
+    if rounds.get("needs"):
+        yield f"Each node's process takes about {format_size(PROCESS_BYTES)} of memory besides."
     if rounds.get("download_s", 0) >= 1:
         yield f"The model takes about {format_duration(rounds['download_s'])} to reach all members."
     if rounds["trainers"] > 1:

@@ -22,6 +22,8 @@ UNCOMMITTED_MAX = 4
 # A trusted node keeps the states of so many rounds in memory, if each has at most this size.
 IN_MEMORY_MAX, SMALL_STATES_BYTES = 3, 128 << 20
 
+PROCESS_BYTES = 370 << 20  # an idle node with torch, which `--memory` does not count
+
 _STARTS_KEPT = DELTAS_MAX + 2  # the recent starting weights, and those that are being made
 _WITH_HEADERS = 1.08  # of packets, and their acknowledgements
 _MERGED_INT4 = 1.5  # a release has int8 where an adapter is merged into int4

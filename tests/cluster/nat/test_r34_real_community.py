@@ -30,6 +30,7 @@ from benchmarks.processes import Processes
 from benchmarks.runtime.home_links import HomeLinks, Speed, why_no_homes
 from p2pnet.base.units import format_size
 from p2pnet.features.language.checkpoints import hub
+from p2pnet.graph.round_needs import PROCESS_BYTES
 from p2pnet.node.event_bus import read_lines
 
 pytestmark = [
@@ -189,6 +190,8 @@ def tell_story(community: Community, model: Path, folder: Path) -> dict[str, Any
 
 def test_r34(community: Community, tmp_path: Path) -> None:
     needs = tell_story(community, hub.download("HuggingFaceTB/SmolLM2-135M-Instruct"), tmp_path)
+    for planned in needs.values():
+        planned["memory_bytes"] += PROCESS_BYTES  # the peaks are those of whole processes
     unchanged = {"trusted": community.trusted[:2], "volunteer": community.volunteers[1:3]}
     used = {
         role: community.peaks[one] | community.peaks[other]

@@ -68,7 +68,8 @@ def test_forecast_of_a_community_names_its_limit() -> None:
     assert advice.endswith("--batch-size 64 would use 100, in 625 steps instead of 5000.")
     assert outlook.endswith("of 100 machines help; the limit is the job's length.")
     assert time.startswith("An epoch takes about ")
-    *_, outlook, advice, time = _rounds_text({"rounds": eight})
+    *needs, outlook, advice, time = _rounds_text({"rounds": eight})
+    assert "Each node's process takes about 370.0 MiB of memory besides." in needs
     assert advice.endswith("`p2pnet invite --machines N --registered`.")
     assert outlook.endswith("the limit is verification.")
     assert time.startswith("An epoch takes about ")
