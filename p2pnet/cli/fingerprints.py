@@ -10,6 +10,7 @@ import click
 
 from p2pnet.cli import still_working
 from p2pnet.errors import UsageError
+from p2pnet.platforms.terminal import is_terminal
 
 T = TypeVar("T")
 
@@ -49,4 +50,4 @@ def confirmed(
 
 def is_interactive() -> bool:
     """Whether the user can be asked."""
-    return sys.stdin.isatty()
+    return is_terminal(sys.stdin)

@@ -53,8 +53,21 @@ def command_line(*words: str) -> str:
         return shlex.join(words)
 
 
+def is_terminal(stream: TextIO) -> bool:
+    """Like `isatty`, which on Windows is also true of NUL, the input of many scripts."""
+    return stream.isatty() and _is_console(stream)
+
+
 def enable_escape_sequences(out: TextIO) -> bool:
     """Whether a terminal follows ANSI escape sequences, which a Windows console is asked to do."""
+    if sys.platform == "win32":
+        return _is_console(out, new_mode=_VIRTUAL_TERMINAL_PROCESSING)
+    else:
+        return os.environ.get("TERM", "dumb") != "dumb"
+
+
+def _is_console(stream: TextIO, new_mode: int = 0) -> bool:
+    """Whether Windows has a console for a stream, and lets it add a mode; True elsewhere."""
     if sys.platform == "win32":
         import msvcrt
 
@@ -62,14 +75,14 @@ def enable_escape_sequences(out: TextIO) -> bool:
         import win32console
 
         try:
-            handle = msvcrt.get_osfhandle(out.fileno())
+            handle = msvcrt.get_osfhandle(stream.fileno())
             console: Any = win32console.PyConsoleScreenBufferType(handle)
-            console.SetConsoleMode(console.GetConsoleMode() | _VIRTUAL_TERMINAL_PROCESSING)
-        except pywintypes.error:  # such as NUL, which passes for a terminal
+            mode = console.GetConsoleMode()
+            if new_mode:
+                console.SetConsoleMode(mode | new_mode)
+        except pywintypes.error:
             return False
-        return True
-    else:
-        return os.environ.get("TERM", "dumb") != "dumb"
+    return True
 
 
 def is_foreground(out: TextIO) -> bool:

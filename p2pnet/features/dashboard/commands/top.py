@@ -15,6 +15,7 @@ from p2pnet.cli.options import Command, data_dir_option, json_option
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 from p2pnet.platforms.processes import on_signal
+from p2pnet.platforms.terminal import is_terminal
 
 if TYPE_CHECKING:
     from p2pnet.client.session import Session
@@ -53,7 +54,7 @@ def top(data_dir: Path, as_json: bool) -> None:
     from p2pnet.features.dashboard.watcher import node_session
 
     DataDir(data_dir).socket()  # raises if no node runs there
-    if not as_json and not (sys.stdin.isatty() and sys.stdout.isatty()):
+    if not as_json and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise UsageError("top needs a terminal: use --json for a snapshot instead")
 
     async def run() -> None:

@@ -27,6 +27,7 @@ from p2pnet.features.language.commands.saved_conversation import (
     load_conversation,
     save_conversation,
 )
+from p2pnet.platforms.terminal import is_terminal
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client, Network
@@ -103,7 +104,7 @@ def chat(
             "--keep and --correct are for a reply that you have read: leave out --message and "
             "--system"
         )
-    terminal = sys.stdin.isatty() and message is None
+    terminal = is_terminal(sys.stdin) and message is None
     with common.connect() as client:
         network = client.chat_model(name, local=local)
         where = network.who_answers()

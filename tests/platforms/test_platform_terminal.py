@@ -1,0 +1,20 @@
+"""Only a terminal counts as one."""
+
+import os
+import sys
+
+import pytest
+
+from p2pnet.platforms.terminal import is_terminal
+
+
+def test_the_null_device_is_no_terminal() -> None:
+    with open(os.devnull) as null:
+        assert not is_terminal(null)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")
+def test_a_pseudo_terminal_is_one() -> None:
+    controller, device = os.openpty()
+    with open(controller, "rb"), open(device) as stream:
+        assert is_terminal(stream)
