@@ -45,12 +45,13 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
     """
     from p2pnet.base.clock import wall_ms
     from p2pnet.base.keys import short
+    from p2pnet.client.inspection import node_events
     from p2pnet.client.inspection import trace as ask
     from p2pnet.client.inspection.describe import member_json
     from p2pnet.client.inspection.event_messages import with_names
 
     try:
-        after = ask.since_of(since, wall_ms())
+        after = node_events.since_of(since, wall_ms())
     except UsageError as error:
         raise click.BadParameter(str(error), param_hint="--since") from None
     shown = 0
@@ -68,15 +69,15 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
                 if as_json:
                     print_json(told)
                 elif event.event != "following":
-                    when = ask.time_of(event.wall_ms)
+                    when = node_events.time_of(event.wall_ms)
                     fields = dict(event.fields)
                     if name := fields.pop("peer_name", ""):
                         names[short(fields["peer"])] = name
-                    words = with_names(ask.fields_text(fields), names)
+                    words = with_names(node_events.fields_text(fields), names)
                     click.echo(printable(f"{when}  {event.event:14}  {words}").rstrip())
 
     with query(data_dir) as client:
-        client.run(show(), ask.FOLLOW_TIMEOUT_S)
+        client.run(show(), node_events.FOLLOW_TIMEOUT_S)
     if network and not shown:
         click.echo(f"p2pnet: this node has no events of a network {network!r}", err=True)
 
@@ -102,6 +103,7 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     from p2pnet.base.clock import wall_ms
     from p2pnet.base.datadir import write_whole
     from p2pnet.base.keys import short
+    from p2pnet.client.inspection import node_events
     from p2pnet.client.inspection import trace as ask
     from p2pnet.client.inspection.chrome_trace import chrome_trace
     from p2pnet.client.inspection.job_timeline import job_timeline
@@ -114,7 +116,7 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
             write_whole(output, json.dumps(chrome_trace(timeline, job, wall_ms())).encode())
     lines = [
         f"{row['ms'] / 1000:10.3f}  {short(event.node)}  {event.event:14}  "
-        f"{ask.fields_text(event.fields)}".rstrip()
+        f"{node_events.fields_text(event.fields)}".rstrip()
         for row, event in zip(shown["events"], timeline.events, strict=True)
     ]
     lines = lines or [f"No peer has events of {shown['name']}."]

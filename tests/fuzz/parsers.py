@@ -38,13 +38,8 @@ from p2pnet.base.versioned_files import seal, unseal
 from p2pnet.bootstrap.link import Link, parse_link
 from p2pnet.bootstrap.sources import parse_list
 from p2pnet.client.inspection.chrome_trace import chrome_trace
-from p2pnet.client.inspection.timeline import (
-    mentioned,
-    out_of_order,
-    parse_event,
-    timeline_of,
-)
-from p2pnet.client.inspection.trace import fields_text
+from p2pnet.client.inspection.node_events import fields_text, parse_event
+from p2pnet.client.inspection.timeline import mentioned, out_of_order, timeline_of
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import snapshot, wire
 from p2pnet.dht.kademlia import Kademlia

@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import Any
 
 from p2pnet.base.keys import short
-from p2pnet.client.inspection.timeline import NodeEvent, Timeline
+from p2pnet.client.inspection.node_events import NodeEvent
+from p2pnet.client.inspection.timeline import Timeline
 from p2pnet.v1.orchestrator_pb2 import JobTimeline
 
 TRACKS = ("orchestrator", "steps", "log", "host", "members", "job")  # each peer's, in this order

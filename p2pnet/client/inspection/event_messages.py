@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pnet.base.text import printable
-from p2pnet.client.inspection.trace import fields_text, value_text
+from p2pnet.client.inspection.node_events import fields_text, value_text
 from p2pnet.records.manifest import MOVING
 
 ROUTINE = frozenset(

@@ -11,70 +11,16 @@ times to its own clock.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from p2pnet.base.hlc import WALL_MS_MAX, Timestamp, parse_timestamp
-from p2pnet.errors import MalformedError
+from p2pnet.base.hlc import Timestamp
+from p2pnet.client.inspection.node_events import NodeEvent
 
-LINE_CHARS_MAX = 32 << 10
-_NAME_CHARS_MAX = 64
-_FIELDS_MAX = 64
 CLOCK_READ = "clock_read"
-_STAMPED = ("event", "at", "wall_ms", "node")
 
 _EFFECTS = ("allocated", "placed")  # of the event `claimed` of the same term
-
-
-@dataclass(frozen=True, slots=True)
-class NodeEvent:
-    """One event of one node. `wall_ms` is according to that node's clock."""
-
-    at: Timestamp
-    node: str
-    event: str
-    wall_ms: int
-    fields: Mapping[str, Any]
-
-    def to_json(self) -> dict[str, Any]:
-        """Returns the event as `p2pnet trace --json` prints it."""
-        return {
-            "event": self.event,
-            "at": str(self.at),
-            "wall_ms": self.wall_ms,
-            "node": self.node,
-            **self.fields,
-        }
-
-
-def parse_event(line: str, node: str = "") -> NodeEvent:
-    """Parses an event from a line of JSON. `node` is its sender, by default the line's `node`.
-
-    Raises:
-        MalformedError: the line is not a valid event.
-    """
-    if len(line) > LINE_CHARS_MAX:
-        raise MalformedError(f"an event has at most {LINE_CHARS_MAX} characters")
-    try:
-        data = json.loads(line)
-    except (ValueError, RecursionError):
-        raise MalformedError("an event is not JSON") from None
-    if not isinstance(data, dict) or len(data) > _FIELDS_MAX:
-        raise MalformedError("an event is not a JSON object")
-    event, at, wall_ms = data.get("event"), data.get("at"), data.get("wall_ms")
-    if not isinstance(event, str) or not 0 < len(event) <= _NAME_CHARS_MAX:
-        raise MalformedError("an event has no name")
-    if not event.isprintable() or not isinstance(at, str):
-        raise MalformedError("an event has no name or no timestamp")
-    if type(wall_ms) is not int or not 0 <= wall_ms <= WALL_MS_MAX:
-        raise MalformedError("an event has no time")
-    sender = node or data.get("node", "")
-    if not isinstance(sender, str):
-        raise MalformedError("an event has no valid node")
-    fields = {name: value for name, value in data.items() if name not in _STAMPED}
-    return NodeEvent(parse_timestamp(at), sender, event, wall_ms, fields)
 
 
 @dataclass(frozen=True, slots=True)

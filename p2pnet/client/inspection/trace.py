@@ -2,52 +2,16 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import AsyncGenerator, Mapping
-from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncGenerator
+from typing import Any
 
-from p2pnet.base.hlc import Timestamp, parse_timestamp
-from p2pnet.base.keys import short
-from p2pnet.base.text import listed, printable
-from p2pnet.client.inspection.timeline import (
-    NodeEvent,
-    Timeline,
-    out_of_order,
-    parse_event,
-    timeline_of,
-)
-from p2pnet.errors import MalformedError, UnreachableError, UsageError, reraised
+from p2pnet.client.inspection.node_events import FOLLOW_TIMEOUT_S, NodeEvent, parse_event
+from p2pnet.client.inspection.timeline import Timeline, out_of_order, timeline_of
+from p2pnet.client.session import Session
+from p2pnet.errors import UnreachableError, UsageError, reraised
 from p2pnet.v1 import control_pb2
 
-if TYPE_CHECKING:  # a node formats events without loading the client
-    from p2pnet.client.session import Session
-
-FOLLOW_TIMEOUT_S = 24 * 3600.0
 KEPT_TIMEOUT_S = 60.0
-_SHOWN_MAX = 8  # the most items of a list that text output shows
-
-_AGO = re.compile(r"(\d{1,6})([smhd])")
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-_OMITTED = ("network", "network_id")
-_LABELS = {"epoch": "claim"}  # labels for fields whose JSON key is an older name
-
-
-def since_of(text: str, wall_ms: int) -> str:
-    """Converts a duration before now (90s, 10m, 2h, 1d) or a timestamp to a timestamp.
-
-    Raises:
-        UsageError: `text` is neither.
-    """
-    ago = _AGO.fullmatch(text)
-    if ago is not None:
-        return str(Timestamp(max(0, wall_ms - int(ago[1]) * _SECONDS[ago[2]] * 1000), 0))
-    try:
-        return str(parse_timestamp(text)) if text else ""
-    except MalformedError:
-        raise UsageError(
-            f"{text[:40]!r} is not a duration: use 90s, 10m or 2h, or the `at` of an event"
-        ) from None
 
 
 async def events(
@@ -96,35 +60,3 @@ async def trace(session: Session, name: str) -> tuple[dict[str, Any], Timeline]:
         "out_of_order": out_of_order(timeline.events),
     }
     return shown, timeline
-
-
-def time_of(wall_ms: int) -> str:
-    """Formats a node's wall-clock time in this machine's time zone."""
-    try:
-        return datetime.fromtimestamp(wall_ms / 1000).isoformat(" ", "milliseconds")
-    except (OverflowError, OSError, ValueError):
-        return "(no date)"
-
-
-def fields_text(fields: Mapping[str, Any]) -> str:
-    """Formats an event's fields as one line, with short peer ids."""
-    parts = [
-        f"{_LABELS.get(name, name.replace('_', ' '))} {value_text(value)}"
-        for name, value in fields.items()
-        if name not in _OMITTED and value not in ("", None)
-    ]
-    network = fields.get("network")
-    text = ", ".join([value_text(network), *parts] if network else parts)
-    return printable(text)
-
-
-def value_text(value: Any, between: str = " ") -> str:
-    """Formats a field's value. The result may contain unprintable characters."""
-    if isinstance(value, dict):
-        value = [f"{name} on {value_text(inner)}" for name, inner in value.items()]
-    if isinstance(value, list):
-        return listed([value_text(item) for item in value], _SHOWN_MAX, between)
-    text = str(value)
-    if re.fullmatch(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", text):
-        return short(text)
-    return text[:200]

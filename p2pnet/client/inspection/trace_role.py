@@ -8,13 +8,8 @@ from itertools import islice, pairwise
 
 from p2pnet.base import clock
 from p2pnet.base.redaction import redacted
-from p2pnet.client.inspection.timeline import (
-    CLOCK_READ,
-    NodeEvent,
-    mentioned,
-    parse_event,
-    read_clock,
-)
+from p2pnet.client.inspection.node_events import NodeEvent, parse_event
+from p2pnet.client.inspection.timeline import CLOCK_READ, mentioned, read_clock
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError
 from p2pnet.hops.peers import Peers
 from p2pnet.net.rpc.methods import Caller, served

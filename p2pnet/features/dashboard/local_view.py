@@ -16,7 +16,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.units import format_size
 from p2pnet.client.inspection.describe import fields
 from p2pnet.client.inspection.event_messages import ROUTINE, sentence
-from p2pnet.client.inspection.timeline import NodeEvent
+from p2pnet.client.inspection.node_events import NodeEvent
 from p2pnet.errors import P2PNetError
 from p2pnet.v1 import control_pb2
 

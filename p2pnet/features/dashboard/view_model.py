@@ -14,7 +14,7 @@ from typing import Any
 from p2pnet.base.keys import short
 from p2pnet.client.inspection.describe import fields
 from p2pnet.client.inspection.network_json import status_json
-from p2pnet.client.inspection.timeline import NodeEvent
+from p2pnet.client.inspection.node_events import NodeEvent
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET

@@ -26,8 +26,9 @@ from p2pnet.base.tasks import wait_until_set
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.inspection.event_messages import ROUTINE, with_names
 from p2pnet.client.inspection.explain import read_log
-from p2pnet.client.inspection.timeline import CLOCK_READ, NodeEvent, parse_event
-from p2pnet.client.inspection.trace import events, since_of
+from p2pnet.client.inspection.node_events import NodeEvent, parse_event, since_of
+from p2pnet.client.inspection.timeline import CLOCK_READ
+from p2pnet.client.inspection.trace import events
 from p2pnet.client.networks import is_pinned
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, RemoteError

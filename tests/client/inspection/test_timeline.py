@@ -16,13 +16,11 @@ from scale import examples
 from p2pnet.base.clock import Causality
 from p2pnet.base.hlc import Timestamp
 from p2pnet.client.inspection.chrome_trace import TRACKS, chrome_trace
+from p2pnet.client.inspection.node_events import LINE_CHARS_MAX, NodeEvent, parse_event
 from p2pnet.client.inspection.timeline import (
-    LINE_CHARS_MAX,
-    NodeEvent,
     Timeline,
     mentioned,
     out_of_order,
-    parse_event,
     read_clock,
     timeline_of,
 )

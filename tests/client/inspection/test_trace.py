@@ -18,8 +18,8 @@ from p2pnet.base.hlc import Timestamp
 from p2pnet.base.keys import short
 from p2pnet.cli import options
 from p2pnet.cli.events import events, trace
-from p2pnet.client.inspection.timeline import parse_event, read_clock
-from p2pnet.client.inspection.trace import fields_text, since_of, time_of
+from p2pnet.client.inspection.node_events import fields_text, parse_event, since_of, time_of
+from p2pnet.client.inspection.timeline import read_clock
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.node.event_bus import EventBus

@@ -16,7 +16,8 @@ from p2pnet.base import clock
 from p2pnet.base.clock import Causality
 from p2pnet.base.hlc import Timestamp
 from p2pnet.client.inspection import trace_role
-from p2pnet.client.inspection.timeline import parse_event, timeline_of
+from p2pnet.client.inspection.node_events import parse_event
+from p2pnet.client.inspection.timeline import timeline_of
 from p2pnet.client.inspection.trace_role import PAGE_EVENTS_MAX, TraceRole
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.rpc.methods import Caller

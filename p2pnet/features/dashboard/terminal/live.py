@@ -27,8 +27,7 @@ from p2pnet.base.tasks import wait_until_set
 from p2pnet.cli.node.join_output import LiveView
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.inspection.event_messages import ROUTINE, with_names
-from p2pnet.client.inspection.timeline import parse_event
-from p2pnet.client.inspection.trace import FOLLOW_TIMEOUT_S, since_of
+from p2pnet.client.inspection.node_events import FOLLOW_TIMEOUT_S, parse_event, since_of
 from p2pnet.features.dashboard import local_view
 from p2pnet.features.dashboard.terminal.this_machine import INDENT, LAST_EVENTS, Row, fit, rows_of
 from p2pnet.net.bridge import AsyncioThread
