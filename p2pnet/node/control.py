@@ -215,6 +215,7 @@ class Control:
         found, failed = await self._get_all(keys)
         if failed and not any(found.values()):
             raise failed[0]
+        self.node.policy_source.adopt_stored()  # the next command must not go by an older charter
         return pb.GetRecordsReply(
             records=[
                 records_pb2.HeldRecord(record=record.signed, age_ms=round(record.age_s * 1000))

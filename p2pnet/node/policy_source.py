@@ -31,6 +31,9 @@ class PolicySource:
     def member_seen(self, peer_id: str, capabilities: Capabilities) -> None:
         """Called on trio with each new member record, which may hint at a newer charter."""
 
+    def adopt_stored(self) -> None:
+        """Adopts a newer list that a lookup or a peer has stored on this node. Runs on trio."""
+
     def describe(self) -> dict[str, Any] | None:
         """The service that the node is restricted to, as JSON, or None. Thread-safe."""
         return None

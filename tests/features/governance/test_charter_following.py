@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -19,11 +21,13 @@ from p2pnet.features.governance.policies import service_policy as shell
 from p2pnet.features.governance.policies.service_file import Pin
 from p2pnet.features.governance.policies.service_policy import ServiceFollower, publish_list
 from p2pnet.node import list_store_shell
+from p2pnet.node.control import Control
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records.charter import Changes
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.proposals import board_id, open_list_or_proposal
+from p2pnet.v1.control_pb2 import GetRecordsRequest
 
 pytestmark = pytest.mark.runs_on("virtual trio")
 
@@ -88,6 +92,25 @@ async def test_the_earlier_of_two_lists_arrives_second_at_one_node(
         found = await dhts[2].get(service_key(ID if is_decided else board_id(ID)))
         wanted = {later.payload} if is_decided else {earlier.payload, later.payload}
         assert {record.content.payload for record in found} == wanted
+
+
+async def test_a_decision_that_a_client_has_read_is_in_force_on_its_node(tmp_path: Path) -> None:
+    night = FullShutdown(tmp_path)
+    async with night.on(0, 1, 2) as dhts:
+        await trio.sleep(1)  # until the routing tables are filled
+        await publish_list(dhts[0], CHARTER)
+        follower = policy_of(dhts[2], Pin(ID))
+        await follower.look_up()
+        await decide(night, dhts[0], Changes(networks=(TWO,)), "ann", "bob")
+        assert "does not list" in follower.policy().why_unlisted(TWO, b"")
+        control = Mock(node=Mock(policy_source=follower, dht=dhts[2], discovery=dhts[2]))
+        control._get_all = partial(Control._get_all, control)
+
+        await Control._get_records(control, GetRecordsRequest(keys=[service_key(ID)]), Mock())
+
+        assert follower.policy().why_unlisted(TWO, b"") == ""
+        assert follower.follow_hints(0), "what goes with the decision is still looked up"
+        assert not follower.follow_hints(0), "but only once"
 
 
 async def test_a_follower_continues_with_new_governors(tmp_path: Path) -> None:

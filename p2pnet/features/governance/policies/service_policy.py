@@ -59,6 +59,7 @@ class ServiceFollower(PolicySource):
         self._newest = ServiceTracker(pin.service_id)
         self._hints, self._hinted = CharterHints(), trio.Event()
         self._pause_s = LIST_REFRESH_S
+        self._is_refresh_due = False
         self._conflicts: set[int] = set()  # versions whose conflict has been reported
         if error := self._lists.unreadable.get(pin.service_id):
             raise error
@@ -115,15 +116,22 @@ class ServiceFollower(PolicySource):
 
     def follow_hints(self, now: float) -> bool:
         """Adopts a newer list that was stored here; returns whether to look for one now."""
+        self.adopt_stored()
+        if self._is_refresh_due:
+            self._is_refresh_due = False
+            return True
+        if is_due := self._hints.take_due(now):
+            self._pause_s = LIST_REFRESH_S
+        return is_due
+
+    def adopt_stored(self) -> None:
         stored = self._lists.known.of(self._newest.found_by)
         if stored and stored[0] != self._newest.service:
             version = self._newest.service
             self.reload()
             if self._newest.service is not version:
-                return True  # for what goes with it, and since this node may be trusted now
-        if is_due := self._hints.take_due(now):
-            self._pause_s = LIST_REFRESH_S
-        return is_due
+                # For what goes with it, and since this node may be trusted now.
+                self._is_refresh_due = True
 
     def reload(self) -> None:
         """Adopts the newest manifest stored here, following any change of governors."""
