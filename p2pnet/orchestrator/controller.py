@@ -19,6 +19,7 @@ training, `Migrations` planned moves of VNodes, and `Heartbeats` the hosts' leas
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 
 from p2pnet.base.core import Tick
@@ -39,9 +40,13 @@ from p2pnet.orchestrator.requests import PendingRequests
 from p2pnet.orchestrator.training.feeder_state import refused
 from p2pnet.orchestrator.training.strategy import strategy_for
 from p2pnet.orchestrator.training.verifier import Verifier
+from p2pnet.storage.retention import UNNAMED_KEPT_S
 from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 
 IMPROVE_S = 30.0
+# After a commit. Holders spare the states that are new or pinned, which the last commit of a job
+# would leave on their disks. By this time they are neither.
+RETAIN_AGAIN_S = 2 * UNNAMED_KEPT_S
 NOT_IN_USE = "it is not in use, and is stored on disk"
 
 
@@ -95,6 +100,7 @@ class Controller:
         self._begin: m.Begin | None = None
         self._improve_at = 0.0
         self._holder_returned = False  # a peer that stores committed states has rejoined
+        self._retain_at = math.inf
 
     # The `Core` interface
 
@@ -273,11 +279,19 @@ class Controller:
                 part.tick()
         if network.ready and now >= self._improve_at:
             self._improve_at = now + IMPROVE_S
-            if self._holder_returned:
-                self._holder_returned = False
-                self.training.commits.retain_again()
+            self._retain_if_due()
             if not network.uncommitted:
                 self._migrations.improve()
+
+    def _retain_if_due(self) -> None:
+        """Repeats which states to retain for a holder that has rejoined, and after training."""
+        is_idle = not (self.network.feeder.connected or self.is_busy)
+        if is_idle and self.network.now >= self._retain_at:
+            self._retain_at = math.inf
+        elif not self._holder_returned:
+            return
+        self._holder_returned = False
+        self.training.commits.retain_again()
 
     def _placed(self) -> None:
         """Starts the term, once all hosts have answered their allocations."""
@@ -416,6 +430,7 @@ class Controller:
         return None if checkpoint is None else (Entry.CHECKPOINT, checkpoint)
 
     def _committed(self, before: Mapping[str, common_pb2.BlobRef]) -> None:
+        self._retain_at = self.network.now + RETAIN_AGAIN_S
         self._recovery.committed()
         self.network.verdicts_changed()
         self.training.committed(before)

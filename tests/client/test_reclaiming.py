@@ -16,9 +16,11 @@ from small_network import SNAPSHOT_EVERY, submit, train
 
 from p2pnet.base.keys import sha256
 from p2pnet.client import ownership, submission
+from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
+from p2pnet.orchestrator.controller import IMPROVE_S, RETAIN_AGAIN_S
 from p2pnet.records.manifest import Terms
 from p2pnet.storage.garbage_collector import CHECK_EVERY_S_MAX, FIRST_CHECK_S
 from p2pnet.storage.retention import UNNAMED_KEPT_S, UPLOAD_KEPT_S, BlobRetention
@@ -101,6 +103,20 @@ async def test_cancel_deletes_every_state_of_a_trained_network(tmp_path: Path) -
         assert stored_anywhere(swarm) == DIGESTS
         await ownership.cancel(session, other, OWNER)
         assert not stored_anywhere(swarm)
+
+
+@pytest.mark.more
+async def test_superseded_states_are_deleted_after_training(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path) as swarm:
+        session = MemorySession(swarm)
+        network = await submit(session, swarm["a"].peer_id)
+        await train(session, network, 6 * SNAPSHOT_EVERY)
+        history = await history_of(session, network)
+        refs = [ref for commit in history.commits.commits for ref in commit.states.values()]
+        needed = {ref.digest.hex() for ref in (*refs, *history.journals)}
+        assert stored_anywhere(swarm) > needed, "the others are too new to be deleted"
+        await asyncio.sleep(RETAIN_AGAIN_S + IMPROVE_S + 1)
+        assert stored_anywhere(swarm) == needed
 
 
 @pytest.mark.parametrize("second", ["derived", "imported again"])
