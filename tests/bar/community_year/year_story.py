@@ -131,8 +131,11 @@ class Year:
                 self._events["jobs"] += 1
                 club.world.run_for(60.0)
         sizes, end = Counter[str](), min(calendar.days, day + calendar.week) * DAY_S
+        had_ended = False
         while (left_s := end - club.world.now) > 1e-6:
-            was_idle, before = not club.is_training, club.counts["bytes"]
+            # With this rig's timers, a job's last `Retain` follows up to four hours after its end.
+            was_idle, had_ended = had_ended, not club.is_training
+            before = club.counts["bytes"]
             club.world.run_for(min(left_s, DAY_S / 4))
             sizes |= table_sizes(club.core, club.verifiers[club.orchestrator].standings.table)
             sizes |= {"the log, kB": club.log.size_bytes // 1000}
