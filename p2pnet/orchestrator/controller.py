@@ -19,7 +19,6 @@ training, `Migrations` planned moves of VNodes, and `Heartbeats` the hosts' leas
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 
 from p2pnet.base.core import Tick
@@ -100,7 +99,7 @@ class Controller:
         self._begin: m.Begin | None = None
         self._improve_at = 0.0
         self._holder_returned = False  # a peer that stores committed states has rejoined
-        self._retain_at = math.inf
+        self._retain_at: float | None = None
 
     # The `Core` interface
 
@@ -122,7 +121,7 @@ class Controller:
         times = [self._recovery.resume_at, self._requests.deadline()]
         if self.network.ready:
             times += [self._heartbeats.at, self._improve_at, self._migrations.deadline()]
-            times.append(self.training.deadline())
+            times += [self.training.deadline(), self._retain_at]
         return min((at for at in times if at is not None), default=None)
 
     def check(self) -> None:
@@ -277,21 +276,23 @@ class Controller:
         for part in (self.training, self._heartbeats, self._migrations):
             if network.ready:
                 part.tick()
+        if network.ready and self._retain_at is not None and now >= self._retain_at:
+            self._retain_if_idle()
         if network.ready and now >= self._improve_at:
             self._improve_at = now + IMPROVE_S
-            self._retain_if_due()
+            if self._holder_returned:
+                self._holder_returned = False
+                self.training.commits.retain_again()
             if not network.uncommitted:
                 self._migrations.improve()
 
-    def _retain_if_due(self) -> None:
-        """Repeats which states to retain for a holder that has rejoined, and after training."""
-        is_idle = not (self.network.feeder.connected or self.is_busy)
-        if is_idle and self.network.now >= self._retain_at:
-            self._retain_at = math.inf
-        elif not self._holder_returned:
-            return
-        self._holder_returned = False
-        self.training.commits.retain_again()
+    def _retain_if_idle(self) -> None:
+        """Repeats which states to retain, once training has ended."""
+        if self.network.feeder.connected or self.is_busy:
+            self._retain_at = self.network.now + RETAIN_AGAIN_S
+        else:
+            self._retain_at = None
+            self.training.commits.retain_again()
 
     def _placed(self) -> None:
         """Starts the term, once all hosts have answered their allocations."""

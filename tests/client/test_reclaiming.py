@@ -20,7 +20,7 @@ from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
-from p2pnet.orchestrator.controller import IMPROVE_S, RETAIN_AGAIN_S
+from p2pnet.orchestrator.controller import RETAIN_AGAIN_S
 from p2pnet.records.manifest import Terms
 from p2pnet.storage.garbage_collector import CHECK_EVERY_S_MAX, FIRST_CHECK_S
 from p2pnet.storage.retention import UNNAMED_KEPT_S, UPLOAD_KEPT_S, BlobRetention
@@ -115,7 +115,7 @@ async def test_superseded_states_are_deleted_after_training(tmp_path: Path) -> N
         refs = [ref for commit in history.commits.commits for ref in commit.states.values()]
         needed = {ref.digest.hex() for ref in (*refs, *history.journals)}
         assert stored_anywhere(swarm) > needed, "the others are too new to be deleted"
-        await asyncio.sleep(RETAIN_AGAIN_S + IMPROVE_S + 1)
+        await asyncio.sleep(RETAIN_AGAIN_S + 1)
         assert stored_anywhere(swarm) == needed
 
 

@@ -15,6 +15,7 @@ from p2pnet.features.sim.footprint import table_sizes
 from p2pnet.features.sim.scenario import Report, share
 from p2pnet.graph.draft import ALL
 from p2pnet.log.jobs import STOPPED
+from p2pnet.orchestrator.controller import RETAIN_AGAIN_S
 
 SUSPENDED_MAX, COUNTED_MIN, SLOWER_MAX = 3, 0.85, 1.05
 # The first changes only last bits. The second changes results, by mistake.
@@ -131,12 +132,12 @@ class Year:
                 self._events["jobs"] += 1
                 club.world.run_for(60.0)
         sizes, end = Counter[str](), min(calendar.days, day + calendar.week) * DAY_S
-        had_ended = False
-        while (left_s := end - club.world.now) > 1e-6:
-            # With this rig's timers, a job's last `Retain` follows up to four hours after its end.
-            was_idle, had_ended = had_ended, not club.is_training
-            before = club.counts["bytes"]
-            club.world.run_for(min(left_s, DAY_S / 4))
+        was_idle = False
+        while end - club.world.now > 1e-6:
+            if not (was_idle or club.is_training):  # a job's last `Retain` is not idle traffic
+                club.world.run_for(RETAIN_AGAIN_S)
+            was_idle, before = not club.is_training, club.counts["bytes"]
+            club.world.run_for(min(end - club.world.now, DAY_S / 4))
             sizes |= table_sizes(club.core, club.verifiers[club.orchestrator].standings.table)
             sizes |= {"the log, kB": club.log.size_bytes // 1000}
             sizes |= {"idle traffic, bytes": was_idle * (club.counts["bytes"] - before)}
