@@ -66,6 +66,7 @@ class Host:
 
     def __init__(self, method: Method) -> None:
         self.begun = 0
+        self.opened = asyncio.Semaphore(0)
         self.ended = asyncio.Semaphore(0)
         self._run = method.run
         self.server = RpcServer(CERTIFICATE, causality=Causality(lambda: 5_000))
@@ -75,6 +76,7 @@ class Host:
         self, requests: RawRequests, caller: Caller, write: Callable[[bytes], Awaitable[None]]
     ) -> bytes | None:
         self.begun += 1
+        self.opened.release()
         try:
             return await self._run(requests, caller, write)
         finally:
@@ -169,11 +171,14 @@ async def test_handler_exception_becomes_a_refusal(
 
 async def test_slow_host_replies_that_the_request_timed_out() -> None:
     async def never(request: Request, payload: memoryview | None, caller: Caller) -> Answered:
+        if isinstance(request, vnode_pb2.ForwardRequest):
+            return vnode_pb2.HopReply(), None
         assert caller.timeout_s < 0.5
         await asyncio.Event().wait()
         raise AssertionError
 
     async with a_host(serving(never).method) as (_, hops, contact, _):
+        await hops.hop(contact, FORWARD, None, timeout_s=5)  # connects
         reply, _ = await hops.hop(contact, train(), b"x", timeout_s=0.5)
         assert reply.refusal.code == common_pb2.REFUSAL_CODE_BUSY
 
@@ -255,6 +260,15 @@ async def test_silent_host_costs_bounded_time_and_memory() -> None:
     """It reads no frames: unsent data stays bounded, and further requests wait."""
 
     async with a_host(Method(silent, False, 60.0)) as (host, hops, contact, _):
+
+        async def open_stream() -> None:
+            """Keeps the time for connecting, which depends on the load, out of short timeouts."""
+            hop = asyncio.create_task(hops.hop(contact, train(), None, timeout_s=LIMIT_S))
+            await host.opened.acquire()
+            hop.cancel()
+            await asyncio.wait([hop])
+
+        await open_stream()
         payload = bytes(16 << 20)
         hop = [hops.hop(contact, train(), payload, timeout_s=1.0) for _ in range(40)]
         tasks = [asyncio.create_task(one) for one in hop]
@@ -265,8 +279,10 @@ async def test_silent_host_costs_bounded_time_and_memory() -> None:
                 unsent = max(unsent, line._core.outbox.unsent_bytes)
         assert all(isinstance(task.exception(), UnreachableError) for task in tasks)
         assert UNSENT_BYTES_MAX / 2 < unsent <= UNSENT_BYTES_MAX + len(payload)
-        with pytest.raises(UnreachableError):  # on a new channel
-            await hops.hop(contact, train(), None, timeout_s=0.2)
+        while hops._streams:  # if the first frames left late, that was a sign of life
+            with pytest.raises(UnreachableError):
+                await hops.hop(contact, train(), None, timeout_s=0.2)
+        await open_stream()  # on a new channel
         assert host.begun == 2
 
 
