@@ -295,7 +295,7 @@ class Story:
         bob.open("Overview")
         browsers.expect(bob.section("The model")).to_contain_text(f"{release},")
         self.look(bob.page, f"overview-{release}")
-        bob.ask("Hello!")
+        bob.ask(self.facts[0][0])  # to other questions, the tiny model may reply nothing
         self.look(bob.page, f"first-chat-{release}")
         browsers.expect(bob.chat.get_by_text("still preparing")).to_be_hidden(timeout=REPLY_MS)
         known = sum(fact in bob.ask(question) for question, _, fact in self.facts)
