@@ -1,9 +1,15 @@
 """Makes up for what Wine 8 lacks. wine.sh installs this as its Python's `sitecustomize`."""
 
 import _winapi
+import signal
 import sys
+from functools import partial
 
 del _winapi.CopyFile2  # shutil then copies the bytes itself
+
+# While one thread sends on a non-blocking socket, Wine tells the others that its buffer is full.
+# So a signal that coincides with another wake-up of asyncio's loop would print a traceback.
+signal.set_wakeup_fd = partial(signal.set_wakeup_fd, warn_on_full_buffer=False)
 
 
 class _Trio:
