@@ -162,7 +162,7 @@ class Session(Transfers):
     async def policy(self) -> Policy:
         """Returns who may do what in the local node's swarm, as of now."""
         info = await self.info()
-        return open_policy(info.community, info.charter)
+        return open_policy(info.community, info.charter, info.is_public)
 
     async def community(self) -> Community | None:
         """For features that exist only in a community: the policy, if it is one."""

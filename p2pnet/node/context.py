@@ -33,7 +33,7 @@ from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.peers import NodePeers
 from p2pnet.node.policy_source import MakeSource
 from p2pnet.node.torch_check import why_cannot_compute
-from p2pnet.records.policy import Policy
+from p2pnet.records.policy import OpenSwarm, Policy
 
 if TYPE_CHECKING:
     from p2pnet.net.rpc.bandwidth_limit import Bandwidth
@@ -124,7 +124,10 @@ class NodeContext:
 
     def policy(self) -> Policy:
         """Who may do what in this node's swarm, as of now. Thread-safe."""
-        return self.policy_source.policy()
+        policy = self.policy_source.policy()
+        if self.config.public and isinstance(policy, OpenSwarm):
+            return OpenSwarm(policy.why_unlisted, is_private=False)
+        return policy
 
     @cached_property
     def seats(self) -> ReplicatedSeats:

@@ -88,6 +88,7 @@ class Control:
             downloading="".join(role.downloading() for role in self.roles),
             clock_correction_ms=clock.correction_ms,
             why_refused=node.why_refused,
+            is_public=not policy.is_private,
         )
 
     # On trio: membership and the DHT

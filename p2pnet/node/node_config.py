@@ -55,6 +55,8 @@ class NodeConfig:
     """Where the networks that this node orchestrates store logs and states; "" for on peers."""
     service: str = ""
     """The id or file of the only service whose networks it accepts; "" for any network."""
+    public: bool = False
+    """Whether anybody may connect to its swarm."""
     members: tuple[Allowlist, ...] = ()
     authorities: tuple[str, ...] = ()
     """Only peers in `members`, or with a credential from one of `authorities`, may connect. If both

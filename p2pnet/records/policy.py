@@ -28,6 +28,7 @@ class OpenSwarm:
 
     Attributes:
         why_unlisted: why the node's service, if it has one, does not list a network or dataset.
+        is_private: whether only peers that were let in may connect; False after `join --public`.
         serves_strangers: whether any peer may call this node, store on it, and claim a name.
         awaits_charter: whether the policy is still unknown, and so permits nothing.
         fixed_access: the access lists that no network may choose itself, in a spec's format.
@@ -40,7 +41,6 @@ class OpenSwarm:
     fixed_access: Mapping[str, object] = MappingProxyType({})
     round_check, verifiers = "", 1
     name, community_id, generation = "this swarm", "", 0
-    is_private = False
     charter: None = None
     release: None = None
     trusted: tuple[str, ...] = ()
@@ -48,8 +48,8 @@ class OpenSwarm:
     resigned = ""
     names: Mapping[str, str] = MappingProxyType({})
 
-    def __init__(self, why_unlisted: Serves = serves_all) -> None:
-        self.why_unlisted = why_unlisted
+    def __init__(self, why_unlisted: Serves = serves_all, *, is_private: bool = True) -> None:
+        self.why_unlisted, self.is_private = why_unlisted, is_private
 
     # Peers
 
@@ -138,6 +138,7 @@ class OpenSwarm:
 
 Policy: TypeAlias = "OpenSwarm | Community"
 OPEN_SWARM = OpenSwarm()
+PUBLIC_SWARM = OpenSwarm(is_private=False)
 
 
 def policy_of(charter: Service | None) -> Policy:
@@ -148,14 +149,14 @@ def policy_of(charter: Service | None) -> Policy:
 
 
 @lru_cache(maxsize=4)
-def open_policy(community_id: str, charter: bytes) -> Policy:
+def open_policy(community_id: str, charter: bytes, is_public: bool = False) -> Policy:
     """Parses what a node reports as its community; `charter` is empty until it is found.
 
     Raises:
         ForgedError, MalformedError: see `open_service`.
     """
     if not community_id:
-        return OPEN_SWARM
+        return PUBLIC_SWARM if is_public else OPEN_SWARM
     from p2pnet.records.community import Community
 
     return policy_of(open_service(parse_signed(charter))) if charter else Community(community_id)

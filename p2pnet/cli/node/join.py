@@ -110,7 +110,9 @@ def _parse_link(text: str) -> Link:
 
 
 _SECTIONS = {
-    "What to join": "--community --bootstrap --service --members --credential --kad-protocol",
+    "What to join": (
+        "--community --bootstrap --public --service --members --credential --kad-protocol"
+    ),
     "What this machine contributes": (
         "--memory --cpus --threads --device --disk --bandwidth-up --bandwidth-down "
         "--monthly-traffic --relay --hours --dedicated --allow-sleep"
@@ -138,6 +140,10 @@ _SECTIONS = {
 @option(
     "--bootstrap", multiple=True, metavar="SOURCE",
     help="A peer's multiaddr, or a file or URL with a list of them. Default: bootstrap_peers.txt.",
+)  # fmt: skip
+@option(
+    "--public", is_flag=True,
+    help="Let anybody join this swarm by an address, without a link.",
 )  # fmt: skip
 @option(
     "--name", type=Parsed("name", _parse_name), default="",

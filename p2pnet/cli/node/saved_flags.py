@@ -24,7 +24,7 @@ SAVED_KEYS = (
     "config", "bootstrap", "kad-protocol", "listen", "announce", "grpc-port", "no-lan",
     "no-port-mapping", "service", "members", "credential", "state", "memory", "cpus", "threads",
     "disk", "bandwidth-up", "bandwidth-down", "relay", "hours", "device", "name",
-    "community", "monthly-traffic",
+    "community", "monthly-traffic", "public",
 )  # fmt: skip
 
 Flags = Mapping[str, object]  # by key; True, a string or a list of strings, as in config.toml
