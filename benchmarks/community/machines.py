@@ -145,10 +145,10 @@ def found_community(
     """Starts a trusted node and then its volunteers, each by `join(name, *link)`."""
     trusted = join("trusted")
     trusted.wait_for("ready")
-    link = trusted.run("community", "create", "bench")["link"]
-    if is_invited or is_registered:
-        vouched = ["--registered"] if is_registered else []
-        link = trusted.run("invite", "--machines", nodes - 1, *vouched)["link"]
+    for_strangers = [] if is_invited or is_registered else ["--public"]
+    link = trusted.run("community", "create", "bench", *for_strangers)["link"]
+    if is_registered:
+        link = trusted.run("invite", "--machines", nodes - 1, "--registered")["link"]
     volunteers = [join(f"v{number}", link) for number in range(1, nodes)]
     for volunteer in volunteers:
         volunteer.wait_for("community")

@@ -18,6 +18,9 @@ class Community(TypedDict):
     dns_records: list[str]
     trusted: list[str]
     outsiders: int
+    invitation: NotRequired[dict[str, Any]]
+    share: NotRequired[float]
+    proposal: NotRequired[str | None]
 
 
 class Score(TypedDict):

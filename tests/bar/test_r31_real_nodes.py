@@ -53,7 +53,7 @@ async def first_chunk(asker: Node, node: Node) -> BlobChunk:
 def test_r31_real_nodes(tmp_path: Path, figure: Callable[[str], None]) -> None:
     with Swarm(tmp_path) as swarm, ThreadPoolExecutor(5) as pool:
         founder = swarm.join(*LIMIT)
-        link = swarm.cli("community", "create", "club", "--json", node=founder).json["link"]
+        link = founder.client.create_community("club", private=False)["link"]
         (founder.data_dir / "blobs" / DIGEST.hex()).write_bytes(DATA)
         ref = BlobRef(digest=DIGEST, size_bytes=len(DATA), holders=[founder.peer_id])
         starting = [swarm.launch(tmp_path / f"v{n}", link, *LIMIT) for n in range(5)]

@@ -96,7 +96,7 @@ def test_the_program_of_the_readme_makes_a_release(tmp_path: Path) -> None:
         done = Reader(swarm, tmp_path, {}).python(program, timeout_s=6 * CLI_S)  # six commands
         job = node.client.network("tuned").job()
         assert len(node.client.releases()) == 1
-        assert node.client.invite().keys() == results.Community.__required_keys__
+        assert node.client.invite().keys() == results.Community.__annotations__.keys()
         assert node.client.propose(verifiers=2).keys() < results.Proposal.__optional_keys__
     assert (job["state"], job["steps"], job.pop("rehearsal")) == ("done", 60, 4)
     assert job.keys() == results.Job.__required_keys__

@@ -192,7 +192,7 @@ def test_a_light_install_joins_stores_and_says_what_it_lacks(home: Path, light: 
             blob, session = bytes(100_000), client.session
             client.run(session.put_blob(peer_id, blob, network_id="0" * 32, timeout_s=RUN_S))
             assert client.run(session.get_blob(peer_id, sha256(blob), timeout_s=RUN_S)) == blob
-            link = client.create_community("club")["link"]
+            link = client.create_community("club", private=False)["link"]
         assert json.loads(node.stdout.readline())["event"] == "community"
         assert json.loads(run(home, command, "invite", "--json", *here))["link"] == link
         visitor = ("--bootstrap", link, "--data-dir", home / "visitor", "--json")

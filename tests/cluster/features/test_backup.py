@@ -29,8 +29,7 @@ def train_with(trusted: Node, volunteer: Node) -> None:
 def test_a_backup_that_is_older_than_what_members_have_seen(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         ann = swarm.join()
-        ann.client.create_community("club", private=True)
-        link = ann.client.invite(machines=2)["link"]
+        link = ann.client.create_community("club")["link"]
         ann.client.submit(SMALL | ROUNDS).train(data(), batch_size=BATCH)
         release = ann.client.propose(release="latest")["changes"]["release"]["would_be"]
         ann.client.register_data("facts", data())

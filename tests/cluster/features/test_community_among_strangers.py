@@ -45,7 +45,7 @@ def test_r30_on_processes(tmp_path: Path) -> None:
     with Swarm(tmp_path / "swarm") as swarm:
         founder = swarm.join()
         governor = founder.client
-        link = governor.create_community("club")["link"]
+        link = governor.create_community("club", private=False)["link"]
         second, third, *honest = (swarm.join(link) for _ in range(4))
         cheat = swarm.join(link, *CHEATS)
         swarm.wait_until_all_see_all()

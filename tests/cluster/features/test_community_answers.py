@@ -29,7 +29,7 @@ def test_members_and_visitors_ask_the_community_by_name(tmp_path: Path) -> None:
             govern("train", "lm", "--data", str(data), "--epochs", "1", "--batch-size", "8")
             govern("propose", "--release", str(step), "--of", "lm")
 
-        link = govern("community", "create", "club", "--json").json["link"]
+        link = govern("community", "create", "club", "--public", "--json").json["link"]
         govern("import", str(tmp_path / "model"), "--name", "lm", "--train", "*")
         member = swarm.join(link, "--name", "garage")
         assert swarm.cli("chat", "club", *CHAT, node=member).sentence().endswith("use lm")

@@ -25,7 +25,7 @@ def test_a_volunteer_sees_the_community_and_pauses(tmp_path: Path) -> None:
             return page.get_by_role("region", name=name)
 
         founder = swarm.join("--name", "attic")
-        link = founder.client.create_community("club", by="ann")["link"]
+        link = founder.client.create_community("club", by="ann", private=False)["link"]
         volunteer = swarm.join(link, "--name", MARKUP, "--dashboard", "127.0.0.1:0")
         page.goto(volunteer.ready["dashboard"])
         expect(page.get_by_role("heading", level=1)).to_have_text("club")

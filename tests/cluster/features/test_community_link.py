@@ -26,7 +26,7 @@ def test_found_join_invite_and_return(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join("--name", "attic", *ROUTER)
         assert "not a member of a community" in swarm.cli("invite", node=founder).sentence()
-        terms = "--by", "Ann", "--check", "auto", "--verifiers", "2"
+        terms = "--public", "--by", "Ann", "--check", "auto", "--verifiers", "2"
         made = swarm.cli("community", "create", "club", *terms, "--json", node=founder)
         charter, link = made.json["charter"], made.json["link"]
         assert parse_link(link) == Link(charter, (founder.addr,))
@@ -101,7 +101,7 @@ def test_a_volunteer_leaves_and_returns(tmp_path: Path) -> None:
 def test_a_volunteer_waits_for_the_charter_and_fails_closed(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join(*ROUTER)
-        made = founder.client.create_community("club")
+        made = founder.client.create_community("club", private=False)
         founder.end()
         assert "ask a member" in swarm.cli("members", "--bootstrap", made["link"]).sentence()
         volunteer = swarm.join(made["link"], *ROUTER)

@@ -49,7 +49,9 @@ async def protocols_of(node):
 def test_an_outsider_leaves_no_trace(tmp_path):
     with Swarm(tmp_path) as swarm:
         trusted = swarm.join("--memory", "100M")
-        router = swarm.join(trusted.client.create_community("club")["link"], "--memory", "0")
+        router = swarm.join(
+            trusted.client.create_community("club", private=False)["link"], "--memory", "0"
+        )
         swarm.wait_until_all_see_all()
         for node in (trusted, router):
             node.process.next_event("community")

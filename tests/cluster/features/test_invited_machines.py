@@ -22,7 +22,7 @@ def outcome(node: Node) -> str:
 def test_invite_join_list_and_revoke(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join(*ROUTER)
-        member = swarm.join(founder.client.create_community("club")["link"], *ROUTER)
+        member = swarm.join(founder.client.create_community("club", private=False)["link"], *ROUTER)
         assert swarm.cli("invite", "--name", "lab", node=founder).rc == 2
         invite = "invite", "--machines", "2", "--name", "lab", "--json"
         assert "only the governors" in swarm.cli(*invite, node=member).sentence()
@@ -62,7 +62,7 @@ def test_invite_join_list_and_revoke(tmp_path: Path) -> None:
 def test_a_sole_governor_registers_machines_with_one_command(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join(*ROUTER)
-        founder.client.create_community("club")
+        founder.client.create_community("club", private=False)
         assert swarm.cli("invite", "--registered", node=founder).rc == 2
         made = swarm.cli("invite", "--machines", "2", "--name", "lab", "--registered", node=founder)
         assert "does not stop a careful backdoor" in made.out
@@ -76,7 +76,7 @@ def test_a_sole_governor_registers_machines_with_one_command(tmp_path: Path) -> 
 def test_cloned_disks_are_told_what_to_do(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join(*ROUTER)
-        founder.client.create_community("club")
+        founder.client.create_community("club", private=False)
         original = swarm.join(founder.client.invite(machines=3)["link"], *ROUTER)
         assert "has a seat" in outcome(original)
 

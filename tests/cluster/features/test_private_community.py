@@ -43,15 +43,18 @@ def assert_turned_away(node: Node, why: str) -> None:
 def test_only_invited_machines_connect(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join(*ROUTER)
-        said = swarm.cli("community", "create", "club", "--private", node=founder).out
-        assert "`p2pnet invite --machines N`" in said
-        plain, link = founder.client.invite()["link"], founder.client.invite(machines=1)["link"]
+        said = swarm.cli("community", "create", "club", node=founder).out
+        assert "Up to 100 machines can join club with:" in said
+        assert "The link works until" in said
+        link = founder.client.invite(machines=1)["link"]
+        plain = str(parse_link(link))
         assert_turned_away(swarm.join(plain, *ROUTER), "ask a governor for an invitation")
         assert "is private" in swarm.cli("members", "--bootstrap", plain).err
 
         member = swarm.join(link, "--name", "pc1", *ROUTER)
         wait_for_seat(member)
         assert member.client.community()["private"]
+        assert "only its governors can let machines in" in swarm.cli("invite", node=member).err
         key = identity.load(member.data_dir / "identity")
         for node in (founder, member):
             assert refuses_calls(node, OUTSIDER)
@@ -75,7 +78,7 @@ def test_only_invited_machines_connect(tmp_path: Path) -> None:
 def test_every_member_enforces_it_also_after_the_night(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join("--memory", "100M")
-        founder.client.create_community("club", private=True)
+        founder.client.create_community("club")
         link = founder.client.invite(machines=2, name="lab")["link"]
         founder.client.register_data("facts", (np.eye(4, dtype=np.float32), np.arange(4)))
         first = swarm.join(link, *ROUTER)

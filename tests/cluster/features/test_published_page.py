@@ -23,7 +23,7 @@ def test_a_volunteer_publishes_the_page(tmp_path: Path) -> None:
     write = "community", "page", "--output", str(file.parent), "--json"
     with Swarm(tmp_path / "swarm") as swarm:
         founder = swarm.join("--name", "attic")
-        link = founder.client.create_community("club", by="ann")["link"]
+        link = founder.client.create_community("club", by="ann", private=False)["link"]
         volunteer = swarm.join(link, "--memory", "0", "--name", MARKUP)
         written = swarm.cli(*write, node=volunteer)
         assert parse_link(written.json["link"]).addrs == (founder.addr,)

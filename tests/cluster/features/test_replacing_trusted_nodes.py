@@ -16,7 +16,7 @@ from p2pnet.net import identity
 def test_replace_the_trusted_node_and_fork(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         attic = swarm.join("--name", "attic")
-        made = attic.client.create_community("club")
+        made = attic.client.create_community("club", private=False)
         swarm.cli("submit", "digits", "--json", node=attic).json  # noqa: B018
         (attic.client.network("digits")).train("digits:train[:64]")
         release = attic.client.propose(release="latest")["changes"]["release"]["would_be"]
@@ -50,8 +50,7 @@ def test_replace_the_trusted_node_and_fork(tmp_path: Path) -> None:
 def test_a_private_community_changes_hands(tmp_path: Path, replaced: str, old: str) -> None:
     with Swarm(tmp_path) as swarm:
         ann = swarm.join("--name", "ann")
-        ann.client.create_community("club", private=True)
-        link = ann.client.invite(machines=2, name="lab")["link"]
+        link = ann.client.create_community("club")["link"]
         bob, member = swarm.join(link), swarm.join(link, *ROUTER)
         ann.client.submit("digits").train("digits:train[:64]")
         release = ann.client.propose(release="latest")["changes"]["release"]["would_be"]

@@ -48,7 +48,7 @@ def follow_guide(folder: Path, seed: int, words: dict[str, str]) -> tuple[float,
             return dict(json.loads(printed.splitlines()[-1]))
 
         founder = swarm.join("--cpus", "1")
-        link = founder.client.create_community("club")["link"]
+        link = founder.client.create_community("club", private=False)["link"]
         member = swarm.join(link, "--cpus", "1")
         cheater = swarm.join(link, "--cpus", "1", "--false-updates", "with-standing")
         python(founder, f"run_path({str(ROOT / task[1])!r}", str(seed))

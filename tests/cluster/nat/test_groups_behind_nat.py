@@ -17,6 +17,7 @@ from scale import SCALE
 from swarm import PYTHON, START_S, until
 from tokenizer_files import KINDS, files
 
+from p2pnet.bootstrap.link import parse_link
 from p2pnet.features.demo.virtual_internet import missing_requirement
 
 pytestmark = pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())
@@ -53,7 +54,7 @@ def wait_until_left_out(homes: Homes, founder: str, counts: dict[str, int]) -> l
 def test_the_founder_is_told_who_is_left_out(homes: Homes) -> None:
     founder, lab = homes.internet.public(), office(homes, 2)
     homes.join(founder, *SMALL)
-    link = homes.cli(founder, "community", "create", "club").json["link"]
+    link = homes.cli(founder, "community", "create", "club", "--public").json["link"]
     for host in lab:
         homes.join(host, link, *SMALL)
     (warning,) = wait_until_left_out(homes, founder, {"subnet": 1})
@@ -68,7 +69,7 @@ def test_a_founder_at_home_trusts_a_small_server(homes: Homes) -> None:
     address = homes.join(server, "--memory", "0")["addrs"][0]
     homes.join(founder, "--bootstrap", address, *SMALL)
     until(lambda: homes.reach(founder)[founder] == "relayed", START_S, "it has a relay")
-    made = homes.cli(founder, "community", "create", "club")
+    made = homes.cli(founder, "community", "create", "club", "--public")
     assert "No trusted node can be dialled" in made.err
     homes.processes[server].end()
     homes.join(server, made.json["link"])
@@ -125,8 +126,8 @@ def test_a_lab_trains_a_private_model(
 
     homes.program = PYTHON, "-c", WITH_SMALL_PROBES
     homes.join(founder, *SMALL)
-    plain = homes.cli(founder, "community", "create", "atlas", "--private").json["link"]
-    link = homes.cli(founder, "invite", "--machines", str(len(lab)), "--name", "lab").json["link"]
+    link = homes.cli(founder, "community", "create", "atlas").json["link"]
+    plain = str(parse_link(link))
     for host in lab:
         homes.join(host, link, "--name", host, *SMALL)
     started = homes.cli(

@@ -21,7 +21,7 @@ def test_the_link_leads_through_the_founders_relay(homes: Homes) -> None:
     public = homes.join(relay, *ROUTER)["addrs"][0]
     homes.join(founder, "--bootstrap", public, *ROUTER)
     until(lambda: homes.reach(founder)[founder] == "relayed", START_S, "it has a relay")
-    made = homes.cli(founder, "community", "create", "club").json
+    made = homes.cli(founder, "community", "create", "club", "--public").json
     assert (made["scope"], made["outsiders"]) == ("public", 1)
     assert parse_link(made["link"]).addrs[0] == public
     assert homes.join(volunteer, made["link"], *ROUTER)["community"]["name"] == "club"
@@ -33,7 +33,7 @@ def test_members_and_their_neighbours_do_not_discover_each_other(homes: Homes) -
     internet = homes.internet
     founder, volunteer = internet.home(), internet.home()
     homes.join(founder, *ROUTER)
-    made = homes.cli(founder, "community", "create", "club").json
+    made = homes.cli(founder, "community", "create", "club", "--public").json
     assert made["scope"] == "private"
     homes.join(volunteer, made["link"], *ROUTER)
     for member in (founder, volunteer):

@@ -74,7 +74,7 @@ class Community:
         """Starts all but the last volunteer, and returns the link."""
         homes = self.homes
         homes.join(self.founder, *MACHINE)
-        link = self.govern("community", "create", "atlas")["link"]
+        link = self.govern("community", "create", "atlas", "--public")["link"]
         for host in (*self.trusted[1:], *self.volunteers[:-1]):
             homes.join(host, link, *MACHINE)
             homes.processes[host].next_event("community")

@@ -40,7 +40,8 @@ NOTE = "--json; it's $(new)"
 ONE_CALL = [
     ("accept", {"dataset": "d1"}),
     ("accept", {"dataset": "d1", "without": [0, 4]}),
-    ("found", {"name": "atlas", "by": NOTE, "private": True}),
+    ("found", {"name": "atlas", "by": NOTE}),
+    ("found", {"name": "atlas", "private": False}),
     ("reject", {"dataset": "d1"}),
     ("remove", {"dataset": "d1"}),
     ("compare", {"model": "week1", "release": "best"}),

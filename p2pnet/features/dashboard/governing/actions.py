@@ -96,15 +96,16 @@ class Found(Action):
     uses_default_charter = False
     name: Name
     by: Text = ""
-    private: bool = False
+    private: bool = True
 
     def command(self) -> list[str]:
-        private = ["--private"] if self.private else []
-        return ["community", "create", self.name, *_flags(by=self.by), *private]
+        public = [] if self.private else ["--public"]
+        return ["community", "create", self.name, *_flags(by=self.by), *public]
 
     async def run(self, client: AsyncClient) -> Result:
         row = await client.create_community(self.name, by=self.by, private=self.private)
-        return pick(row, "name outsiders private")
+        shown = pick(row, "name outsiders private scope") | {"invitation": row.get("invitation")}
+        return shown | {"join": community_view.join_command(row)}
 
 
 class Import(Action):

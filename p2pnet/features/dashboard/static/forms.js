@@ -32,12 +32,15 @@ export const FORMS = {
       {name: "name", label: "Name of the community", isRequired: true, hint: "One word, such as atlas. Its model gets this name too."},
       {name: "by", label: "Your name, which members see"},
       {name: "private", label: "Only for people whom I invite", isCheckbox: true,
-        hint: "Otherwise anybody with its link can join, read its data and use its model. This cannot be changed later."},
+        hint: "Otherwise anybody who reaches it can join, read its training data and use its model. A private community can never become public."},
     ],
     button: "Create community", hasRoutineNotes: true,
     doing: "Founding the community",
     done: ({name}) => `You have founded ${name}.`,
-    details: result => `Back up your key, since nothing can be decided without it: ${owner?.key_file}. ` + (result.outsiders && !result.private
+    details: result => `Back up your key, since nothing can be decided without it: ${owner?.key_file}. `
+      + (result.invitation ? `Up to ${plural(result.invitation.seats, "machine")} can join with this line until ${date(result.invitation.expires_at_ms)}. `
+        + "It is shown only once, and “Invite” makes another. Send it only to people you know. " : "Anybody can join with this line. ")
+      + `${SCOPES[result.scope] ?? ""} ` + (result.outsiders && !result.private
       ? `Strangers with the link can also reach ${plural(result.outsiders, "other machine")} under Swarm: have those join before you share it.` : ""),
   }),
   import: subject => ({

@@ -27,7 +27,7 @@ class CommunityMethods(GovernanceBase):
         by: str = "",
         check: str = "all",
         verifiers: int = 1,
-        private: bool = False,
+        private: bool = True,
         dnsaddr: Sequence[str] = (),
     ) -> Community:
         """Founds a community with you as governor and the local node as trusted. Returns `invite`.
@@ -36,7 +36,8 @@ class CommunityMethods(GovernanceBase):
             by: your name, which volunteers see beside your key; by default the machine's name.
             check: which updates of untrusted members are verified: "all", or a sample ("auto").
             verifiers: how many other members must reproduce an update, 1 to 3.
-            private: admit only the machines that a governor invites, with `invite(machines=N)`.
+            private: admit only the machines that a governor invites; the returned link is such an
+                invitation. With False, anybody who reaches a member can join, and use the model.
             dnsaddr: as for `invite`.
 
         Raises:
@@ -46,7 +47,8 @@ class CommunityMethods(GovernanceBase):
             self.session, self.owner(), name, by=by, check=check, verifiers=verifiers,
             private=private, dnsaddr=as_list(dnsaddr),
         )  # fmt: skip
-        return cast("Community", await with_timeout(work))
+        founded = await with_timeout(work)
+        return cast("Community", await self.invite(dnsaddr=dnsaddr) if private else founded)
 
     async def community(self) -> dict[str, Any]:
         """Describes the community of the local node or link, as `p2pnet community show`.
@@ -66,7 +68,9 @@ class CommunityMethods(GovernanceBase):
         valid_s: float | None = None,
         registered: bool = False,
     ) -> dict[str, Any]:
-        """Returns the community's current "link", as `p2pnet invite`; raises like `community`.
+        """Returns a "link" by which machines join, as `p2pnet invite`; raises like `community`.
+
+        In a private community only governors can, and by default it admits 100 machines.
 
         Args:
             dnsaddr: DNS names for the link, under which you publish the returned "dns_records".
@@ -88,7 +92,7 @@ class CommunityMethods(GovernanceBase):
                 "name, valid_s and registered are for an invitation with seats: add machines"
             )
         else:
-            work = communities.invite(self.session, dns_names)
+            work = invitations.admit(self.session, self.owner, dns_names)
         return await with_timeout(work)
 
     async def invitations(self) -> list[dict[str, Any]]:

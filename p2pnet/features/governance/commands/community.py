@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections import ChainMap
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from p2pnet.cli.output import date_text
 from p2pnet.features.governance.commands.invitations import (
     ask_as_governor,
     ban,
+    governor_key,
     list_invitations,
     revoke_invitation,
 )
@@ -79,18 +81,19 @@ community.commands = ChainMap(community.commands, Slot("community command"))  # 
     help="How many other members must reproduce an update.",
 )  # fmt: skip
 @click.option(
-    "--private", is_flag=True,
-    help="Admit only the machines that a governor invites with `invite --machines N`. Others get "
-    "no data, weights or answers. This cannot be changed later.",
+    "--private/--public", default=True, show_default=True,
+    help="Admit only the machines that a governor invites, or anybody who reaches a member. Every "
+    "member can read the training mix, and use and export the model. A private community can never "
+    "become public.",
 )  # fmt: skip
 @_dnsaddr_option
 @client_options
 def create(name: str, common: CommonOptions, **terms: Any) -> None:
-    """Found a community, and print its link.
+    """Found a community, and print a link by which others join it.
 
     You become its governor, and the running node its first trusted node, which from now on works
-    only for the community. Only governors may train; anyone may ask and export, unless it is
-    --private. JSON: as `invite`.
+    only for the community. Only governors may train; every member may ask and export. Unless it is
+    --public, the link admits 100 machines for a week, and `invite` makes more. JSON: as `invite`.
     """
     from p2pnet.platforms.firewall import firewall_advice
     from p2pnet.records.charter_risks import governor_risks, trusted_risks
@@ -101,8 +104,8 @@ def create(name: str, common: CommonOptions, **terms: Any) -> None:
     if row["scope"] != "loopback" and (advice := firewall_advice()):
         warnings.append(f"{advice}.")
     lines = [
-        f"Created the community {name} ({row['charter']}). You are its governor: back up your key, "
-        f"{common.data_dir / 'owner'}.",
+        f"Created the {'private' if row['private'] else 'public'} community {name} "
+        f"({row['charter']}). You are its governor: back up your key, {common.data_dir / 'owner'}.",
         *warnings,
         *_invitation_text(row),
     ]
@@ -130,8 +133,9 @@ def show(common: CommonOptions) -> None:
 @click.command(cls=Command, example="invite --machines 20 --name lab")
 @click.option(
     "--machines", type=Integer(1), metavar="N",
-    help="As a governor, invite a lab or class: up to N machines that join by this link can all "
-    "train, even behind one NAT. With a plain link, only one machine of each subnet can.",
+    help="As a governor, give the link N seats: so many machines can join by it, and all can "
+    "train, even behind one NAT. Default: 100 in a private community. A public one's plain link "
+    "has no seats, so only one machine of each subnet can train.",
 )  # fmt: skip
 @click.option(
     "--name", default="", metavar="NAME",
@@ -156,19 +160,20 @@ def invite(
     dnsaddr: tuple[str, ...],
     common: CommonOptions,
 ) -> None:
-    """Print a link with which anybody can join your community.
+    """Print a link by which others join your community.
 
     It has current addresses of members, and the DNS names of the link that this node joined with.
+    In a private community only governors can invite, and each link is a new invitation with seats.
 
     JSON: {"charter", "name", "link", "flags", "scope", "dns_records", "trusted", "outsiders"}.
     `flags` are what `join` needs besides the link, usually none. `scope` says from where its
     addresses can be dialled: public, private or loopback. `outsiders` counts the nodes in the swarm
-    that are not members. With --machines also "invitation", as in `community invitations`, and
-    "share", the fraction of all standing that its seats amount to. If "private" is true, only a
-    link with seats admits anybody. With --machines, "proposal" is null, or the id of the proposal
-    that other governors must sign before --registered takes effect.
+    that are not members. "private" is true or false. A link with seats also has "invitation", as in
+    `community invitations`; "share", the fraction of all standing that its seats amount to; and
+    "proposal": null, or the id of the proposal that other governors must sign before --registered
+    takes effect.
     """
-    from p2pnet.features.governance.membership import communities, invitations
+    from p2pnet.features.governance.membership import invitations
 
     if machines is not None:
         row = ask_as_governor(
@@ -179,7 +184,7 @@ def invite(
             "--name, --for and --registered are for an invitation with seats: add --machines"
         )
     else:
-        row = common.ask(communities.invite, dnsaddr)
+        row = common.ask(invitations.admit, partial(governor_key, common), dnsaddr)
     common.print(row, _invitation_text(row))
     _warn_beside_json(common, *_scope_text(row))
 
@@ -215,7 +220,7 @@ def _outsiders_text(row: Mapping[str, Any]) -> Iterator[str]:
 def _scope_text(row: Mapping[str, Any]) -> Iterator[str]:
     if limit := _NARROW_SCOPES.get(row["scope"]):
         yield (
-            f"{limit} For strangers, a trusted node needs a "
+            f"{limit} For others, a trusted node needs a "
             "public address (see --announce in `p2pnet join --help-all`); then run `p2pnet invite`."
         )
 
@@ -225,7 +230,7 @@ def _invitation_text(row: Mapping[str, Any]) -> Iterator[str]:
     if row["private"] and not invitation:
         yield (
             f"{row['name']} is private: machines join it by a link that a governor makes with "
-            "`p2pnet invite --machines N`."
+            "`p2pnet invite`."
         )
         return
     who = f"Up to {counted(invitation['seats'], 'machine')}" if invitation else "Others"

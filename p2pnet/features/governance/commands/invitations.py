@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -12,6 +12,9 @@ from p2pnet.cli.options import Command, CommonOptions, client_options
 from p2pnet.cli.output import date_text
 from p2pnet.errors import UsageError
 
+if TYPE_CHECKING:
+    from p2pnet.base.keys import KeyPair
+
 T = TypeVar("T")
 
 
@@ -19,23 +22,27 @@ def ask_as_governor(
     common: CommonOptions, question: Callable[..., Coroutine[Any, Any, T]], *args: Any
 ) -> T:
     """Like `common.ask`, with the user's key as the first argument."""
+    return common.ask(question, governor_key(common), *args)
+
+
+def governor_key(common: CommonOptions) -> KeyPair:
+    """The user's key. Raises UsageError if there is none, since a governor has one."""
     from p2pnet.base.datadir import DataDir
     from p2pnet.net import identity
 
     try:
-        key = identity.load(DataDir(common.data_dir).path / "owner")
+        return identity.load(DataDir(common.data_dir).path / "owner")
     except FileNotFoundError:
         raise UsageError(
             f"only a community's governors hand out seats and ban machines, and {common.data_dir} "
             "has no governor's key: give their --data-dir, or run `p2pnet community create NAME`"
         ) from None
-    return common.ask(question, key, *args)
 
 
 @click.command("invitations", cls=Command, example="community invitations")
 @client_options
 def list_invitations(common: CommonOptions) -> None:
-    """List the invitations of `invite --machines`, with the machines that have their seats.
+    """List the community's invitations, with the machines that have their seats.
 
     \b
     JSON: a list of {"id", "name", "governor", "seats", "expires_at_ms", "state", "registered",

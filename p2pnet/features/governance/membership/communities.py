@@ -46,11 +46,11 @@ async def create(
     check: str,
     verifiers: int,
     dnsaddr: Sequence[str] = (),
-    private: bool = False,
+    private: bool,
     terms: charters.Changes = FIRST_TERMS,
     **forked: Any,
 ) -> dict[str, Any]:
-    """Founds a community on the local node. Returns its invitation; raises UsageError.
+    """Founds a community on the local node. Returns as `invite`; raises UsageError.
 
     A fork passes its original's `terms`, and further arguments of `charter_actions.begin`.
     """
@@ -80,13 +80,14 @@ async def create(
         )  # fmt: skip
     for warning in reach_warnings(await session.policy(), members):
         logger.warning("%s", warning)
-    return await invite(session)
+    return await invite(session, dnsaddr)
 
 
 async def invite(session: Session, dnsaddr: Sequence[str] = ()) -> dict[str, Any]:
-    """Returns a current link, as `p2pnet invite --json` prints it; raises like `joined`.
+    """Returns a current link without seats, with the keys of `p2pnet invite --json`.
 
-    It has the names in `dnsaddr`, or else those of the link that the node joined with.
+    It has the names in `dnsaddr`, or else those of the link that the node joined with. It admits
+    no new machine to a private community: see `invitations.admit`. Raises like `joined`.
     """
     (community, _), info = await joined(session), await session.info()
     names = _names_of(dnsaddr) or (parse_link(info.link).names[:DNS_NAMES_MAX] if info.link else ())

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -34,8 +34,28 @@ from p2pnet.records.seats import Entry, Seats
 from p2pnet.v1.invitations_pb2 import ClaimSeatReply, InvitationsRequest, InvitationTerms
 from p2pnet.v1.orchestrator_pb2 import StandingsRequest
 
+CLASS_SEATS = 100  # of an invitation whose size nobody has chosen
 INVITATION_VALID_S = 7 * 86400.0
 INVITATION_VALID_S_MAX = 366 * 86400.0
+
+
+async def admit(
+    session: Session, user: Callable[[], KeyPair], dnsaddr: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Returns a link that admits machines, as a plain `p2pnet invite --json` prints it.
+
+    In a private community that is a new invitation for a class, which needs the `user`'s key.
+    Raises like `create`.
+    """
+    community, _ = await communities.joined(session)
+    if not community.is_private:
+        return await communities.invite(session, dnsaddr)
+    if (key := user()).peer_id not in community.governors:
+        raise UsageError(
+            f"{community.name} is private, so only its governors can let machines in: ask one for "
+            "a link from `p2pnet invite`"
+        )
+    return await create(session, key, CLASS_SEATS, dnsaddr=dnsaddr)
 
 
 async def create(
@@ -80,7 +100,9 @@ async def create(
     request = InvitationsRequest(add=invitation.signed)
     raise_refusal(await session.call(known.nodes[0], request, timeout_s=INVITATIONS_TIMEOUT_S))
     seated = sum(len(entry.machines) for entry in in_force)
-    others = len(community.trusted) + seated + await _subnets_with_standing(session, known.nodes)
+    others = len(community.trusted) + seated
+    if not community.is_private:
+        others += await _subnets_with_standing(session, known.nodes)
     return plain | {
         "link": parse_link(plain["link"]).with_secret(secret),
         "invitation": _row(Entry(invitation), community),

@@ -55,7 +55,7 @@ async def fork(
     mix, terms = original.mix, original.terms
     access = original.access.shown()
     invitation = await communities.create(
-        session, founder, name, check=terms.check, verifiers=terms.verifiers,
+        session, founder, name, check=terms.check, verifiers=terms.verifiers, private=False,
         terms=Changes(access=access, datasets=tuple(mix), weights=mix),
         why=f"fork of {original.name}", previous=sha256(original.charter.payload),
         origin=Origin(charter_id=original.community_id, network_id=trained.network_id, step=step),
