@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from p2pnet.base.driver import Driver, TaskSet, loop_time
+from p2pnet.base.units import format_duration
 from p2pnet.gossip.gossip_events import Member
 from p2pnet.node.context import NodeContext
 from p2pnet.node.contribution import (
@@ -23,6 +24,7 @@ from p2pnet.node.contribution import (
     TrafficLimit,
 )
 from p2pnet.node.roles import Drainer, Roles
+from p2pnet.node.saved_pause import SavedPause
 from p2pnet.v1.control_pb2 import FiguresReply
 
 POLL_EVERY_S = 5.0
@@ -32,7 +34,7 @@ LOAD_PATIENCE_S, PATIENCE_AT_ONCE_S = 10.0, 0.8
 
 
 class ContributionShell:
-    """Pauses and resumes a node. Runs on the gRPC thread.
+    """Pauses and resumes a node. Runs on the gRPC thread, but is created on trio.
 
     Args:
         on_change: called with the reason for a pause, or with "" when the node resumes.
@@ -45,10 +47,16 @@ class ContributionShell:
         self._tasks = TaskSet("pausing")
         self._drained = DrainResult()  # by the latest pause
         self._transition: asyncio.Task[None] | None = None
+        self._saved = SavedPause(node.directory / "pause")
+        self._saving = asyncio.Lock()  # so that the file follows the last request
+        if not node.config.client and self._saved.remaining_s():
+            node.record.hosting_changed(False, True)  # before any peer can offer it work
 
     async def start(self) -> None:
-        """Starts polling the machine's state, if that can cause a pause, and keeping it awake."""
+        """Continues the last run's pause, polls the machine's state, and keeps it awake."""
         config = self._node.config
+        if not config.client:
+            await self._restore_pause()
         if config.keeps_awake:
             from p2pnet.node.keep_awake import KeepAwake
 
@@ -72,16 +80,20 @@ class ContributionShell:
     async def pause(self, for_s: float) -> DrainResult:
         """Frees the machine for its owner, and returns once all work has moved away."""
         self._drained = DrainResult()
-        self._driver.feed(PauseRequested(for_s))
+        async with self._saving:
+            self._driver.feed(PauseRequested(for_s))
+            await asyncio.to_thread(self._saved.save, for_s)
         await self._wait_for_transition()
         return self._drained
 
     async def resume(self) -> str:
         """Resumes hosting after a pause or a drain. Returns why it is still paused, or ""."""
-        if self._core.why:
-            self._driver.feed(ResumeRequested())
-        else:
-            self._transition = self._tasks.spawn(self._resume_hosting())
+        async with self._saving:
+            if self._core.why:
+                self._driver.feed(ResumeRequested())
+            else:
+                self._transition = self._tasks.spawn(self._resume_hosting())
+            await asyncio.to_thread(self._saved.clear)
         await self._wait_for_transition()
         return self._core.why
 
@@ -108,6 +120,13 @@ class ContributionShell:
         if capabilities != record.capabilities:
             record.change(capabilities)
 
+    async def _restore_pause(self) -> None:
+        async with self._saving:
+            if remaining_s := self._saved.remaining_s():
+                self._driver.feed(PauseRequested(remaining_s))
+            elif self._node.record.capabilities.paused and not self._core.why:
+                self._tasks.spawn(self._resume_hosting())  # it has run out during the start
+
     def _substitutes(self) -> Sequence[Member]:
         from p2pnet.node.system_load import substitutes
 
@@ -132,7 +151,13 @@ class ContributionShell:
             self._node.events.emit("resumed")
             work = self._resume_hosting()
         self._transition = self._tasks.spawn(work)
-        self._on_change(self._core.why)
+        self._on_change(self._core.why + self._until())
+
+    def _until(self) -> str:
+        """When a pause of limited length ends, as the end of a sentence."""
+        if (until := self._core.deadline()) is None:
+            return ""
+        return f" for another {format_duration(round(until - loop_time()))}"
 
     async def _drain(self, patience_s: float) -> None:
         self._drained = await (await self.drainer()).pause(patience_s)

@@ -25,7 +25,8 @@ from p2pnet.node.timings import DRAIN_WAIT_S
 def pause(for_s: float | None, data_dir: Path, as_json: bool) -> None:
     """Stop computing for others, to free this machine for yourself.
 
-    The local node's VNodes move to other peers. It remains a member of the swarm.
+    The local node's VNodes move to other peers. It remains a member of the swarm, and still
+    answers your own chats. The pause outlasts a restart.
 
     JSON: the same as `p2pnet drain`; `left` counts the VNodes that wait for another host.
     """

@@ -80,6 +80,9 @@ class HostRole(Host, Role, LocalHost):
         def is_idle() -> bool:
             return self._memory.used_bytes == self._memory.size_bytes(Use.KERNELS)
 
+        if self._node.record.capabilities.paused:  # since before a restart
+            self.drain()
+            self.pause()
         super().start()
         if not self._node.config.dedicated:
             self._tasks.spawn(self._priority.keep_reviewing(lambda: self.compute.paused))

@@ -82,3 +82,18 @@ def test_node_hosts_only_within_its_hours(swarm: Swarm, tmp_path: Path) -> None:
     assert swarm.cli("resume", node=node).rc == 0  # the owner overrides the schedule
     node.process.next_event("resumed")
     node.leave()
+
+
+@pytest.mark.more
+def test_pause_outlasts_a_restart(swarm: Swarm, tmp_path: Path) -> None:
+    node = swarm.join(data_dir=tmp_path / "n")
+    assert swarm.cli("pause", "--for", "2h", node=node).rc == 0
+    node.process.next_event("paused")
+    node.leave()
+    node = swarm.join(data_dir=tmp_path / "n")
+    assert "its owner has paused it for another" in node.process.next_event("paused")["reason"]
+    assert "paused" in swarm.cli("members", node=node).out
+    assert swarm.cli("resume", node=node).rc == 0
+    node.process.next_event("resumed")
+    assert not (node.data_dir / "pause").exists()
+    node.leave()
