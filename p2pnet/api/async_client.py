@@ -138,6 +138,7 @@ class AsyncClient(Governance, ModelImporter):
         self._session.token_cache = self._data_dir / "tokens"
         self._session.downloads = self._data_dir / "downloads"
         self._session.reply_cache = self._data_dir / "replies"
+        self._session.prompt_choices = self._data_dir / "prompts"
         self._ticket_task = asyncio.create_task(self._reload_tickets(self._session, tuple(shown)))
 
     async def close(self) -> None:
@@ -411,7 +412,7 @@ class AsyncClient(Governance, ModelImporter):
             return AsyncNetwork(self, name.info)
         return AsyncNetwork(self, await with_timeout(self.session.find(name)))
 
-    async def chat_model(self, name: str, *, local: bool = False) -> AsyncNetwork:
+    async def chat_model(self, name: str, *, local: bool | None = None) -> AsyncNetwork:
         """Like `network`, but chooses the model as `p2pnet chat` does.
 
         A member's own machine then also runs an imported model until the first release. And the
@@ -419,13 +420,15 @@ class AsyncClient(Governance, ModelImporter):
         `who_answers` says so.
 
         Args:
-            local: prompts must never leave this machine; see `AsyncNetwork.local`.
+            local: True: prompts must never leave this machine. False: a community's hosts answer
+                when it cannot. In a community, either is stored for all your later chats and
+                programs. To restrict only one network, use `AsyncNetwork.local`.
         """
         from p2pnet.client.inference.chat_lookup import find_for_chat
-        from p2pnet.client.inference.own_node import LOADING_S
+        from p2pnet.client.inference.prompt_choice import store_choice
 
-        info = await with_timeout(find_for_chat(self.session, name, local=local), LOADING_S)
-        network = AsyncNetwork(self, info)
+        await store_choice(self.session, local)
+        network = AsyncNetwork(self, await find_for_chat(self.session, name, local=bool(local)))
         return network.local() if local else network
 
     def owner(self) -> KeyPair:

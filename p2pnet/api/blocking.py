@@ -313,7 +313,7 @@ class Client:
         """Finds a network by name or id; see `AsyncClient.network`."""
         return Network(self, self.wait(self._twin.network(name)))
 
-    def chat_model(self, name: str, *, local: bool = False) -> Network:
+    def chat_model(self, name: str, *, local: bool | None = None) -> Network:
         """Finds the model that `p2pnet chat` would use; see `AsyncClient.chat_model`."""
         return Network(self, self.wait(self._twin.chat_model(name, local=local)))
 

@@ -27,6 +27,8 @@ hosting/       the newest known claim of each network, one file per network
 services/      the service lists and revocation lists that this node has seen
 today          this machine's contribution since midnight
 traffic        the bytes that the node has sent and received in this month
+pause          while the node's owner has paused it: until when
+prompts/       whether this user's prompts may go to a community's hosts
 runs/          the starting points of this user's unfinished training runs
 downloads/     large states that a command of this user has partly downloaded
 tokens/        the cache of this user's tokenized training data

@@ -64,7 +64,7 @@ def infer(
     sources: tuple[str, ...],
     output: Path,
     reply_length: int | None,
-    local: bool,
+    local: bool | None,
     common: CommonOptions,
 ) -> None:
     """Run a network on samples, or a language model on a table.
@@ -88,6 +88,7 @@ def infer(
     `added`, the new columns, and these numbers of rows: {"rows", "resumed", "empty", "too_long",
     "cut_off"}.
     """
+    from p2pnet.client.inference.prompt_choice import store_choice
     from p2pnet.data.table_writers import WRITTEN_SUFFIXES
 
     as_table = output.suffix.lower() in WRITTEN_SUFFIXES
@@ -100,8 +101,9 @@ def infer(
             network = client.chat_model(name, local=local)
         elif reply_length:
             raise UsageError("--reply-length is for a table of a language model's replies: omit it")
-        elif local:
-            network = network.local()
+        elif local is not None:
+            client.wait(store_choice(client.session, local))
+            network = network.local() if local else network
         if where := network.who_answers():
             click.echo(where, err=True)
         if has_replies:

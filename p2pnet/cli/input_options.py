@@ -13,9 +13,10 @@ from p2pnet.cli.options import F, Integer
 _CHOICE = "p2pnet.choice"
 
 local_option = click.option(
-    "--local", is_flag=True, envvar="P2PNET_LOCAL", show_envvar=True,
-    help="Never let a prompt or input leave this machine: fail if its node cannot run the "
-    "model.",
+    "--local/--no-local", default=None, envvar="P2PNET_LOCAL", show_envvar=True,
+    help="Never let a prompt or input leave this machine, or let a community's hosts answer when "
+    "it cannot. In a community, all later chats and programs keep that choice. Default: local, "
+    "unless this machine never could run the model.",
 )  # fmt: skip
 
 

@@ -110,11 +110,13 @@ class Session(Transfers):
         token_cache: the directory in which tokenized training data is kept, if there is one.
         downloads: likewise for the interrupted downloads of large states.
         reply_cache: likewise for the replies of releases in comparisons.
+        prompt_choices: likewise for where the user's prompts may go; see `PromptChoice`.
     """
 
     token_cache: Path | None = None
     downloads: Path | None = None
     reply_cache: Path | None = None
+    prompt_choices: Path | None = None
 
     def __init__(
         self, socket: Path, keys: Sequence[KeyPair] = (), tickets: Sequence[bytes] = ()

@@ -83,7 +83,7 @@ class ComputePool:
     Attributes:
         cores: the whole CPUs among `cpus`, at least one.
         workers: how many functions may compute at a time, each on `threads` cores.
-        paused: set while this machine's owner needs it. Callers then run no training or inference,
+        paused: set while this machine's owner needs it. Callers then compute nothing for others,
             but still store the VNodes' states, so that other hosts can continue.
         busy_s: for how long at least one worker has computed so far.
         devices: those that networks may use, the faster one first. By default only `device`.
@@ -260,12 +260,12 @@ class ComputePool:
     def is_wanted(self) -> bool:
         """Whether to return early: another function is queued, or the node pauses or stops.
 
-        For an urgent function, only other urgent ones count.
+        For an urgent function, only other urgent ones count, and a pause does not.
         """
         with self._lock:
             is_urgent = any(job.is_started for job in self._urgent)
             queued = len(self._urgent if is_urgent else self._queued)
-        return queued > 1 or self.paused or self._closed.is_set()
+        return queued > 1 or (self.paused and not is_urgent) or self._closed.is_set()
 
     async def warm(self) -> None:
         """Imports torch ahead of its first use, which takes a second or more."""

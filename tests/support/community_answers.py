@@ -135,7 +135,7 @@ async def a_club(path: Path, trusted: str = "a", others: str = "xyz") -> AsyncIt
 
 
 def router_of(session: MemorySession, network: NetworkInfo) -> InferenceRouter:
-    return InferenceRouter(session, network, graph_of(network.name))
+    return InferenceRouter(session, network, graph_of(network.name)).for_prompts()
 
 
 async def factor(router: InferenceRouter) -> float:

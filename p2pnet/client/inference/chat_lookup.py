@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from p2pnet.client.connection import with_timeout
 from p2pnet.client.inference.held_release import held_model, is_updating
-from p2pnet.client.inference.own_node import LocalRelease
+from p2pnet.client.inference.own_node import LOADING_S, LocalRelease
+from p2pnet.client.inference.prompt_choice import choice_of
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.networks import NetworkInfo, is_pinned
 from p2pnet.client.session import Session
@@ -22,8 +24,13 @@ async def find_for_chat(session: Session, name: str, *, local: bool = False) -> 
     """Like `Session.find`, but a member's own copy answers if the trusted nodes are off.
 
     The community's name means that copy until the node has verified the current release. If it
-    cannot get that, other hosts answer with it, unless prompts must stay `local`.
+    cannot get that, other hosts answer with it, unless prompts must stay `local`, or the user has
+    not allowed that (`PromptChoice`).
     """
+    return await with_timeout(_find(session, name, local=local), LOADING_S)
+
+
+async def _find(session: Session, name: str, *, local: bool) -> NetworkInfo:
     policy = await session.policy()
     if policy.charter is None:
         return await session.find(name)
@@ -36,11 +43,11 @@ async def find_for_chat(session: Session, name: str, *, local: bool = False) -> 
         current = await session.find(name)
     except RemoteError:
         return earlier
-    if local:
-        await is_updating(session)
-        return await _earlier_model(session, policy) or current
     # A trusted node has every release on its disk.
     is_trusted = (await session.info()).peer_id in policy.trusted
+    if local or not (is_trusted or (await choice_of(session)).read() is False):
+        await is_updating(session)
+        return await _earlier_model(session, policy) or current
     if not is_trusted and await is_updating(session) and await _runs_here(session, earlier):
         return earlier
     return current

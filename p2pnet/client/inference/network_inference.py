@@ -33,6 +33,7 @@ class NetworkInference(NetworkBase):
     """Runs inference on one network, after committing the steps that this client has trained."""
 
     _cached_router: InferenceRouter | None = None
+    _cached_evaluation_router: InferenceRouter | None = None
     _local: Self | None = None  # the result of `local`
     _original: Self | None = None  # if this is such a result
 
@@ -50,16 +51,27 @@ class NetworkInference(NetworkBase):
         return self._local
 
     async def _router(self) -> InferenceRouter:
-        """Returns the sender of forward passes. The first call verifies a release's weights."""
-        if self._cached_router is None and self._original is not None:
-            self._cached_router = (await self._original._router()).local()
+        """Returns the sender of the user's prompts and inputs."""
         if self._cached_router is None:
+            router = await (self._original or self)._evaluation_router()
+            restricted = router.for_prompts() if self._original is None else router.local()
+            self._cached_router = self._cached_router or restricted
+        return self._cached_router
+
+    async def _evaluation_router(self) -> InferenceRouter:
+        """Returns the sender of evaluations, whose data may go to any host, as in training.
+
+        The first call verifies a release's weights.
+        """
+        if self._original is not None:
+            return await self._router()
+        if self._cached_evaluation_router is None:
             session, info = self._network.session, self.info
             await self._check_any_answers()
             await with_timeout(check_hosted(session, info), STEP_TIMEOUT_S)
-            graph = await self.graph()
-            self._cached_router = self._cached_router or InferenceRouter(session, info, graph)
-        return self._cached_router
+            router = InferenceRouter(session, info, await self.graph())
+            self._cached_evaluation_router = self._cached_evaluation_router or router
+        return self._cached_evaluation_router
 
     async def _check_any_answers(self) -> None:
         """Raises UnreachableError if no trusted node is up, unless this machine runs it."""
@@ -81,11 +93,12 @@ class NetworkInference(NetworkBase):
 
         Raises:
             UnreachableError: no peer that may answer is up.
+            ResourceError: prompts must stay on this machine, which cannot run the network now.
         """
         return await (await self._router()).who_answers()
 
     async def runs_locally(self) -> bool:
-        """Returns whether `who_answers` names this machine. Only `local` guarantees that."""
+        """Returns whether `who_answers` names this machine. Raises like it."""
         return await (await self._router()).runs_locally()
 
     async def __call__(self, x: Any) -> Any:
@@ -142,7 +155,7 @@ class NetworkInference(NetworkBase):
         terms = reward_terms(reward, reply_length)
         if not terms.kind and isinstance(data, TrainingData) and data.objective.reference_log_odds:
             terms = data.objective  # the validation pairs of a DPO job, with its reference
-        router = await self._router()
+        router = await self._evaluation_router()
         step = await self._steps.finish() or int((await self.status()).committed_step)
         graph = await self.graph()
         x, y = await self._held_out(data, terms)

@@ -17,7 +17,8 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, RefusedError, RemoteError, ResourceError
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.hops.refusals import BAD_REQUEST
+from p2pnet.graph.memory import host_bytes
+from p2pnet.hops.refusals import BAD_REQUEST, Meaning, meaning
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.stored_networks import is_superseded
 from p2pnet.v1 import gossip_pb2, records_pb2
@@ -69,6 +70,8 @@ class LocalRelease:
     Attributes:
         is_default: whether the node is asked to run this network even without `require`.
         why_not: why the node does not run it, as of the last call of `places`.
+        could_run: whether it runs by default, and fits the node's limits and permissions. If the
+            node then refuses, that is only for the time being. Likewise as of the last call.
     """
 
     def __init__(self, session: Session, network: NetworkInfo, graph: CompiledGraph) -> None:
@@ -76,6 +79,7 @@ class LocalRelease:
         payload = network.manifest.payload if network.manifest else b""
         self._manifest = records_pb2.Manifest.FromString(payload)
         self.why_not = ""
+        self.could_run = False
         self._places: dict[str, Place] | None = None
         is_release = is_community_release(self._manifest)
         # A model for embeddings must not replace the one for chats.
@@ -98,15 +102,21 @@ class LocalRelease:
                     await self._ask()
         return self._places
 
-    async def require(self) -> dict[str, Place]:
+    async def require(
+        self, advice: str = "fix that, or let other hosts answer"
+    ) -> dict[str, Place]:
         """Like `places`, but asks again after a refusal, and raises ResourceError for None."""
         if self._places is None:
             self._ask_at, self.why_not = -math.inf, ""
         if places := await self.places():
             return places
-        raise ResourceError(
+        raise self.refusal(advice)
+
+    def refusal(self, advice: str) -> ResourceError:
+        """The error for prompts that must stay here, after `places` has returned None."""
+        return ResourceError(
             f"your prompts must stay on this machine, which cannot run {self._network.name} now "
-            f"({self.why_not}): fix that, or let other hosts answer"
+            f"({self.why_not}): {advice}"
         )
 
     def failed(self) -> None:
@@ -121,18 +131,27 @@ class LocalRelease:
         except RemoteError as error:
             if isinstance(error, RefusedError) and error.code == BAD_REQUEST:
                 raise ForgedError(str(error)) from None  # other hosts have the same weights
+            if isinstance(error, RefusedError) and meaning(error.code) is Meaning.NEVER:
+                self.could_run = False
             self._places, self.why_not = None, str(error)
             self._ask_at = loop_time() + self._retries.failed()
 
     async def _load(self) -> dict[str, Place]:
         if any(neighbour_of(node.type) for node in self._graph.nodes):
             raise RefusedError("some of its layers run in another system")
-        may_host = bool((await self._own_capabilities()).vnodes)
+        offer = await self._own_capabilities()
+        weights_bytes = sum(node.param_bytes for node in self._graph.nodes)
+        fits_disk = weights_bytes <= (offer.disk_bytes or math.inf)
+        fits_memory = host_bytes(self._graph) <= offer.memory_bytes
+        self.could_run = self.is_default and fits_disk and fits_memory
+        if why := (await self._session.info()).needs_restart:
+            raise RefusedError(why)
+        may_host = bool(offer.vnodes)
         if may_host and is_superseded(await self._session.policy(), self._network.manifest):
             may_host = False  # its DHT records outlive its VNodes
         # Once prompts go elsewhere, they do not wait for the node again.
         until = loop_time() + (0.0 if self.why_not else LOADING_S)
-        size = format_size(sum(node.param_bytes for node in self._graph.nodes))
+        size = format_size(weights_bytes)
         what = f"loading {self._network.name} ({size}) on this machine, so prompts stay here"
         load = partial(load_here, self._session, self._network, hold=self._hold)
         with working(what) as wait:
@@ -152,8 +171,6 @@ class LocalRelease:
             group = "community" if self._manifest.community else "swarm"
             raise RefusedError(f"this command uses no node that has joined the {group}")
         offer = own[0].capabilities
-        if offer.paused:
-            raise RefusedError("its node has paused")
-        if not (offer.hosting and offer.memory_bytes):
+        if not offer.memory_bytes:
             raise RefusedError("its node contributes no memory")
         return offer

@@ -47,6 +47,11 @@ class Recipients:
         self._reading = asyncio.Lock()
 
     @property
+    def community_id(self) -> str:
+        """The network's community, or ""."""
+        return self._manifest.community
+
+    @property
     def are_restricted(self) -> bool:
         """Whether the network belongs to a community. Otherwise any peer may answer."""
         return bool(self._manifest.community)

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from weakref import WeakValueDictionary
 
 from p2pnet.base.driver import loop_time
@@ -24,6 +25,7 @@ from p2pnet.base.waits import working
 from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer, SessionBalancer
 from p2pnet.client.inference.own_node import STANDBY, LocalRelease, Place
+from p2pnet.client.inference.prompt_choice import HOW_TO_ALLOW, PromptChoice
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.stored_network import OnDemand
 from p2pnet.client.networks import is_pinned
@@ -223,6 +225,7 @@ class InferenceRouter:
         self._recipients = Recipients(session, network.manifest)
         self._local = LocalRelease(session, network, graph)
         self._is_local_only = False
+        self._choice: PromptChoice | None = None  # see `for_prompts`
         self._was_local = False  # as the user has last been told, or the last request has run
         self._on_demand = OnDemand(session, network, graph, self._recipients)
         self._only = [] if at is None else [_Route(0, dict(at), served=True)]
@@ -248,12 +251,19 @@ class InferenceRouter:
             if not graph.takes_target(node)
         )
 
-    def local(self) -> InferenceRouter:
-        """A router that asks only the user's own node, and otherwise raises ResourceError."""
+    def for_prompts(self) -> InferenceRouter:
+        """A router that raises ResourceError instead of going against the user's `PromptChoice`."""
         router = InferenceRouter(self._session, self._network, self.graph)
-        router._is_local_only = True
+        community_id = self._recipients.community_id
+        router._choice = PromptChoice(self._session.prompt_choices, community_id)
         if self._local.is_default:  # so that both know when the node drops the network
             router._local = self._local
+        return router
+
+    def local(self) -> InferenceRouter:
+        """A router that asks only the user's own node, and otherwise raises ResourceError."""
+        router = self.for_prompts()
+        router._is_local_only = True
         return router
 
     def require_step(self, step: int) -> None:
@@ -273,6 +283,7 @@ class InferenceRouter:
             TransientError: there was no output. The next attempt looks up the VNodes' hosts again.
             RefusedError: a host refused the inputs permanently.
             TooLongError: a host lacks the memory for the session.
+            ResourceError: the inputs must stay on this machine, which cannot run the network.
             UsageError: the local node has stopped.
         """
         after_step = max(after_step, self._after_step)
@@ -354,7 +365,23 @@ class InferenceRouter:
         return bool(await self._local_places())
 
     async def _local_places(self) -> dict[str, Place] | None:
-        return await (self._local.require() if self._is_local_only else self._local.places())
+        """Raises ResourceError instead of returning None, if the inputs must stay here."""
+        local, choice = self._local, self._choice
+        if choice is None:
+            return await local.places()
+        stays = partial(choice.keeps_local, self._network)
+        places: dict[str, Place] | None
+        if self._is_local_only:
+            places = await local.require()
+        elif stays(could_run=local.could_run):
+            places = await local.require(HOW_TO_ALLOW)
+        else:
+            places = await local.places()  # this finds out whether it could run
+            if not places and stays(could_run=local.could_run):
+                raise local.refusal(HOW_TO_ALLOW)
+        if places and local.is_default:
+            choice.note_run(self._network)
+        return places
 
     async def who_answers(self) -> str:
         """A sentence on where a community's network runs; "" for any other network."""

@@ -215,7 +215,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.features.language.tasks.reply_evaluation import judge_replies
         from p2pnet.features.language.tasks.task_model import TaskModel
 
-        model = TaskModel(await self._router(), await self.tokenizer(), names, step)
+        model = TaskModel(await self._evaluation_router(), await self.tokenizer(), names, step)
         return await judge_replies(model, samples, verbatim, mistakes)
 
     async def _last_step(self) -> int:
@@ -265,7 +265,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         taught = await datasets_taught(self._network.session, *trained)
         folder = self._network.session.reply_cache
         replies = await asyncio.to_thread(ReplyCache.of, folder, self.info)
-        return ChatModel(await self._router(), chat, step, replies), taught
+        return ChatModel(await self._evaluation_router(), chat, step, replies), taught
 
     async def tokenizer(self) -> Tokenizer:
         """Returns the network's tokenizer; raises NotFoundError if no peer has its files."""

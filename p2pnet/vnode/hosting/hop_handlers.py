@@ -22,6 +22,7 @@ from p2pnet.net.rpc.methods import Caller
 from p2pnet.records import access
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.hosting.claims import leaving
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, answer
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting
 from p2pnet.vnode.inference.serving import Serving
@@ -42,9 +43,11 @@ class HopHandlers:
     """Handles the hops for all networks on this host. Runs on the gRPC thread.
 
     Args:
+        me: this host's peer id, which its user's programs prove too.
         engine: returns the `Engine`, which is imported at first use.
     """
 
+    me: str
     hosted: Hosting
     serving: Serving
     compute: ComputePool
@@ -145,6 +148,8 @@ class HopHandlers:
         caller: Caller,
     ) -> ServedAnswer:
         if request.epoch == SERVED_TERM:
+            if self.compute.paused and self.me not in caller.peer_ids:
+                raise leaving()
             hosted = self._find_for_inference(request)
         else:
             async with self._redirecting(request.network_id, request.vnode):

@@ -133,7 +133,7 @@ class Host:
             swarm, self._serving, self._own_release, lambda: hosted.draining or compute.paused
         )
         self._worker: RoundWorker | None = None  # created for the first round
-        answers = HopHandlers(self._hosted, self._serving, compute, self._get_engine)
+        answers = HopHandlers(limits.me, self._hosted, self._serving, compute, self._get_engine)
         self.hop, self._deliver = answers.hop, answers.deliver_forward
         self._hops = HopsServer(
             answers.hop, answers.bytes_max, screen, lambda: not swarm.policy().serves_strangers
@@ -185,7 +185,7 @@ class Host:
     @property
     def serving(self) -> tuple[str, ...]:
         """The ids of the networks that this node serves whole to others. Thread-safe."""
-        networks = self._serving.networks
+        networks = () if self.compute.paused else self._serving.networks
         return networks if networks and may_compute(self._swarm, self._limits.me, wall_ms()) else ()
 
     def working_for(self) -> list[HostedHere]:
@@ -208,9 +208,13 @@ class Host:
         return list(self._hosted.claimants)
 
     def pause(self) -> None:
-        """Stops training and inference until `accept_again`; snapshots are still stored."""
-        self.compute.paused = True
-        self._end_work("this peer has paused")
+        """Stops training and inference for others, until `accept_again`, and frees their memory.
+
+        Snapshots are still stored, and this node's user can have models loaded again.
+        """
+        if not self.compute.paused:
+            self.compute.paused = True
+            self._end_work("this peer has paused")
 
     def use_gpu(self, gpu: Device, *, with_cpu: bool) -> None:
         """Sets the limits of the compute pool's GPU, and whether networks may use the CPU too."""
@@ -382,10 +386,10 @@ class Host:
         return pnode_pb2.ReadyReply()
 
     async def _serve(self, request: pnode_pb2.ServeRequest, caller: Caller) -> pnode_pb2.ServeReply:
-        if request.lease_s and self._hosted.draining:
-            raise leaving()
         if self._is_members_user(caller):
-            return await self._own_release.serve(request)
+            return await self._own_release.serve(request, stays_loaded=not self.compute.paused)
+        if request.lease_s and self._hosted.draining and self._limits.me not in caller.peer_ids:
+            raise leaving()
         return await self._serving.serve(request, caller.peer_id)
 
     def _is_members_user(self, caller: Caller) -> bool:

@@ -30,7 +30,7 @@ from p2pnet.hops.tensors import Array, Buffer, codec_of
 from p2pnet.hops.timings import REPLY_S
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.hosting.hosted_network import HostedNetwork, answer
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, answer
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.inference.batch_runner import Failure, Result, run_batch
 from p2pnet.vnode.inference.batching import (
@@ -300,7 +300,8 @@ class Inference:
             self._loading -= 1
 
     async def _compute_all(self, run: RunBatch, first: _Pass) -> list[Result]:
-        self.compute.refuse_if_paused()
+        if first.net.term != SERVED_TERM:  # a paused node serves only its own user
+            self.compute.refuse_if_paused()
         hosted, nodes = first.loaded.hosted, wanted(first.net.graph, first.stage)
         if hosted is None:
             raise ResourceError("the VNodes are no longer in memory")

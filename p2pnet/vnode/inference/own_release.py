@@ -75,8 +75,14 @@ class OwnRelease:
         held = await self._held.history()
         return held is not None and self._hosted(held.network_id) >= len(held.placement)
 
-    async def serve(self, request: pnode_pb2.ServeRequest) -> pnode_pb2.ServeReply:
-        """Like `Serving.serve`, for the user, whose programs share one lease."""
+    async def serve(
+        self, request: pnode_pb2.ServeRequest, *, stays_loaded: bool
+    ) -> pnode_pb2.ServeReply:
+        """Like `Serving.serve`, for the user, whose programs share one lease.
+
+        Args:
+            stays_loaded: the held model stays in memory for WANTED_S, and not only for that lease.
+        """
         policy, me, manifest = self._swarm.policy(), self._swarm.keypair.peer_id, request.manifest
         is_first = request.hold and policy.charter is not None and policy.release is None
         if request.lease_s and (is_first or is_current(policy, manifest)):
@@ -92,7 +98,7 @@ class OwnRelease:
             if not (may_displace and self._serving.end_frozen()):
                 raise
             reply = await self._serving.serve(request, me)
-        if network_id_of(manifest) in self._serving.stays_on_disk:
+        if stays_loaded and network_id_of(manifest) in self._serving.stays_on_disk:
             self._serving.keep_loaded(network_id_of(manifest), self.wanted_until)
         return reply
 

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 from community_answers import X, a_club, factor, graph_of
 from memory_client import MemorySession
-from own_node import SIZE_BYTES, asking, loaded, stored
+from own_node import SIZE_BYTES, asking, loaded, session_of, stored
 
 from p2pnet.client.inference.own_node import OWN_NODE_RETRY_S
+from p2pnet.client.inference.prompt_choice import store_choice
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.release_checks import committed
 from p2pnet.client.weights import fetch_weights
@@ -128,25 +129,20 @@ async def test_member_without_room_asks_trusted_hosts(
         assert why in said
 
 
-@pytest.mark.parametrize("cause", ["training", "pause"])
 async def test_release_yields_and_returns_without_a_second_download(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, cause: str
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with a_club(tmp_path) as club:
         host = club.swarm.add("m", memory_limit_bytes=SIZE_BYTES).host
         await club.release(2)
         router = await asking(club, "m")
         await factor(router)
-        if cause == "training":
-            assert host._memory.reserve(Use.ROUNDS, "tuned", SIZE_BYTES, lambda: None)
-        else:
-            host.drain()
-            host.pause()
+        await store_choice(session_of(club, "m"), False)
+        assert host._memory.reserve(Use.ROUNDS, "tuned", SIZE_BYTES, lambda: None)
         assert await factor(router) == 2
         assert "a" in club.saw_inputs()
         assert "trusted hosts answer, and see your prompts" in caplog.text
         host._memory.release(Use.ROUNDS, "tuned")
-        host.accept_again()
         await asyncio.sleep(OWN_NODE_RETRY_S)
         assert await factor(router) == 2
         assert not [call for call in club.swarm.sent_calls if call.method == "Blob/Get"]

@@ -59,8 +59,8 @@ async def test_imported_model_answers_before_the_first_release(tmp_path: Path, h
 
 async def test_local_and_ordinary_requests_share_a_server(tmp_path: Path) -> None:
     async with imported(tmp_path, "ax", trusted="a") as (swarm, _):
-        swarm["x"].host.drain()
-        api = Api(user_of(swarm, "x"), Access())
+        swarm.add("small", memory_limit_bytes=1000)
+        api = Api(user_of(swarm, "small"), Access())
         body = {"model": "tiny", "prompt": "Hi", "max_tokens": 1}
 
         async def complete(headers: dict[str, str]) -> None:

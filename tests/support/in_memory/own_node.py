@@ -11,8 +11,15 @@ from p2pnet.graph.memory import host_bytes
 SIZE_BYTES = host_bytes(graph_of("model-1"))
 
 
-async def asking(club: Club, member: str, name: str = "club") -> InferenceRouter:
+def session_of(club: Club, member: str) -> MemorySession:
+    """One of the programs of a member's user, which share a data dir."""
     session = MemorySession(club.swarm, member)
+    session.prompt_choices = club.swarm.directory / f"user of {member}" / "prompts"
+    return session
+
+
+async def asking(club: Club, member: str, name: str = "club") -> InferenceRouter:
+    session = session_of(club, member)
     return router_of(session, await session.find(name))
 
 

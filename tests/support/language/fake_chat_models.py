@@ -22,7 +22,8 @@ from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 class FakeNetwork:
     """Ends each reply as the question says."""
 
-    info, graph = SimpleNamespace(network_id="id"), SimpleNamespace(context_tokens=999)
+    info = SimpleNamespace(network_id="id", charter="")
+    graph = SimpleNamespace(context_tokens=999)
 
     def who_answers(self):
         return ""

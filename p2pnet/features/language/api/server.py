@@ -25,6 +25,7 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.core import keep_latest
 from p2pnet.base.tasks import all_of
 from p2pnet.client.http_server import run_app, url_of
+from p2pnet.client.inference.chat_lookup import find_for_chat
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.networks import is_pinned, runs_in
 from p2pnet.errors import NotFoundError, P2PNetError, UnreachableError, UsageError
@@ -249,8 +250,8 @@ class Api:
                     return self._remember(key, network)
         elif named in self._networks and time.monotonic() < self._found_at.get(named, 0) + LIST_S:
             return self._use(named)  # later it may have been pruned
-        chosen = await self._client.chat_model(name, local=local)
-        found = AsyncNetwork(self._client, chosen.info)  # other requests share it
+        info = await find_for_chat(self._client.session, name, local=local)
+        found = AsyncNetwork(self._client, info)
         keep_latest(self._found_at, found.info.charter, time.monotonic(), NETWORKS_MAX)
         key = found.info.charter if "@" in named else f"{community.name}@{found.info.network_id}"
         if found.info.stands_in_for:

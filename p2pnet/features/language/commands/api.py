@@ -31,7 +31,7 @@ def api(
     address: str,
     token: str,
     releases_only: bool,
-    local: bool,
+    local: bool | None,
     origins: tuple[str, ...],
     common: CommonOptions,
 ) -> None:
@@ -45,6 +45,7 @@ def api(
 
     from p2pnet.api.async_client import AsyncClient
     from p2pnet.client.http_server import listen, url_of
+    from p2pnet.client.inference.prompt_choice import store_choice
     from p2pnet.features.language.api.access import Access
     from p2pnet.features.language.api.server import serve
 
@@ -59,6 +60,7 @@ def api(
         async with client:
             if releases_only and await client.session.community() is None:
                 raise UsageError("--releases-only needs a community: join one, or omit the flag")
+            await store_choice(client.session, local)
             with listen(address, token) as listener:
                 url = url_of(listener)
                 chat = _owner_url(url, common)
@@ -74,7 +76,7 @@ def api(
                     stop,
                     common.data_dir if chat else None,
                     releases_only=releases_only,
-                    local=local,
+                    local=bool(local),
                 )
 
     asyncio.run(run())

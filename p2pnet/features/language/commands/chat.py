@@ -81,7 +81,7 @@ def chat(
     seed: int,
     keep: bool,
     correction: str | None,
-    local: bool,
+    local: bool | None,
     common: CommonOptions,
 ) -> None:
     """Chat with a language model in the terminal.
@@ -96,6 +96,8 @@ def chat(
 
     JSON: {"message", "answer", "cut_off"}; for a saved example {"example", "folder"}.
     """
+    from p2pnet.records.manifest import community_of
+
     only_saves = keep or correction is not None
     if keep and correction is not None:
         raise click.UsageError("a reply is either kept or corrected: give --keep or --correct")
@@ -107,9 +109,8 @@ def chat(
     terminal = is_terminal(sys.stdin) and message is None
     with common.connect() as client:
         network = client.chat_model(name, local=local)
-        where = network.who_answers()
         # A community's conversation continues with its next release.
-        follows = bool(where and network.info.charter)
+        follows = bool(network.info.charter and community_of(network.info.manifest))
         model_id = network.info.charter if follows else network.info.network_id
         kept = common.data_dir.expanduser() / "chats" / f"{model_id}.json"
         if only_saves:
@@ -120,10 +121,8 @@ def chat(
         if system:  # replaces an earlier system prompt
             turns = [earlier for earlier in conversation.messages if earlier["role"] != "system"]
             conversation.messages = [{"role": "system", "content": system}, *turns]
-        if where:
-            click.echo(where, err=True)
-        # What a person has been told holds for the message that they type next.
-        stays_here = terminal and network.runs_locally()
+        if told := network.who_answers():
+            click.echo(told, err=True)
         if terminal:
             click.echo(f"Chatting with {name}. Ctrl-D ends the conversation.", err=True)
             click.echo("/keep or /correct TEXT saves a reply as a training example.", err=True)
@@ -147,19 +146,17 @@ def chat(
             history = [*conversation.messages, {"role": "user", "content": text}]
             try:
                 if follows and message is None:
-                    network = _latest_release(client, name, network, local=local)
-                was_here, stays_here = stays_here, terminal and network.runs_locally()
-                if was_here and not stays_here:
-                    click.echo(f"(Not sent. {network.who_answers()} Repeat it to agree.)", err=True)
-                    continue
-                if stays_here and not was_here:
-                    click.echo(f"({network.who_answers()})", err=True)
-                asked = network.local() if stays_here else network
+                    network = _latest_release(client, name, network, local=bool(local))
+                if terminal and (where := network.who_answers()) != told:
+                    click.echo(f"({where})", err=True)
+                    told = where
                 history = _recent(network, history)
                 # Vary the seed, so that a repeated question gets a new reply.
                 draw = seed + sum(earlier["role"] == "user" for earlier in history) - 1
                 sampling = {"tokens": tokens, "temperature": temperature, "seed": draw}
-                answer, cut_off = _stream_reply(asked, history, sampling, shown=not common.as_json)
+                answer, cut_off = _stream_reply(
+                    network, history, sampling, shown=not common.as_json
+                )
             except (KeyboardInterrupt, TooLongError, ResourceError) as error:
                 if not terminal:
                     raise
@@ -220,14 +217,15 @@ def _save_example(
 def _latest_release(client: Client, name: str, network: Network, *, local: bool) -> Network:
     """The release that a name means by now; `network` if that cannot be found out."""
     try:
-        found = client.chat_model(network.info.charter if "@" in name else name, local=local)
+        # Without `local`, which would overwrite a choice that the user has made since.
+        found = client.chat_model(network.info.charter if "@" in name else name)
     except (NotFoundError, RemoteError):  # this machine may still run the one that it has
         return network
     is_same = found.info.network_id == network.info.network_id
     if is_same and found.info.stands_in_for == network.info.stands_in_for:
         return network
-    click.echo(f"({name} has a new release. {found.who_answers()})", err=True)
-    return found
+    click.echo(f"({name} has a new release.)", err=True)
+    return found.local() if local else found
 
 
 @still_working.awaiting_user()

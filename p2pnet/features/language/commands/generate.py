@@ -37,7 +37,7 @@ from p2pnet.cli.output import print_generated, print_json
 @release_option
 @client_options
 def generate(
-    name: str, prompt: str, tokens: int, local: bool, common: CommonOptions, **sampling: Any
+    name: str, prompt: str, tokens: int, local: bool | None, common: CommonOptions, **sampling: Any
 ) -> None:
     """Continue a text with a language model.
 
