@@ -91,7 +91,7 @@ async def online_trusted(connection: Connection, policy: Policy) -> list[str]:
 
 async def check_admitted(connection: Connection, policy: Policy) -> None:
     """Raises UnreachableError if the trusted nodes seem offline only since they refuse the node."""
-    if policy.is_private and (why := (await connection.info()).why_refused):
+    if policy.community_id and (why := (await connection.info()).why_refused):
         raise UnreachableError(f"{policy.name} refuses this node, as {why}")
 
 

@@ -10,7 +10,7 @@ import json
 import logging
 import random
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -163,6 +163,11 @@ class SavedState:
         self._member_changes = 0
         self.gossip.watch(self._member_changed)
         self._warned: dict[Path, str] = {}
+
+    @property
+    def known(self) -> Sequence[KnownMember]:
+        """The members that this node remembers, also those that are off. Thread-safe."""
+        return self._known
 
     # At the start
 

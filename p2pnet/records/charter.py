@@ -201,7 +201,7 @@ class Changes:
         check, verifiers, member_data_bytes: a community's terms; see `records.proto`.
         names: the machine names of a community's trusted nodes and governors, by peer id.
         new_generation: ends a community's networks, as a change of its trusted nodes does.
-        private: with `community`: it admits only invited machines.
+        private: makes a community admit only invited machines, for good.
         sample_registered: whether only a sample of registered machines' updates is verified.
     """
 
@@ -295,15 +295,13 @@ def _apply_to_community(charter: Charter, changes: Changes) -> None:
     if changes.community and not charter.HasField("community"):
         charter.community.CopyFrom(
             Community(
-                id=changes.community,
-                check="all",
-                verifiers=1,
-                member_data_bytes=MEMBER_DATA_BYTES,
-                is_private=changes.private,
+                id=changes.community, check="all", verifiers=1, member_data_bytes=MEMBER_DATA_BYTES
             )
         )
     terms = {name: getattr(changes, name) for name in _COMMUNITY_TERMS}
     terms = {name: value for name, value in terms.items() if value is not None}
+    if changes.private:
+        terms["is_private"] = True
     if not (terms or changes.trust or changes.distrust or changes.new_generation):
         return
     if not charter.HasField("community"):
@@ -358,7 +356,7 @@ def _weights_shown(charter: Charter) -> list[str]:
 
 def _community_shown(community: Community) -> dict[str, Any]:
     terms = {name: getattr(community, name) for name in _COMMUNITY_TERMS}
-    return {"trusted": list(community.trusted), **terms}
+    return {"trusted": list(community.trusted), "private": community.is_private, **terms}
 
 
 def release_shown(release: Release) -> dict[str, Any]:

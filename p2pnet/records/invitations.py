@@ -57,6 +57,8 @@ def open_invitation(signed: Signed) -> Invitation:
         check_name("group's", terms.name)
     if not 1 <= terms.seats <= SEATS_MAX:
         raise MalformedError(f"an invitation is for 1 to {SEATS_MAX} machines")
+    if terms.for_members and terms.registered:
+        raise MalformedError("an invitation for all members cannot vouch for them")
     if not 1 <= len(terms.trusted) <= TRUSTED_MAX:
         raise MalformedError(f"an invitation names 1 to {TRUSTED_MAX} trusted nodes")
     if not 0 < terms.expires_at_ms < _EXPIRY_MS_MAX:

@@ -13,11 +13,14 @@ Merging alone would let two nodes hand out the same last seat. So a node takes t
 Majorities intersect, so the node that finishes step 1 last sees all other claims in step 2. Two
 nodes may both give way, and their machines then ask again. The majority is of the trusted nodes
 that the invitation names, since majorities under two different charters need not intersect.
+
+When a public community becomes private, its members get the seats of an invitation `for_members`.
+Nobody has chosen them, so those seats only admit: their standing stays that of their subnets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -34,7 +37,7 @@ from p2pnet.v1.invitations_pb2 import (
 )
 
 INVITATIONS_MAX = 1024  # including revoked ones, which are remembered so that they cannot return
-ALL_SEATS_MAX = 5000  # of the invitations that are not revoked
+ALL_SEATS_MAX = 5000  # that are taken, or can still be
 BANS_MAX = 4096  # including lifted ones
 _BAN_BYTES_MAX = 256
 BANNED_TEXT = "a governor has banned this machine from the community"
@@ -65,8 +68,15 @@ class Entry:
 
     def is_in_force(self, policy: Policy) -> bool:
         """Whether its seats count. They outlast its expiry, but not its governor's dismissal."""
+        outlasts_signer = self.is_inherited or self.invitation.terms.for_members
         signers = (*policy.governors, policy.resigned)
-        return not self.is_revoked and (self.is_inherited or self.invitation.signer in signers)
+        return not self.is_revoked and (outlasts_signer or self.invitation.signer in signers)
+
+    def seats_in_use(self, now_ms: int) -> int:
+        """How many of its seats are taken, or can still be."""
+        terms = self.invitation.terms
+        has_ended = self.is_revoked or now_ms >= terms.expires_at_ms
+        return len(self.machines) if has_ended else terms.seats
 
     def outcome(self, policy: Policy, now_ms: int) -> ClaimSeatReply.Outcome:
         """The answer to a further machine: UNDECIDED if it may try to take a seat."""
@@ -103,21 +113,27 @@ class Seats:
         self._reservations: dict[str, SeatReservation] = {}  # by trusted node
 
     def invitation_of(self, machine: str, policy: Policy) -> Invitation | None:
-        """The invitation in which a machine has a seat that counts, if any."""
-        found = (
-            entry.invitation
-            for entry in list(self.entries.values())  # a copy, since any thread may ask
-            if machine in entry.machines and entry.is_in_force(policy)
-        )
+        """The invitation whose seat gives a machine a standing of its own, if any."""
+        found = (each for each in self._seating(machine, policy) if not each.terms.for_members)
         return min(found, key=lambda invitation: invitation.invitation_id, default=None)
+
+    def has_seat(self, machine: str, policy: Policy) -> bool:
+        """Whether a machine has any seat that counts, and so may connect unless it is banned."""
+        return any(self._seating(machine, policy))
 
     def is_registered(self, machine: str, policy: Policy) -> bool:
         """Whether any invitation in which a machine has a seat that counts vouches for it."""
-        return any(
-            entry.invitation.terms.registered
-            for entry in list(self.entries.values())
-            if machine in entry.machines and entry.is_in_force(policy)
-        )
+        return any(each.terms.registered for each in self._seating(machine, policy))
+
+    def _seating(self, machine: str, policy: Policy) -> Iterator[Invitation]:
+        for entry in list(self.entries.values()):  # a copy, since any thread may ask
+            if machine in entry.machines and entry.is_in_force(policy):
+                yield entry.invitation
+
+    def room(self, now_ms: int) -> int:
+        """How many seats further invitations may have."""
+        in_use = sum(entry.seats_in_use(now_ms) for entry in self.entries.values())
+        return max(0, ALL_SEATS_MAX - in_use)
 
     def is_banned(self, machine: str, policy: Policy) -> bool:
         """Whether a machine is banned. The charter outranks one governor, so no trusted node is."""
@@ -138,19 +154,25 @@ class Seats:
             raise RefusedError(f"a community can ban up to {BANS_MAX} machines")
         self._merge_ban(ban)
 
-    def add(self, invitation: Invitation) -> None:
-        """Adds an invitation, unless it is known. Raises RefusedError if there is no room."""
+    def add(self, invitation: Invitation, now_ms: int, members: Collection[str] = ()) -> None:
+        """Adds an invitation, unless it is known. One `for_members` comes with all its machines.
+
+        Raises:
+            MalformedError, RefusedError: the members do not match it, or there is no room.
+        """
+        terms, machines = invitation.terms, set(members)
+        if len(machines) != terms.seats * terms.for_members or not all(map(is_peer_id, machines)):
+            raise MalformedError("an invitation's machines do not match its seats")
         if invitation.invitation_id in self.entries:
             return
         if len(self.entries) >= INVITATIONS_MAX:
             raise RefusedError(f"a community can make up to {INVITATIONS_MAX} invitations")
-        others = (entry.invitation for entry in self.entries.values() if not entry.is_revoked)
-        if sum(each.terms.seats for each in (invitation, *others)) > ALL_SEATS_MAX:
+        if terms.seats > self.room(now_ms):
             raise RefusedError(
                 f"a community's invitations are for up to {ALL_SEATS_MAX} machines in all: end "
                 "one with `p2pnet community revoke`"
             )
-        self.entries[invitation.invitation_id] = Entry(invitation)
+        self.entries[invitation.invitation_id] = Entry(invitation, machines)
 
     def revoke(self, invitation_id: str) -> None:
         """Ends a known invitation and all its seats, for good."""

@@ -7,6 +7,9 @@ node is admitted until the new ones have copied what it holds.
 
 A new machine cannot call a trusted node yet. It shows its proof of an invitation in the handshake,
 and the member to which it connects claims the seat on its behalf.
+
+A public community may become private while a member is off, and only the others can tell it so.
+Therefore every member shows its community in the handshake, whether that is private or not.
 """
 
 from __future__ import annotations
@@ -40,8 +43,7 @@ GOVERNORS_MACHINES_MAX = 256
 _CLAIM_POLL_S = 0.05
 
 NEEDS_INVITATION = (
-    "this community is private: ask a governor for an invitation, and join by that link with "
-    "p2pnet 0.4 or newer"
+    "this community is private: ask a governor for an invitation, and join by that link"
 )
 _ASK_FOR_ANOTHER = "ask a governor of this private community for a new one"
 _REFUSAL_TEXTS = {
@@ -67,13 +69,15 @@ class Privacy:
         self._governor_of: dict[str, str] = {}  # by machine
         self._claiming: set[str] = set()
         self._refusals: dict[str, str] = {}  # the outcomes of claims, until the peer is told
+        self._pull_at = 0.0
+        self._unknown_at_pull: set[str] = set()
+        node.seats.members = self._known_members
 
     @property
     def _is_private(self) -> bool:
-        policy, link = self._node.policy(), self._node.link
-        if policy.awaits_charter:
-            return link is not None and link.is_private
-        return policy.is_private
+        """The link says so before the charter is found, and whatever a later charter says."""
+        link = self._node.link
+        return self._node.policy().is_private or (link is not None and link.is_private)
 
     def admits(self, peer_id: str) -> bool:
         """Whether a peer may be connected, and may make calls. Thread-safe."""
@@ -92,7 +96,7 @@ class Privacy:
             members = self._node.peers.members
             self._first_peers.update([each.peer_id for each in members if each.state.live])
             return peer_id in self._first_peers
-        return bool(seats.seat_of(peer_id)) or self._is_handing_over(peer_id)
+        return seats.has_seat(peer_id) or self._is_handing_over(peer_id)
 
     def _is_handing_over(self, peer_id: str) -> bool:
         policy, moved_to = self._node.policy(), self._node.seats.table.generation
@@ -113,8 +117,6 @@ class Privacy:
 
     def own_membership(self) -> bytes:
         """See `MembershipCheck`."""
-        if not self._is_private:
-            return b""
         shown = PrivateMembership(community=self._node.policy().community_id, user=self._user)
         with suppress(LocalError):  # `SeatClaimer` reports a damaged file
             claim = read_claim(self._node.directory)
@@ -135,6 +137,8 @@ class Privacy:
             return ""
         if policy.awaits_charter:
             return await self._await_decision(peer_id)
+        if self._node.seats.is_banned(peer_id):
+            return _REFUSAL_TEXTS[ClaimSeatReply.BANNED]
         try:
             open_proof(membership.proof, peer_id)
         except RemoteError:
@@ -147,7 +151,9 @@ class Privacy:
 
     def refused_by(self, peer_id: str, why: str) -> None:
         """See `MembershipCheck`. Other members than trusted nodes may have an outdated table."""
-        if self._is_private and peer_id in self._node.policy().trusted:
+        # A node without a seat cannot learn from the charter that the community is private now.
+        is_about_seat = self._is_private or any(text in why for text in _REFUSAL_TEXTS.values())
+        if is_about_seat and peer_id in self._node.policy().trusted:
             self._node.why_refused = why
 
     def _note_user(self, peer_id: str, statement: bytes) -> None:
@@ -180,23 +186,33 @@ class Privacy:
     # The table
 
     async def run(self) -> None:
-        """Keeps the table current in a private community, until cancelled."""
-        node, due_at, unknown_before = self._node, 0.0, set[str]()
-        while self._is_private:
-            if node.seats.is_banned(node.keypair.peer_id):
-                node.why_refused = _REFUSAL_TEXTS[ClaimSeatReply.BANNED]
-            # A new member may call this one by gRPC before they have ever shaken hands.
-            unknown = self._unknown_members()
-            if unknown - unknown_before or trio.current_time() >= due_at:
-                try:
-                    if await node.bridge.to_asyncio(
-                        node.seats.pull, timeout_s=2 * EXCHANGE_TIMEOUT_S
-                    ):
-                        due_at, unknown_before = trio.current_time() + PULL_TABLE_EVERY_S, unknown
-                        node.why_refused = ""
-                except (P2PNetError, TimeoutError) as error:
-                    logger.info("cannot read the community's seats and bans: %r", error)
+        """Keeps the table current once the community is private, until cancelled."""
+        while True:
+            if self._is_private:
+                await self._pull_if_due()
             await trio.sleep(PULL_TABLE_RETRY_S)
+
+    async def _pull_if_due(self) -> None:
+        node = self._node
+        if node.seats.is_banned(node.keypair.peer_id):
+            node.why_refused = _REFUSAL_TEXTS[ClaimSeatReply.BANNED]
+        # A new member may call this one by gRPC before they have ever shaken hands.
+        unknown = self._unknown_members()
+        if unknown <= self._unknown_at_pull and trio.current_time() < self._pull_at:
+            return
+        try:
+            if await node.bridge.to_asyncio(node.seats.pull, timeout_s=2 * EXCHANGE_TIMEOUT_S):
+                self._pull_at = trio.current_time() + PULL_TABLE_EVERY_S
+                self._unknown_at_pull, node.why_refused = unknown, ""
+        except (P2PNetError, TimeoutError) as error:
+            logger.info("cannot read the community's seats and bans: %r", error)
+
+    def _known_members(self) -> list[str]:
+        """The machines that are in the community, or were when they were last on. Thread-safe."""
+        node, joined = self._node, self._node.policy().community_id
+        records = [member.member_record for member in node.peers.members]
+        records += [member.member_record for member in node.discovery.saved.known]
+        return [each.peer_id for each in records if each.capabilities.community == joined]
 
     def _unknown_members(self) -> set[str]:
         """The live members that this node would refuse."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from p2pnet.base.clock import wall_ms
@@ -24,7 +24,7 @@ from p2pnet.errors import LocalError, NewerError, P2PNetError, RefusedError, Rem
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.invitations import Invitation, open_invitation, open_proof, seat_group
 from p2pnet.records.policy import Policy
-from p2pnet.records.seats import Seats, is_majority
+from p2pnet.records.seats import ALL_SEATS_MAX, Seats, is_majority
 from p2pnet.v1.common_pb2 import (
     REFUSAL_CODE_BAD_REQUEST,
     REFUSAL_CODE_BUSY,
@@ -55,12 +55,16 @@ class ReplicatedSeats:
 
     Args:
         path: the file; None keeps them only in memory.
+
+    Attributes:
+        members: returns the community's machines that this node knows, also offline ones.
     """
 
     def __init__(
         self, me: str, peers: Calls, policy: Callable[[], Policy], path: Path | None
     ) -> None:
         self._me, self._peers, self._policy, self._path = me, peers, policy, path
+        self.members: Callable[[], Iterable[str]] = tuple
         self._tasks = TaskSet("the invitations")
         self._table = _load(path)
         self._saved = self.table.snapshot()
@@ -82,6 +86,10 @@ class ReplicatedSeats:
             return ""
         invitation = self.table.invitation_of(peer, self._policy())
         return "" if invitation is None else seat_group(invitation.invitation_id, peer)
+
+    def has_seat(self, peer: str) -> bool:
+        """Whether a seat admits a machine to a private community. Thread-safe."""
+        return self.table.has_seat(peer, self._policy())
 
     def is_registered(self, peer: str) -> bool:
         """Whether a governor vouches for a machine."""
@@ -202,7 +210,7 @@ class ReplicatedSeats:
                 self.table.merge(request.merge)
             case "add":
                 _require(callers, policy.governors, "only a governor can invite machines")
-                await self._add(open_invitation(request.add))
+                await self._add(open_invitation(request.add), request.machines)
             case "revoke":
                 _require(callers, policy.governors, "only a governor can revoke an invitation")
                 self._revoke(request.revoke)
@@ -221,22 +229,31 @@ class ReplicatedSeats:
                 readers = (*policy.governors, *policy.trusted)
                 _require(callers, readers, "only a governor can list the invitations")
         saved = await self._save()
-        return InvitationsReply(table=None if _digest(saved) == request.digest else saved)
+        reply = InvitationsReply(table=None if _digest(saved) == request.digest else saved)
+        if request.list_members:
+            _require(callers, policy.governors, "only a governor can list the offline members")
+            reply.members.extend(list(dict.fromkeys(self.members()))[:ALL_SEATS_MAX])
+        return reply
 
-    async def _add(self, invitation: Invitation) -> None:
+    async def _add(self, invitation: Invitation, members: Sequence[str]) -> None:
         policy = self._policy()
         _require([invitation.signer], policy.governors, "no governor has signed the invitation")
         if invitation.terms.community != policy.community_id:
             raise RefusedError(
                 "the invitation is to another community", code=REFUSAL_CODE_BAD_REQUEST
             )
+        if invitation.terms.for_members and policy.is_private:
+            # Such seats outlast their governor, so a stolen key must not be able to add any.
+            raise RefusedError(
+                "the community is private already, so further machines need an invitation",
+                code=REFUSAL_CODE_BAD_REQUEST,
+            )
         if not await self._exchange_with_majority(invitation.terms.trusted):
             raise RefusedError(
-                "invitations need more than half of the trusted nodes: start them, and update "
-                "p2pnet on any that has an older version",
+                "invitations need more than half of the trusted nodes: start them, and try again",
                 code=REFUSAL_CODE_BUSY,
             )
-        self.table.add(invitation)
+        self.table.add(invitation, wall_ms(), members)
         await self._exchange_with_majority(invitation.terms.trusted)  # else `_run` does it later
 
     async def _copy_from(self, node: str) -> None:

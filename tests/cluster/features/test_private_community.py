@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,13 +12,15 @@ import trio
 from seat_checks import OUTSIDER, ROUTER, refuses_calls, wait_for_seat
 from swarm import START_S, Node, Swarm, until
 
+from p2pnet import Client
 from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.link import parse_link
-from p2pnet.errors import RemoteError
+from p2pnet.errors import P2PNetError, RemoteError, UnreachableError
 from p2pnet.net import identity
 from p2pnet.net.libp2p import open_network
 
 WITHIN_A_MINUTE_S = 60.0
+FACTS = np.eye(4, dtype=np.float32), np.arange(4)
 
 
 def assert_refuses_handshake(node: Node, key: KeyPair) -> None:
@@ -37,6 +40,17 @@ def assert_turned_away(node: Node, why: str) -> None:
     info = node.client.run(node.client.session.info())
     assert why in info.why_refused or not info.charter  # without it, nobody is trusted
     node.end()
+
+
+def wait_for_facts(node: Node) -> None:
+    """A machine that is shut out suspects the trusted node, which takes a moment to refute that."""
+
+    def can_read() -> bool:
+        with suppress(UnreachableError):
+            return node.client.read_data("facts")["total"] == 4
+        return False
+
+    until(can_read, START_S, "a member reads the mix")
 
 
 @pytest.mark.more
@@ -74,13 +88,46 @@ def test_only_invited_machines_connect(tmp_path: Path) -> None:
         wait_for_seat(swarm.join(data_dir=member.data_dir))
 
 
+@pytest.mark.more
+def test_a_public_community_becomes_private(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm:
+        founder = swarm.join("--memory", "100M")
+        plain = founder.client.create_community("club", private=False)["link"]
+        founder.client.propose(add_data=founder.client.register_data("facts", FACTS)["dataset_id"])
+        running, off, banned = (swarm.join(plain, *ROUTER) for _ in range(3))
+        swarm.wait_until_all_see_all()
+        off.end()
+        founder.client.ban(banned.peer_id)
+        assert "propose --private" in swarm.cli("community", "show", node=founder).out
+        assert "propose --private" not in swarm.cli("community", "show", node=running).out
+
+        with Client(plain, data_dir=tmp_path / "visitor") as visitor:
+            assert visitor.read_data("facts")["total"] == 4
+            assert "decided" in swarm.cli("propose", "--private", node=founder).out
+            with pytest.raises(P2PNetError):
+                visitor.read_data("facts")
+        key = identity.load(banned.data_dir / "identity")
+        until(lambda: refuses_calls(running, key), WITHIN_A_MINUTE_S, "a volunteer enforces it")
+        assert_refuses_handshake(running, OUTSIDER)
+        wait_for_facts(running)
+        assert_turned_away(swarm.join(plain, *ROUTER), "ask a governor for an invitation")
+
+        back = swarm.join(data_dir=off.data_dir)
+        until(lambda: back.client.community()["private"], START_S, "it learns of the decision")
+        wait_for_facts(back)
+        wait_for_seat(swarm.join(founder.client.invite()["link"], *ROUTER))
+        for node in (founder, running):
+            node.end()
+        assert_refuses_handshake(swarm.join(data_dir=running.data_dir), OUTSIDER)
+
+
 @pytest.mark.release
 def test_every_member_enforces_it_also_after_the_night(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join("--memory", "100M")
         founder.client.create_community("club")
         link = founder.client.invite(machines=2, name="lab")["link"]
-        founder.client.register_data("facts", (np.eye(4, dtype=np.float32), np.arange(4)))
+        founder.client.propose(add_data=founder.client.register_data("facts", FACTS)["dataset_id"])
         first = swarm.join(link, *ROUTER)
         wait_for_seat(first)
         parsed = parse_link(link)

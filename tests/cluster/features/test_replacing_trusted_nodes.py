@@ -35,6 +35,9 @@ def test_replace_the_trusted_node_and_fork(tmp_path: Path) -> None:
         fork = swarm.cli("fork", "mine", "--json", node=attic).json
         assert (fork["trusted"], fork["step"]) == ([attic.peer_id], release["step"])
         assert fork["charter"] in fork["link"]
+        assert fork["private"]
+        assert refuses_calls(attic, identity.load(cellar.data_dir / "identity"))
+        wait_for_seat(swarm.join(fork["link"], *ROUTER))
         assert fork["charter"] != made["charter"]
         copy = attic.client.network("digits")
         assert (copy.info.network_id, copy.digest()) == (

@@ -328,10 +328,10 @@ def test_a_revoked_invitation_stays_revoked() -> None:
         community="ours", public_key=A.public_key, seats=1, expires_at_ms=1, trusted=[B.peer_id]
     )
     invitation, seats = invitations.sign_invitation(OWNER, terms), Seats("ours")
-    seats.add(invitation)
+    seats.add(invitation, now_ms=0)
     copied = seats.snapshot()
     seats.revoke(invitation.invitation_id)
-    seats.add(invitation)
+    seats.add(invitation, now_ms=0)
     seats.merge(copied)
     assert seats.entries[invitation.invitation_id].is_revoked
     with pytest.raises(RemoteError, match="another community"):

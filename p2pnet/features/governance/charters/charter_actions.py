@@ -213,6 +213,8 @@ def why_not_successor(last: Service, proposal: Service) -> str:
         return ""
     if new is None or new.community_id != was.community_id:
         return "it would end the community"
+    if was.is_private and not new.is_private:
+        return "it would make a private community public"
     if new.terms.generation - was.terms.generation not in (1, int(new.trusted != was.trusted)):
         return "it miscounts the changes of trusted nodes"
     staying = {*new.trusted, *new.governors}.intersection(was.terms.names)

@@ -26,6 +26,7 @@ from p2pnet.features.governance.charters.outdated_members import (
     check_before_sampling,
     warn_before_move,
 )
+from p2pnet.features.governance.membership.present_members import seat_present_members
 from p2pnet.features.governance.migration.handover import warn_before_handover
 from p2pnet.log.community_credits import COUNTS
 from p2pnet.records import charter as charters
@@ -333,6 +334,8 @@ async def _publish_signature(
     row = proposal_json(state, proposal)
     if (after := Community.of(proposal)) and (before := state.community):
         await warn_before_handover(session, governor.peer_id, before, after)
+        if after.is_private and not before.is_private:
+            await seat_present_members(session, governor, before, after)
     if row.get("migrates"):
         await warn_before_move(session)
     _warn_of_displaced(state, proposal)

@@ -75,7 +75,13 @@ class CharterMethods(GovernanceBase):
         return await self._govern(await self._find(network_name(network)), charter_id)
 
     async def fork(
-        self, name: str, charter: str = "", *, of: NetworkRef = "", step: int | None = None
+        self,
+        name: str,
+        charter: str = "",
+        *,
+        of: NetworkRef = "",
+        step: int | None = None,
+        private: bool = True,
     ) -> dict[str, Any]:
         """Copies a model under a new charter that you govern, and makes that charter the default.
 
@@ -85,6 +91,7 @@ class CharterMethods(GovernanceBase):
             name: the name of the new network and charter. In a community the network keeps its own.
             of: the network to copy; by default the one from which the latest release was made.
             step: the step of the commit to continue from; by default the latest commit.
+            private: for the fork of a community, as for `create_community`.
         """
         from p2pnet.features.governance.membership import credits as credited
 
@@ -97,7 +104,7 @@ class CharterMethods(GovernanceBase):
             )
         trained = await self._main_network(original, network_name(of))
         if (community := original.community) is not None:
-            forked = community_forks.fork(session, me, community, trained, name, step)
+            forked = community_forks.fork(session, me, community, trained, name, step, private)
             return await with_timeout(forked, WEIGHTS_TIMEOUT_S)
         credits = await with_timeout(credited.credits(session, self._data_dir, trained))
         work = copy_network(session, me, trained, name, step)

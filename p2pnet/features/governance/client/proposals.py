@@ -78,6 +78,7 @@ class ProposalMethods(ReleaseMethods):
         add_trusted: Sequence[str] = (),
         remove_trusted: Sequence[str] = (),
         fingerprints: Sequence[str] = (),
+        private: bool = False,
         check: str | None = None,
         verifiers: int | None = None,
         sample_registered: bool | None = None,
@@ -109,6 +110,7 @@ class ProposalMethods(ReleaseMethods):
                 beginning or end. Once this is decided, `migrate` runs.
             fingerprints: confirm the added keys that are not given in full, with what `p2pnet
                 charter fingerprint` prints on their machines.
+            private: make a public community private, for good. Its present members get seats.
             check, verifiers: as for `create_community`.
             sample_registered: whether only a sample of registered machines' updates is verified.
             threshold: how many governors must sign future decisions.
@@ -152,6 +154,7 @@ class ProposalMethods(ReleaseMethods):
         changes = await with_timeout(appointed)
         changes = replace(
             changes,
+            private=private,
             check=check,
             verifiers=verifiers,
             sample_registered=sample_registered,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -30,6 +30,7 @@ from p2pnet.features.governance.commands.charter_text import (
     terms_text,
     value_text,
 )
+from p2pnet.features.governance.commands.community import invitation_text
 
 charter_option = click.option(
     "--charter", "charter_id", default="", metavar="ID",
@@ -152,8 +153,6 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
             click.echo(client.release_key(), nl=False)
             return
         row = client.charter()
-        policy = client.run(client.session.policy())
-    is_private = policy.is_private and policy.community_id == row["id"]
     names = row.get("names", {})
     lines = [
         f"{row['name']}  {row['id']}",
@@ -162,7 +161,7 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
         *(f"             {key_text(governor, names)}" for governor in row["governors"]),
     ]
     lines += [f"  trusted    {key_text(node, names)}" for node in row.get("trusted", ())]
-    lines += [f"  {line}" for line in terms_text(row, is_private=is_private)]
+    lines += [f"  {line}" for line in terms_text(row)]
     lines += row["warnings"]
     if clash := row["contradiction"]:
         lines += [
@@ -264,9 +263,13 @@ def migrate(accept_loss: bool, common: CommonOptions) -> None:
     help="The network to copy. Default: the one that was trained for the last release.",
 )  # fmt: skip
 @click.option("--step", type=Integer(1), help="Start from this commit. Default: the latest.")
+@click.option(
+    "--private/--public", default=True, show_default=True,
+    help="For the fork of a community: whom it admits, as in `community create`.",
+)  # fmt: skip
 @charter_option
 @client_options
-def fork(name: str, of: str, step: int | None, charter_id: str, common: CommonOptions) -> None:
+def fork(name: str, charter_id: str, common: CommonOptions, **options: Any) -> None:
     """Copy a model and continue it under a charter of your own.
 
     NAME names both the new network and the new charter, which keeps the old one's history and
@@ -280,13 +283,12 @@ def fork(name: str, of: str, step: int | None, charter_id: str, common: CommonOp
     "community", its name, and the keys of `invite`.
     """
     with common.connect() as client:
-        row = client.fork(name, charter_id, of=of, step=step)
+        row = client.fork(name, charter_id, **options)
     if "link" in row:
         lines = [
             f"This node has left the original for your community {name} ({row['charter']}), "
             f"in which {row['name']} continues from step {row['step']}.",
-            "Others can join it with:",
-            f"    p2pnet join {shlex.join([row['link'], *row['flags']])}",
+            *invitation_text(row | {"name": name}),
         ]
         common.print(row, lines)
         return

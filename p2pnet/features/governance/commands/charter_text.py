@@ -71,6 +71,11 @@ def changes_text(changes: dict[str, Any], names: Mapping[str, str] | None = None
                     yield f"    {verb} the {_ROLES[what]} {key_text(key, names)}"
         elif names is not None and what == "owners" and change == changes.get("governors"):
             continue
+        elif what == "private" and is_ is False:
+            yield (
+                "    make the community private, for good: its present members get seats, and new "
+                "machines need an invitation"
+            )
         elif isinstance(is_, list) and isinstance(would_be, list):
             for sign, some, others in (("-", is_, would_be), ("+", would_be, is_)):
                 for item in some:
@@ -81,18 +86,19 @@ def changes_text(changes: dict[str, Any], names: Mapping[str, str] | None = None
             yield f"    {WORDS.get(what, what)}: {text(is_)} -> {text(would_be)}"
 
 
-def terms_text(row: Mapping[str, Any], *, is_private: bool = False) -> Iterator[str]:
+def terms_text(row: Mapping[str, Any]) -> Iterator[str]:
     """Describes a charter's terms, other than its governors and trusted nodes."""
     from p2pnet.features.governance.charters.charters import WORDS
 
     plain = "train", "infer", "export", "datasets", "release", "networks"
+    is_private = row.get("private", False)
     texts = {what: term_text(what, row[what], is_private=is_private) for what in plain}
     if "trusted" in row:
         mix = {each.partition("#")[0]: each for each in (*row["datasets"], *row["weights"])}
         texts["datasets"] = ", ".join(mix.values()) or "what governors register"
         texts["member_data_bytes"] = format_size(row["member_data_bytes"])
         texts |= {what: row[what] for what in ("check", "verifiers")}
-        texts["sample_registered"] = value_text(row["sample_registered"])
+        texts |= {what: value_text(row[what]) for what in ("sample_registered", "private")}
     yield from (f"{WORDS.get(what, what)}: {text}" for what, text in texts.items())
 
 

@@ -107,7 +107,7 @@ def create(name: str, common: CommonOptions, **terms: Any) -> None:
         f"Created the {'private' if row['private'] else 'public'} community {name} "
         f"({row['charter']}). You are its governor: back up your key, {common.data_dir / 'owner'}.",
         *warnings,
-        *_invitation_text(row),
+        *invitation_text(row),
     ]
     common.print(row, lines)
     _warn_beside_json(common, *warnings, *_scope_text(row))
@@ -122,7 +122,8 @@ def show(common: CommonOptions) -> None:
     "check", "verifiers", "release", "networks", "members", "role", "warnings"}. `governors` has
     {"key", "name"}, and `trusted` has {"peer_id", "name", "alive"}, with the names in the charter.
     `networks` has names, or is null if peers did not answer. `role` is trusted, host, trainer,
-    router or client. `warnings` are as for `charter show`. "private" is true or false.
+    router or client. `warnings` are as for `charter show`. "private" is true or false, and so is
+    "governs": whether this node's user is a governor.
     """
     from p2pnet.features.governance.membership.communities import describe
 
@@ -185,7 +186,7 @@ def invite(
         )
     else:
         row = common.ask(invitations.admit, partial(governor_key, common), dnsaddr)
-    common.print(row, _invitation_text(row))
+    common.print(row, invitation_text(row))
     _warn_beside_json(common, *_scope_text(row))
 
 
@@ -196,7 +197,7 @@ def introduce(data_dir: Path) -> tuple[dict[str, Any], list[str]]:
     with query(data_dir) as client:
         row = client.run(communities.describe(client.session))
         invitation = client.run(communities.invite(client.session))
-    text = [*_community_text(row), *_invitation_text(invitation | {"dns_records": []})]
+    text = [*_community_text(row), *invitation_text(invitation | {"dns_records": []})]
     return row | {"link": invitation["link"]}, text
 
 
@@ -225,7 +226,8 @@ def _scope_text(row: Mapping[str, Any]) -> Iterator[str]:
         )
 
 
-def _invitation_text(row: Mapping[str, Any]) -> Iterator[str]:
+def invitation_text(row: Mapping[str, Any]) -> Iterator[str]:
+    """Says how others can join, given the JSON of `invite`."""
     invitation = row.get("invitation")
     if row["private"] and not invitation:
         yield (
@@ -273,6 +275,10 @@ def _community_text(row: Mapping[str, Any]) -> Iterator[str]:
     yield f"  model: {_model_text(row)}"
     if role := _ROLES.get(row["role"]):
         yield f"{role} It works for nobody else."
+    if not row["private"]:
+        yield "It is public: anybody can join it, read its training mix, and see its members."
+        if row["governs"]:
+            yield "`p2pnet propose --private` admits only its present members and invited ones."
 
 
 def _model_text(row: Mapping[str, Any]) -> str:

@@ -77,7 +77,7 @@ _PROPOSE_SECTIONS = {
         "--add-trusted --remove-trusted --add-governor --remove-governor --fingerprint --threshold"
     ),
     "Verification": "--check --verifiers --sample-registered",
-    "Hosting and access": "--host --drop --train --infer --export",
+    "Hosting and access": "--private --host --drop --train --infer --export",
     "The proposal": "--why --for --charter",
 }
 
@@ -150,6 +150,11 @@ _PROPOSE_SECTIONS = {
 @click.option(
     "--member-data", "member_data_bytes", type=Parsed("size", parse_size), metavar="SIZE",
     help="How much data each member may register outside the training mix, such as 100MiB.",
+)  # fmt: skip
+@click.option(
+    "--private", is_flag=True,
+    help="Make a public community private, for good. Its present members get seats, also those "
+    "that are off, and new machines need a link from a governor's `invite`.",
 )  # fmt: skip
 @click.option("--host", multiple=True, metavar="NETWORK",
               help="Have volunteers host this network, too; repeatable.")  # fmt: skip

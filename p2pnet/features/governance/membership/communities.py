@@ -25,6 +25,7 @@ from p2pnet.records import charter as charters
 from p2pnet.records.charter_risks import risks
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import check_name
+from p2pnet.records.member_keys import user_of
 from p2pnet.records.service import Service, service_id_of
 from p2pnet.v1.control_pb2 import CreateCommunityRequest
 from p2pnet.v1.gossip_pb2 import Advert
@@ -131,6 +132,7 @@ async def describe(session: Session) -> dict[str, Any]:
         "networks": await _networks(session),
         "members": len(members) - len(_outsiders(community, members.values(), me)),
         "role": _role(community, members.get(me)),
+        "governs": user_of(me, members.get(me, Advert()).capabilities.user) in community.governors,
         "warnings": [*risks(charter), *reach_warnings(community, members.values())],
     }
 

@@ -99,9 +99,9 @@ async def create(
     proposal = await _allow_sampling(session, governor, community) if registered else None
     request = InvitationsRequest(add=invitation.signed)
     raise_refusal(await session.call(known.nodes[0], request, timeout_s=INVITATIONS_TIMEOUT_S))
-    seated = sum(len(entry.machines) for entry in in_force)
-    others = len(community.trusted) + seated
-    if not community.is_private:
+    with_own_standing = [entry for entry in in_force if not entry.invitation.terms.for_members]
+    others = len(community.trusted) + sum(len(entry.machines) for entry in with_own_standing)
+    if not community.is_private or with_own_standing != in_force:
         others += await _subnets_with_standing(session, known.nodes)
     return plain | {
         "link": parse_link(plain["link"]).with_secret(secret),

@@ -23,10 +23,11 @@ INVITATIONS_TIMEOUT_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class TableReplies:
-    """What the trusted nodes that have answered know, merged."""
+    """What the trusted nodes that have answered know, merged. `members` only if asked for."""
 
     nodes: list[str]
     seats: Seats
+    members: list[str]
 
 
 async def governed_by(session: Session, user: KeyPair) -> Community:
@@ -50,12 +51,13 @@ async def ask_trusted(
         raise_refusal(next(iter(replies.values()), None))
         raise UnreachableError(
             f"no trusted node of {community.name} answers about seats and bans: start them, and "
-            "update p2pnet on any that has an older version"
+            "try again"
         )
     seats = Seats(community.community_id)
     for reply in accepted.values():
         seats.merge(reply.table)
-    return TableReplies(list(accepted), seats)
+    members = [peer for reply in accepted.values() for peer in reply.members]
+    return TableReplies(list(accepted), seats, members)
 
 
 async def tell_trusted(session: Session, community: Community, change: InvitationsRequest) -> None:

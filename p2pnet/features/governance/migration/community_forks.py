@@ -11,9 +11,11 @@ from p2pnet.client import names, submission
 from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.signed_lists import publish
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import P2PNetError, RemoteError, UnreachableError, UsageError
-from p2pnet.features.governance.membership import communities
+from p2pnet.features.governance.charters.charters import find_charter
+from p2pnet.features.governance.membership import communities, invitations
 from p2pnet.features.governance.migration import succession
 from p2pnet.features.governance.migration.dataset_copies import copy_datasets
 from p2pnet.graph.compiler import from_json
@@ -29,8 +31,11 @@ async def fork(
     trained: NetworkInfo,
     name: str,
     step: int | None,
+    private: bool,
 ) -> dict[str, Any]:
     """Founds the community `name` with a copy of a network, which keeps its name and credits.
+
+    It is public while it copies, since a private one could not connect to the original's nodes.
 
     Raises:
         UsageError: the local node cannot found a community, or the commit is no longer kept.
@@ -77,5 +82,14 @@ async def fork(
             f"this node has founded {name}, but cannot copy {trained.name} ({error}): restart it "
             f"with `p2pnet join --forget community LINK` of {original.name}, and fork again"
         ) from None
+    if private:
+        await _make_private(session, founder, invitation["charter"])
+        invitation = await invitations.admit(session, lambda: founder)
     made = {"network_id": copy.network_id, "name": copy.name, "step": step}
     return invitation | {"community": name, "forked_from": original.community_id} | made
+
+
+async def _make_private(session: Session, founder: KeyPair, charter_id: str) -> None:
+    """Unlike a proposal, this seats nobody: the credits are those of the original's members."""
+    state = await find_charter(session, charter_id)
+    await publish(session, state.propose(founder, Changes(private=True), wall_ms()))
