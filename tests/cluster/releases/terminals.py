@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from manual import ROOT, commands, inline
-from swarm import COMMAND, LOOPBACK, Process, Result, Swarm, run, until
-from versions import SLOW_S, WORKING_TREE, fork_server_of, installed
+from swarm import COMMAND, LOOPBACK, Process, Result, Swarm, preloaded_fork_server, run, until
+from versions import SLOW_S
 
 import p2pnet
 from p2pnet.cli import cli
@@ -32,8 +32,8 @@ def _usage(words: tuple[str, ...]) -> set[tuple[str, ...]]:
 class Person:
     """A machine and its owner. Their two terminals are kept in NAME.txt and NAME.join.txt."""
 
-    def __init__(self, swarm: Swarm, name: str, version: str = WORKING_TREE) -> None:
-        self.name, self.version, self._swarm = name, version, swarm
+    def __init__(self, swarm: Swarm, name: str) -> None:
+        self.name, self._swarm = name, swarm
         self.data_dir = swarm.directory / name
         self.peer_id = ""
         self._runs: list[Process] = []
@@ -50,7 +50,7 @@ class Person:
         """Starts the node, and waits until it runs."""
         command = [*COMMAND, "join", *words, "--until-eof", "--listen", LOOPBACK]
         self._swarm.env = self._environment()
-        self._runs.append(self._swarm.start(command, fork_server_of(self.version)))
+        self._runs.append(self._swarm.start(command, preloaded_fork_server()))
         self.peer_id = self.sees(r"This machine is PNode (\w+)")[1]
 
     def sees(self, pattern: str, after: int = 0) -> re.Match[str]:
@@ -69,7 +69,7 @@ class Person:
             usage for each in (*commands(GUIDE), *inline(GUIDE)) for usage in _usage(each.words)
         ]
         assert not _usage(words).difference(shown), f"the guide lacks {line}"
-        server = fork_server_of(self.version)
+        server = preloaded_fork_server()
         began = time.strftime("%X")
         done = run([*COMMAND, *words[1:]], self._environment(), SLOW_S, server)
         with (self._swarm.directory / f"{self.name}.txt").open("a") as file:
@@ -101,11 +101,7 @@ class Person:
             yield
 
     def _environment(self) -> dict[str, str]:
-        return self._swarm.env | {
-            "PYTHONPATH": str(installed(self.version)),
-            "PYTHONSAFEPATH": "1",
-            "P2PNET_DATA_DIR": str(self.data_dir),
-        }
+        return self._swarm.env | {"P2PNET_DATA_DIR": str(self.data_dir)}
 
 
 @contextmanager

@@ -1,13 +1,14 @@
-"""What a released version stored opens in the working tree, and both versions work together.
+"""What a released version stored opens in the working tree.
 
-Each story makes its data with the release, cuts the power, and upgrades one machine at a time.
+Each story makes its data with the release, cuts the power, and starts all machines upgraded.
 """
 
 from __future__ import annotations
 
-import itertools
 import json
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,12 @@ import numpy as np
 import pytest
 from digits import DIGITS
 from scripted_model import published
+from seat_checks import OUTSIDER, ROUTER, refuses_calls, wait_for_seat
 from swarm import COMMAND, Swarm, run, until
 from versions import (
     RELEASES,
     SLOW_S,
-    VERSION_0_2,
+    VERSION_0_6,
     WITH_COMMUNITIES,
     WITH_LANGUAGE_MODELS,
     WORKING_TREE,
@@ -32,12 +34,12 @@ from versions import (
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.data.datasets import open_data
-from p2pnet.dht.routing_table import K
-from p2pnet.records.keyspace import by_distance, name_key
+from p2pnet.gossip import snapshot
 
 pytestmark = pytest.mark.release
 
 GREEDY = ("--prompt", "Colour 3?", "--tokens", "8", "--temperature", "0")
+WEEK_MS = 7 * 86_400_000
 
 
 @pytest.fixture
@@ -54,13 +56,13 @@ def three_machines(swarm: Swarm, release: str) -> list[Machine]:
     return machines
 
 
-def power_cut(machines: Sequence[Machine], versions: Sequence[str]) -> int:
-    """Returns the time at which all machines were off."""
+def upgrade(machines: Sequence[Machine]) -> int:
+    """Cuts the power, and starts the working tree. Returns when all machines were off."""
     for machine in machines:
         machine.node.kill()
     cut_ms = wall_ms()
-    for machine, version in zip(machines, versions, strict=True):
-        machine.restart(version)
+    for machine in machines:
+        machine.restart(WORKING_TREE)
     wait_for_each_other(machines)
     return cut_ms
 
@@ -94,7 +96,7 @@ def test_recorded_interface_has_only_grown(release: str, file: str) -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_network_trains_on_during_and_after_an_upgrade(release: str, swarm: Swarm) -> None:
+def test_network_trains_on_after_an_upgrade(release: str, swarm: Swarm) -> None:
     machines = three_machines(swarm, release)
     owner, folder = machines[0], swarm.directory
     spread = () if release in RELEASES[:2] else ("--hosts-min", "3")  # these have no such flag
@@ -104,21 +106,17 @@ def test_network_trains_on_during_and_after_an_upgrade(release: str, swarm: Swar
         (folder / "spec.json").write_text(json.dumps({**DIGITS, "name": name}))
         owner.ask("submit", folder / "spec.json", *spread)
 
-    def train(name: str, seed: int, **how: str) -> bytes:
-        owner.ask("train", name, "--data", data.as_uri(), "--seed", str(seed), **how)
+    def train(name: str, seed: int) -> bytes:
+        owner.ask("train", name, "--data", data.as_uri(), "--seed", str(seed))
         return exported(owner, name, folder)
 
-    expected = [train("reference", seed) for seed in range(4)]
+    expected = [train("reference", seed) for seed in range(2)]
     assert train("upgraded", 0) == expected[0]
-    assert train("upgraded", 1, version=WORKING_TREE) == expected[1], "a new client, an old node"
 
-    power_cut(machines, [release, release, WORKING_TREE])
-    assert exported(machines[2], "upgraded", folder) == expected[1]
-    assert train("upgraded", 2) == expected[2]
-
-    power_cut(machines, [WORKING_TREE] * 3)
-    assert exported(owner, "upgraded", folder) == expected[2]
-    assert train("upgraded", 3, version=release) == expected[3], "an old client, a new node"
+    upgrade(machines)
+    assert exported(owner, "upgraded", folder) == expected[0]
+    assert exported(machines[2], "upgraded", folder) == expected[0]
+    assert train("upgraded", 1) == expected[1]
 
 
 @pytest.mark.parametrize("release", WITH_LANGUAGE_MODELS)
@@ -137,10 +135,8 @@ def test_models_and_datasets_are_unchanged_by_an_upgrade(release: str, swarm: Sw
         return [dataset["digest"], *(text["text"] for text in texts)]
 
     expected = seen_by(owner)
-    power_cut(machines, [WORKING_TREE, release, release])
+    upgrade(machines)
     assert seen_by(owner) == seen_by(machines[1]) == expected
-    power_cut(machines, [WORKING_TREE] * 3)
-    assert seen_by(machines[1]) == expected
 
 
 def add_model_and_data(folder: Path, ann: Machine, bob: Machine) -> None:
@@ -153,8 +149,7 @@ def add_model_and_data(folder: Path, ann: Machine, bob: Machine) -> None:
 
 
 @pytest.mark.parametrize("release", WITH_COMMUNITIES)
-@pytest.mark.parametrize("upgraded", ["trusted node", "volunteer"])
-def test_community_works_with_both_versions(release: str, upgraded: str, swarm: Swarm) -> None:
+def test_community_works_on_after_an_upgrade(release: str, swarm: Swarm) -> None:
     folder, ann = swarm.directory, Machine(swarm, "ann", release)
     bob = Machine(swarm, "bob", release, ann.ask("community", "create", "club")["link"])
     add_model_and_data(folder, ann, bob)
@@ -173,8 +168,7 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
 
     ann.ask("train", "tuned", "--epochs", "4", "--detach")
     until(lambda: job()["committed_step"] > steps, SLOW_S, "the second job commits")
-    versions = [WORKING_TREE, release] if upgraded == "trusted node" else [release, WORKING_TREE]
-    cut_ms = power_cut([ann, bob], versions)
+    cut_ms = upgrade([ann, bob])
 
     assert exported(ann, "club", folder) == exported(bob, "club", folder) == weights
     assert bob.ask("generate", "club", *GREEDY)["text"] == text
@@ -191,93 +185,55 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
         assert not ann.ask("quarantine", "list", name), "no honest node is penalized"
 
 
-@pytest.mark.parametrize("release", WITH_COMMUNITIES)
-def test_outdated_volunteer_is_told_to_update_and_still_uses_releases(
-    release: str, swarm: Swarm
-) -> None:
-    folder, ann = swarm.directory, Machine(swarm, "ann", WORKING_TREE)
-    bob = Machine(swarm, "bob", release, ann.ask("community", "create", "club")["link"])
+def last_seen_a_week_ago(folder: Path) -> None:
+    """Ages the members that a stopped node remembers, beyond what its member table keeps."""
+    known, _ = snapshot.parse((folder / "peers").read_bytes())
+    aged = [replace(each, heard_at_ms=each.heard_at_ms - WEEK_MS) for each in known]
+    (folder / "peers").write_bytes(snapshot.serialise(aged))
+
+
+def test_a_stored_public_community_becomes_private(swarm: Swarm) -> None:
+    folder, ann = swarm.directory, Machine(swarm, "ann", VERSION_0_6)
+    link = ann.ask("community", "create", "club")["link"]
+    bob, cleo = (
+        Machine(swarm, "bob", VERSION_0_6, link),
+        Machine(swarm, "cleo", VERSION_0_6, link, *ROUTER),
+    )
+    wait_for_each_other([ann, bob, cleo])
     add_model_and_data(folder, ann, bob)
-    trained = ann.attempt("train", folder / "model", "--adapter", "r=4", "--name", "tuned")
-    assert trained.rc == 0, trained
-    assert "1 of 2 machines run a version before 0.6.0, and cannot train tuned" in trained.err
-    assert "update this one" in bob.attempt("status", "tuned").err
-    assert not ann.ask("quarantine", "list", "tuned")
+
+    def updates_of_bob() -> int:
+        rows = ann.ask_when_back("credits")
+        return sum(row.get("updates", 0) for row in rows if row["peer_id"] == bob.node.peer_id)
+
+    def train_until_bob_has_more_than(updates: int, *what: str | Path) -> None:
+        ann.ask_when_back("train", *what, "--epochs", "1000", "--detach")
+        until(lambda: updates_of_bob() > updates, SLOW_S, "the volunteer's updates count")
+        ann.ask("stop", "tuned")
+
+    adapter = "--adapter", "r=4,lr=0.001,rounds=10", "--name", "tuned"
+    train_until_bob_has_more_than(0, folder / "model", *adapter)
     ann.ask("propose", "--release", "latest", "--of", "tuned")
-    assert exported(bob, "club", folder) == exported(ann, "club", folder)
-    old, new = (machine.ask("generate", "club", *GREEDY)["text"] for machine in (bob, ann))
-    assert old == new
+    weights, charter, updates = (
+        exported(ann, "club", folder),
+        ann.ask("charter", "show"),
+        updates_of_bob(),
+    )
+    for machine in (ann, cleo):
+        machine.node.end()
+    last_seen_a_week_ago(ann.node.data_dir)
 
+    upgrade([ann, bob])
+    assert ann.ask("charter", "show") == charter | {"private": False}
+    assert "propose --private" in swarm.cli("community", "show", node=ann.node).out
+    assert ann.ask("propose", "--private")["stage"] == "decided"
+    for machine in (ann, bob):
+        until(partial(refuses_calls, machine.node, OUTSIDER), SLOW_S, "outsiders are refused")
+    assert updates_of_bob() >= updates
+    train_until_bob_has_more_than(updates_of_bob(), "tuned")
 
-def add_digits(governor: Machine) -> None:
-    governor.ask("data", "register", "mine", "digits:test")
-    governor.ask("propose", "--add-data", "mine")
-
-
-def submit_digits(machine: Machine, name: str, folder: Path, **settings: object) -> None:
-    (folder / "spec.json").write_text(json.dumps({**DIGITS, "name": name, **settings}))
-    machine.ask("submit", folder / "spec.json")
-
-
-@pytest.mark.parametrize("release", WITH_COMMUNITIES)
-def test_old_trusted_node_works_beside_new_ones(release: str, swarm: Swarm) -> None:
-    folder, ann = swarm.directory, Machine(swarm, "ann", WORKING_TREE)
-    link = ann.ask("community", "create", "club")["link"]
-    bob, old = Machine(swarm, "bob", WORKING_TREE, link), Machine(swarm, "old", release, link)
-    wait_for_each_other([ann, bob, old])
-    ann.ask("propose", "--add-trusted", bob.node.peer_id, "--add-trusted", old.node.peer_id)
-    add_digits(ann)
-    submit_digits(ann, "tuned", folder, rounds={"steps": 5})
-    steps = ann.ask("train", "tuned", "--epochs", "10")["steps"]
-
-    bob.node.kill()  # from now on, every log entry needs the old node's vote
-    ann.ask_when_back("train", "tuned", "--epochs", "10", "--seed", "1")
-    status = ann.ask("status", "tuned")
-    assert status["committed_step"] == old.ask("status", "tuned")["committed_step"] == 2 * steps
-    assert "computes wrongly" not in json.dumps(status)
-    assert not ann.ask("quarantine", "list", "tuned")
-    updates = {row["peer_id"]: row["updates"] for row in ann.ask("credits", "tuned")}
-    assert updates[old.node.peer_id] > 0
-    ann.ask("propose", "--release", "latest", "--of", "tuned")
-    weights = exported(ann, "club", folder)
-
-    ann.node.kill()  # only the old node has what Bob's has missed
-    bob.restart(WORKING_TREE)
-    assert exported(bob, "club", folder) == weights
-
-
-def test_version_0_2_reads_the_log_of_a_stored_network(swarm: Swarm) -> None:
-    ann = Machine(swarm, "ann", WORKING_TREE)
-    link = ann.ask("community", "create", "club")["link"]
-    add_digits(ann)
-    for name in ("first", "second"):
-        submit_digits(ann, name, swarm.directory, training_version=1)
-        ann.ask("train", name)
-        ann.ask("propose", "--release", "latest", "--of", name)
-    until(lambda: ann.ask("status", "first")["state"] == "stored", SLOW_S, "it is unloaded")
-    ann.node.kill()
-    (ann.node.data_dir / "records").unlink(missing_ok=True)  # as if its records had expired
-    ann.restart(WORKING_TREE)
-
-    bob = Machine(swarm, "bob", VERSION_0_2, link)
-    assert ann.node.peer_id in json.dumps(bob.ask_when_back("credits", "first"))
-    assert ann.node.peer_id in json.dumps(bob.ask("explain", "first"))
-    assert ann.ask("status", "first")["state"] == "stored"
-
-
-def test_version_0_2_visits_a_large_community_by_a_plain_address(tmp_path: Path) -> None:
-    with Swarm(tmp_path) as swarm:
-        ann = Machine(swarm, "ann", WORKING_TREE)
-        link = ann.ask("community", "create", "club")["link"]
-        for _ in range(K + 2):
-            swarm.join(link)
-        swarm.wait_until_all_see_all()
-        peers = [node.peer_id for node in swarm.nodes]
-        names = (f"digits-{number}" for number in itertools.count())
-        # No lookup of this name reaches the only node that has its record.
-        name = next(n for n in names if by_distance(name_key(n), peers)[-1] == ann.node.peer_id)
-        submit_digits(ann, name, tmp_path, training_version=1)
-        assert ann.visited_by(VERSION_0_2, "status", name)["orchestrator"] == ann.node.peer_id
-        evaluate = "evaluate", name, "--data", "digits:test"
-        loss = ann.visited_by(VERSION_0_2, *evaluate)["loss"]
-        assert loss == pytest.approx(ann.ask(*evaluate)["loss"])
+    cleo.restart(WORKING_TREE)
+    assert exported(cleo, "club", folder) == weights
+    stranger = Machine(swarm, "stranger", WORKING_TREE, link, *ROUTER).node
+    until(lambda: "ask a governor for an invitation" in stranger.process.err, SLOW_S, "it is told")
+    wait_for_seat(Machine(swarm, "new", WORKING_TREE, ann.ask("invite")["link"], *ROUTER).node)

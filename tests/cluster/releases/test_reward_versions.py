@@ -1,8 +1,7 @@
-"""Nodes of 0.3.0 sit out jobs with later rewards, and their own jobs keep the first version."""
+"""A run that 0.3.0 began keeps the first version of the rewards."""
 
 from __future__ import annotations
 
-import json
 import signal
 from pathlib import Path
 
@@ -10,7 +9,7 @@ import pytest
 from objective_jobs import prompts, write_model
 from record_samples import written
 from swarm import Swarm
-from versions import SLOW_S, VERSION_0_3, WORKING_TREE, Machine, wait_for_each_other
+from versions import SLOW_S, VERSION_0_3, WORKING_TREE, Machine
 
 pytestmark = pytest.mark.release
 
@@ -21,26 +20,6 @@ def grpo_flags(folder: Path) -> tuple[str | Path, ...]:
     data = written(folder / "prompts.jsonl", *prompts(range(48)))
     reward = "--reward", "pattern:^[A-Za-z]", "--reply-length", "2"
     return "--objective", "grpo", *reward, "--batch-size", "3", "--data", data
-
-
-def test_old_nodes_sit_a_job_out_without_blame(tmp_path: Path) -> None:
-    with Swarm(tmp_path) as swarm:
-        ann = Machine(swarm, "ann", WORKING_TREE)
-        link = ann.ask("community", "create", "club")["link"]
-        trusted, volunteer = old = [Machine(swarm, name, VERSION_0_3, link) for name in "tv"]
-        wait_for_each_other([ann, *old])
-        ann.ask("propose", "--add-trusted", trusted.node.peer_id)
-        flags = grpo_flags(tmp_path)
-        done = ann.attempt("train", write_model(tmp_path / "model"), *ADAPTER, *flags)
-        assert done.rc == 0, done
-        assert "2 of 3 machines sit this job out until they run p2pnet 0.5.0" in done.err
-        credited = json.dumps(ann.ask("credits", "tuned"))
-        assert [each.node.peer_id in credited for each in (ann, *old)] == [True, False, False]
-        assert volunteer.ask("status", "tuned")["committed_step"] == 16
-
-        ann.ask("train", "tuned", *flags, "--reward", "version:1", "--epochs", "3")
-        assert trusted.node.peer_id in json.dumps(ann.ask("credits", "tuned"))
-        assert not ann.ask("quarantine", "list", "tuned")
 
 
 def test_an_old_run_resumes_with_its_own_version(tmp_path: Path) -> None:

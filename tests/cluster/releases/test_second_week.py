@@ -1,9 +1,9 @@
 """A community's second week on five real nodes, with the commands of docs/community/community.md.
 
 Three generations are released, and the third is worse and is rolled back. Bob pauses often, Cleo's
-machine is five times slower, Dan upgrades from version 0.2.0, Eve leaves, and Ann, the
-founder, is offline for ten minutes, or for `P2PNET_TEST_OFFLINE_S`. Nobody is penalized, and every
-terminal says what is going on.
+machine is five times slower, Dan restarts his node, Eve leaves, and Ann, the founder, is offline
+for ten minutes, or for `P2PNET_TEST_OFFLINE_S`. Nobody is penalized, and every terminal says what
+is going on.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import pytest
 from scripted_model import published
 from swarm import Swarm, until
 from terminals import Person, repeated
-from versions import SLOW_S, VERSION_0_2, WORKING_TREE
+from versions import SLOW_S
 
 from p2pnet.errors import P2PNetError
 from p2pnet.features.demo.invented_facts import write_conversations
@@ -91,9 +91,7 @@ def week(tmp_path: Path) -> Iterator[Week]:
     nonsense = [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "#%&" * 9}]
     (tmp_path / "nonsense.jsonl").write_text((json.dumps({"messages": nonsense}) + "\n") * 80)
     with Swarm(tmp_path) as swarm:
-        versions = dict.fromkeys(("ann", "bob", "cleo", "dan", "eve"), WORKING_TREE)
-        versions["dan"] = VERSION_0_2
-        people = [Person(swarm, *each) for each in versions.items()]
+        people = [Person(swarm, name) for name in ("ann", "bob", "cleo", "dan", "eve")]
         yield Week(tmp_path, *people)
         for person in people:
             person.save_screens()
@@ -118,7 +116,7 @@ def test_the_second_week(week: Week) -> None:
 def found(week: Week) -> None:
     ann, bob = week.ann, week.bob
     ann.join("--name", "ann")
-    [link] = re.findall(r"p2pnet://\S+", ann.type("p2pnet community create atlas"))
+    [link] = re.findall(r"p2pnet://\S+", ann.type("p2pnet community create atlas --public"))
     for person in (bob, week.cleo, week.dan, week.eve):
         person.join(link, "--name", person.name)
     bob.sees("no job is running")
@@ -127,9 +125,7 @@ def found(week: Week) -> None:
 
 
 def first_generation(week: Week) -> None:
-    trained = week.train(week.folder / "model", "first", "--epochs 3")
-    assert re.search("1 of . machines run a version before 0.6.0", trained)
-    assert "update this one" in week.dan.attempt("p2pnet status first").sentence()
+    week.train(week.folder / "model", "first", "--epochs 3")
     week.updates("first")
     week.ann.type("p2pnet propose --release latest --of first")
     week.eve.sees("Release: v1")
@@ -148,7 +144,6 @@ def second_generation(week: Week) -> None:
 
     dan.node.signal(signal.SIGINT)
     assert dan.node.wait(SLOW_S) == 0
-    dan.version = WORKING_TREE
     dan.join()
     week.wait_for_updates("second", dan)
 

@@ -1,6 +1,6 @@
 """R39 on real nodes: two signers make three releases of an int4 base, and members follow them.
 
-Bob signs, and is killed as the second release arrives. Olga's node runs the last version. Ned's
+Bob signs, and is killed as the second release arrives. Olga's node only follows. Ned's
 becomes a trusted node. Wrong patches and full disks are left to the test in memory.
 """
 
@@ -13,7 +13,7 @@ import pytest
 from record_samples import assistant, user
 from scripted_model import published
 from swarm import START_S, Node, Swarm, until
-from versions import VERSION_0_5, WORKING_TREE, Machine
+from versions import WORKING_TREE, Machine
 
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.records.member_keys import fingerprint
@@ -67,7 +67,7 @@ def test_r39_on_real_nodes(tmp_path: Path) -> None:
         link = founder.create_community("club")["link"]
         base = founder.import_model(tmp_path / "model", name="lm", weights="int4")
         bob = Machine(swarm, "bob", WORKING_TREE, link)
-        olga = Machine(swarm, "olga", VERSION_0_5, link)
+        olga = Machine(swarm, "olga", WORKING_TREE, link)
 
         def decide(proposal: Any, **options: Any) -> None:
             sign(proposal, bob.node, ann.node, olga.node, **options)
@@ -102,6 +102,6 @@ def test_r39_on_real_nodes(tmp_path: Path) -> None:
         for machine in (ann, bob, olga, ned):
             machine.node.kill()
         for member in (bob, olga):
-            member.restart(member.version)
+            member.restart(WORKING_TREE)
             assert answer(member) == answers[0]
             member.node.kill()

@@ -18,10 +18,18 @@ from fork_server import ForkServer
 from swarm import COMMAND, LOOPBACK, START_S, Node, Result, Swarm, preloaded_fork_server, run, until
 
 ROOT = Path(__file__).parents[3]
-VERSION_0_2, VERSION_0_3 = "3b91e207", "eac9ea45"  # both report 0.2.0
-VERSION_0_4, VERSION_0_5 = "df5ffb4c", "19eab5f0"
-#: The commits that were released, oldest first; the first three as 0.1.0. Append each new release.
-RELEASES = ("f45e14a", "2bd5272", "f3f23dc", VERSION_0_2, VERSION_0_3, VERSION_0_4, VERSION_0_5)
+VERSION_0_3, VERSION_0_6 = "eac9ea45", "0056652e"
+#: The commits that were released, oldest first. Append each new release.
+RELEASES = (
+    "f45e14a",  # 0.1.0, like the next two
+    "2bd5272",
+    "f3f23dc",
+    "3b91e207",  # 0.2.0
+    VERSION_0_3,  # which reports 0.2.0
+    "df5ffb4c",  # 0.4.0
+    "19eab5f0",  # 0.5.0
+    VERSION_0_6,
+)
 WITH_LANGUAGE_MODELS, WITH_COMMUNITIES = RELEASES[2:], RELEASES[3:]
 WORKING_TREE = "working tree"
 SLOW_S = 600.0  # only reached if something hangs
@@ -81,22 +89,14 @@ class Machine:
         self.node = self._join()
         assert self.node.peer_id == before
 
-    def attempt(self, *args: str | Path, version: str = "") -> Result:
-        """Runs a command against the node, by default of the node's version."""
+    def attempt(self, *args: str | Path) -> Result:
+        """Runs a command of the node's version against it."""
         command = [*COMMAND, *map(str, args), "--json", "--data-dir", str(self._data_dir)]
-        return self._run(command, version or self.version)
+        return run(command, self._environment(), SLOW_S, fork_server_of(self.version))
 
-    def ask(self, *args: str | Path, version: str = "") -> Any:
+    def ask(self, *args: str | Path) -> Any:
         """The last JSON value of a command that must succeed."""
-        done = self.attempt(*args, version=version)
-        assert done.rc == 0, done
-        return done.lines[-1]
-
-    def visited_by(self, version: str, *args: str | Path) -> Any:
-        """Like `ask`, for somebody who has no node, and knows only this one's address."""
-        outside = "--data-dir", self._swarm.directory / "visitor", "--bootstrap", self.node.addr
-        command = [*COMMAND, *map(str, (*args, *outside)), "--json"]
-        done = self._run(command, version)
+        done = self.attempt(*args)
         assert done.rc == 0, done
         return done.lines[-1]
 
@@ -112,14 +112,12 @@ class Machine:
         until(succeeded, 180, f"{args} succeeds")
         return attempts[-1].lines[-1]
 
-    def _run(self, command: list[str], version: str) -> Result:
-        return run(command, self._environment(version), SLOW_S, fork_server_of(version))
-
-    def _environment(self, version: str) -> dict[str, str]:
-        return self._swarm.env | {"PYTHONPATH": str(installed(version)), "PYTHONSAFEPATH": "1"}
+    def _environment(self) -> dict[str, str]:
+        path = str(installed(self.version))
+        return self._swarm.env | {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
 
     def _join(self, *options: str) -> Node:
-        self._swarm.env = self._environment(self.version)
+        self._swarm.env = self._environment()
         self._swarm.server = fork_server_of(self.version)
         return self._swarm.join(*options, "--listen", self._listen, data_dir=self._data_dir)
 
