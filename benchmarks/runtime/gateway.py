@@ -96,6 +96,7 @@ def network_of(name: str, kind: str, **more: Any) -> dict[str, Any]:
         "nodes": _FFN if kind == "ffn" else [_linear("fc", WIDTH, WIDTH)],
         "loss": {"id": "loss", "type": "GivenGradient"},
         "experts": "train",
+        "access": {"train": "anyone"},
         "cut_every": SNAPSHOT_EVERY,
         **more,
     }

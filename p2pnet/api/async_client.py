@@ -132,14 +132,18 @@ class AsyncClient(Governance, ModelImporter):
         socket = control_socket(self._data_dir, self._sources, self._kad_protocol)
         path = await asyncio.to_thread(self._stack.enter_context, socket)
         shown = tickets.kept(self._data_dir, wall_ms())
-        with suppress(LocalError, OSError):
-            self.owner()  # creates that key
-        self._session = Session(path, tickets.own_keys(self._data_dir), tuple(shown))
+        self._session = Session(path, self._keys(), tuple(shown))
         self._session.token_cache = self._data_dir / "tokens"
         self._session.downloads = self._data_dir / "downloads"
         self._session.reply_cache = self._data_dir / "replies"
         self._session.prompt_choices = self._data_dir / "prompts"
         self._ticket_task = asyncio.create_task(self._reload_tickets(self._session, tuple(shown)))
+
+    def _keys(self) -> list[KeyPair]:
+        """The keys that identify this client to peers."""
+        with suppress(LocalError, OSError):
+            self.owner()  # creates that key
+        return tickets.own_keys(self._data_dir)
 
     async def close(self) -> None:
         """Closes all connections. `async with` calls this."""
@@ -220,7 +224,8 @@ class AsyncClient(Governance, ModelImporter):
             hosts_max: the maximum number of hosts at a time; 0 for no limit.
             claims_max: how many times the network may be placed in total; 0 for no limit.
             expires_in_s: after this time, hosts refuse to accept the network; 0 for never.
-            access: who may use the network, as in a spec. It replaces the spec's own `access`.
+            access: who may use the network, as in a spec. It replaces the spec's own `access`. By
+                default only you train it, and in a public swarm only you export it.
             keep: how many commits, including the latest, `revert` can return to; 0 for the spec's
                 value.
             exist_ok: if the same network was submitted before, return it with its current weights.
@@ -237,6 +242,7 @@ class AsyncClient(Governance, ModelImporter):
         from p2pnet.graph.colocation import is_same, regrouped
         from p2pnet.graph.draft import OFF, check_id
         from p2pnet.graph.spec import load_spec, with_access
+        from p2pnet.graph.swarm_defaults import spec_defaults
 
         policy = await with_timeout(self.session.policy())
         policy.check_submitter(self.owner().peer_id)
@@ -282,7 +288,7 @@ class AsyncClient(Governance, ModelImporter):
             version = (await with_timeout(usual)).training_version  # as the spec names none
 
         def compile_with(chosen: Mapping[str, int]) -> CompiledGraph:
-            given = {**chosen, "access": preset, "training_version": version}
+            given = {**chosen, **spec_defaults(policy, theirs), "training_version": version}
             made = load_spec(spec, given, overrides)
             made = with_access(made, access or {})
             made = replace(made, name=name, keep=keep or made.keep)

@@ -77,8 +77,9 @@ _SUBMIT_SECTIONS = {
     help="Let this charter control access to the network, and have its volunteers host it.",
 )  # fmt: skip
 @option(
-    "--check", type=click.Choice(["auto", "all"]), show_default="as in the spec",
-    help="Have other peers verify a sample of the training (auto), or all of it.",
+    "--check", type=click.Choice(["off", "auto", "all"]), show_default="as in the spec",
+    help="Have other peers verify a sample of the training (auto), or all of it, which is the "
+    "default in a public swarm.",
 )  # fmt: skip
 @option(
     "--keep", type=Integer(2, 16), metavar="N", show_default="as in the spec, else 2",
@@ -104,6 +105,7 @@ def submit(spec: Path, access: AccessLists, common: CommonOptions, **options: An
 
     SPEC is a YAML file, or `digits`, which comes with p2pnet. The network is signed with the key
     `owner` in --data-dir. In a community only governors submit, and its charter decides access.
+    In a swarm, by default only you may train it, and in a public one only you may export it.
 
     Unless the spec sets them, `micro_batches` is chosen so that several cores, or a pipeline of
     machines, share a step, and `batch_max` is lowered to 32 or less if 1024 does not fit in memory.
@@ -159,9 +161,13 @@ def _what_next(graph: CompiledGraph) -> str:
     from p2pnet.data.fitting import reads_tokens
     from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT
     from p2pnet.graph.draft import TRAIN
+    from p2pnet.records.access import OWNER
 
     if graph.experts == TRAIN:
-        return "Callers train it through `p2pnet gateway hivemind`."
+        how = "Callers train it through `p2pnet gateway hivemind`"
+        if graph.may_train == OWNER:
+            return f"{how}, once you allow that with `p2pnet access {graph.name} --train anyone`."
+        return f"{how}."
     if graph.loss.type == GIVEN_GRADIENT:
         return "Train it from Python, with your own gradients of the output."
     shapes = [spec.shape for spec in graph.inputs.values()]
@@ -244,6 +250,9 @@ def export(
     common: CommonOptions,
 ) -> None:
     """Write a network's last committed weights to a file.
+
+    If the network cannot run, as when the other machines are gone, its owner gets the last commit
+    that their own node holds, and is told its step.
 
     Tensors are named VNODE.PARAM. An ONNX file has the network's named inputs, a dynamic batch
     size, and one output, "output". A release is verified against the digest that its governors

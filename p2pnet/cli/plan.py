@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -175,19 +176,21 @@ def _plan_spec(spec: Path, batch_size: int | None, dataset: str, common: CommonO
     from p2pnet.client.training.strategy import strategy_of
     from p2pnet.graph.colocation import regrouped
     from p2pnet.graph.spec import load_spec
+    from p2pnet.graph.swarm_defaults import spec_defaults
     from p2pnet.graph.training_mode import mode_of
 
-    def load(chosen: Mapping[str, int]) -> CompiledGraph:
-        return regrouped(load_spec(spec, chosen))
+    def load(defaults: Mapping[str, object], chosen: Mapping[str, int]) -> CompiledGraph:
+        return regrouped(load_spec(spec, {**defaults, **chosen}))
 
-    graph = load({})
+    graph = load({}, {})
     batch_size = batch_size or mode_of(graph).usual_batch_size
     step_s = 0.0 if graph.is_packed else strategy_of(graph).measure_step_s(graph, batch_size)
     with common.connect() as client:
         data = client.dataset(dataset) if dataset else None
         samples = data["samples"] if data else 0
+        in_swarm = partial(load, spec_defaults(client.run(client.session.policy())))
         choosing = choose(
-            client.session, load, batch_size=batch_size, step_s=step_s, job_samples=samples
+            client.session, in_swarm, batch_size=batch_size, step_s=step_s, job_samples=samples
         )
         made, found = client.run(choosing)
         found |= {key: getattr(made, key) for key in OPEN}

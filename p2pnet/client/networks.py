@@ -15,7 +15,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import access_in
 from p2pnet.log.frozen import pin_of
 from p2pnet.log.history import History
-from p2pnet.records.access import Access
+from p2pnet.records.access import ANYONE, Access
 from p2pnet.records.policy import Policy
 from p2pnet.v1 import common_pb2, orchestrator_pb2, records_pb2
 
@@ -122,6 +122,14 @@ def check_owner(network: NetworkInfo, owner: KeyPair, what: str, more: str = "")
             f"{network.name} was submitted with another key than this data directory's, "
             f"and only its owner can {what}: use the --data-dir that it was submitted from{more}"
         )
+
+
+def has_guarded_states(status: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> bool:
+    """Whether holders serve a network's states only for that network, so another needs copies.
+
+    Those that were stored before `export` was opened stay so.
+    """
+    return {graph.access.export, access_of(status, graph).export} != {ANYONE}
 
 
 def access_of(status: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> Access:

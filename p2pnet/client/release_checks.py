@@ -47,9 +47,13 @@ async def committed(
     if graph.trainable:
         return step, states
     genesis = (await history_of(session, network)).genesis
-    with_weights = {node.id for node in graph.nodes if node.param_shapes or node.buffers}
-    states = with_frozen(states, frozen_states(genesis))
-    return 0, {vnode: ref for vnode, ref in states.items() if vnode in with_weights}
+    return 0, with_weights(graph, with_frozen(states, frozen_states(genesis)))
+
+
+def with_weights(graph: CompiledGraph, states: States) -> States:
+    """The states of the VNodes that have parameters or buffers."""
+    vnodes = {node.id for node in graph.nodes if node.param_shapes or node.buffers}
+    return {vnode: ref for vnode, ref in states.items() if vnode in vnodes}
 
 
 async def digest_of(

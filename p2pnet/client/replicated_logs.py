@@ -35,6 +35,7 @@ class ReplicatedLog:
     log_replicas: tuple[str, ...]
     sources: tuple[str, ...]
     away: tuple[str, ...]  # the replicas that are offline
+    is_paused: bool = False  # no online member hosts or orchestrates at present
 
     @property
     def waits_for(self) -> tuple[str, ...]:
@@ -44,6 +45,8 @@ class ReplicatedLog:
 
     def explain(self) -> str:
         """Explains why the network cannot continue."""
+        if not self.waits_for:
+            return "all online nodes are paused: `p2pnet resume` ends a pause"
         missing = majority(self.log_replicas) - (len(self.log_replicas) - len(self.away))
         return (
             f"{missing} more of the {len(self.log_replicas)} replicas of its log must come back "
@@ -61,6 +64,7 @@ async def find_logs(
     """
     members = await connection.live_member_records()
     alive = {record.peer_id for record in members}
+    is_paused = not any(record.capabilities.hosting for record in members)
     policy = await connection.policy()
     callable_ids = (record.peer_id for record in members if record.grpc_targets)
     asked = dict.fromkeys(filter(policy.relies_on, callable_ids))
@@ -86,7 +90,7 @@ async def find_logs(
             away = tuple(replica for replica in most.keepers if replica not in alive)
             sources = tuple(source for _, source in rows)
             found[network_id] = ReplicatedLog(
-                network_id, most.name, tuple(most.keepers), sources, away
+                network_id, most.name, tuple(most.keepers), sources, away, is_paused
             )
     return found
 

@@ -319,7 +319,7 @@ class Session(Transfers):
                 network = await self.locate(network)
 
     async def status(self, network: NetworkInfo) -> orchestrator_pb2.StatusReply:
-        """Returns the network's status: from its orchestrator, or its log if that lacks a quorum.
+        """Returns the network's status: from its orchestrator, or its log if none can take over.
 
         Raises the same errors as `ask`, and ForgedError if the graph is not the one that the owner
         signed.
@@ -342,7 +342,7 @@ class Session(Transfers):
             if reply.state not in _STALLED_STATES:
                 return reply
         log = (await find_logs(self, network.network_id)).get(network.network_id)
-        if log is not None and log.waits_for:
+        if log is not None and (log.waits_for or log.is_paused):
             if reply is None or reply.HasField("refusal"):
                 with suppress(RemoteError):
                     return status_of(log, await read_replicated_log(self, log))

@@ -152,6 +152,8 @@ async def submit(
     # machine may fail.
     first = terms.allow or ([chosen] if len(alive) == 2 else ())
     log_replicas = policy.trusted or first_log_replicas(graph.name, alive, first, relayed)
+    me = await session.info()
+    is_member = any(member.peer_id == me.peer_id for member in members)
     manifest = new_manifest(
         owner,
         graph,
@@ -160,11 +162,11 @@ async def submit(
         state_url=state_url,
         now_ms=wall_ms(),
         nonce=os.urandom(16),
+        owner_node=me.peer_id if is_member and not policy.community_id else "",
     )
     network_id = network_id_of(manifest)
     if kept and policy.trusted:
         states, kept = _upload_untrusted(session, states, kept, manifest)
-    me = await session.info()
     # the local node first
     members.sort(key=lambda member: member.peer_id != me.peer_id)
     guarded = access.export != ANYONE and not state_url  # a store has its own access control
@@ -501,6 +503,7 @@ def new_manifest(
     state_url: str,
     now_ms: int,
     nonce: bytes,
+    owner_node: str = "",
 ) -> common_pb2.Signed:
     """Signs the manifest of a new network, whose log is on `log_replicas` or at `state_url`."""
     limits = records_pb2.Limits(
@@ -525,5 +528,6 @@ def new_manifest(
         community=terms.community,
         generation=terms.generation,
         predecessors=terms.predecessors,
+        owner_node=owner_node,
     )
     return owner.sign(MANIFEST, manifest.SerializeToString(deterministic=True))

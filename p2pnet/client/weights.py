@@ -17,6 +17,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client import names, submission
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.network import NetworkBase
+from p2pnet.client.networks import access_of
 from p2pnet.client.release_checks import (
     check_digest,
     check_one_step,
@@ -26,9 +27,11 @@ from p2pnet.client.release_checks import (
     signed_digest,
 )
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.stored_commits import commit_to_export
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.graph.compiler import from_json
+from p2pnet.graph.swarm_defaults import inherited_access
 from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import States
 from p2pnet.vnode.state import decode_state, encode_export, model_digest, weights_of
@@ -69,6 +72,9 @@ class NetworkWeights(NetworkBase):
 
     async def weights(self, step: int | None = None) -> dict[str, Array]:
         """Returns the parameters and buffers as numpy arrays, keyed by VNODE.PARAM.
+
+        While the network cannot run, its owner gets the last commit that their own node or another
+        online one holds, with a warning that names its step.
 
         Args:
             step: the step of an earlier commit; by default the latest commit.
@@ -142,7 +148,8 @@ class NetworkWeights(NetworkBase):
         """Like `_states`, also with the commit's step, which is 0 in a frozen network."""
         await self._steps.finish()
         network = self._network
-        work = committed(network.session, network.info, await network.graph(), step)
+        graph = await network.graph()
+        work = commit_to_export(network.session, network.info, graph, network.owner(), step)
         return await with_timeout(work, STEP_TIMEOUT_S)
 
     async def _fetch(self, states: States) -> dict[str, Array]:
@@ -239,10 +246,14 @@ async def copy_network(
         UsageError: the name is taken, or the swarm is too small.
         ForgedError: the network is a release, and its weights differ from the signed ones.
     """
-    graph = from_json((await session.status(network)).graph)
+    from p2pnet.graph.spec import with_access
+
+    status = await session.status(network)
+    graph = from_json(status.graph)
     step, states = await committed(session, network, graph, step)
     await check_states(session, network, states)
-    graph = replace(graph, name=name)
+    access = inherited_access(await session.policy(), access_of(status, graph))
+    graph = with_access(replace(graph, name=name), access)
     fetch = {vnode: partial(session.fetch, ref, network.state_url) for vnode, ref in states.items()}
     labels = await names.find(session, network, graph)
     copied = await submission.submit(session, graph, owner, fetch, step=step, state_url=to)

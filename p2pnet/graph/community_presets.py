@@ -12,7 +12,8 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import Adaptation
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import ROUND_STEPS
+from p2pnet.graph.draft import OFF, ROUND_STEPS
+from p2pnet.graph.swarm_defaults import default_check
 from p2pnet.records.policy import Policy
 
 logger = logging.getLogger(__name__)
@@ -27,11 +28,14 @@ def as_verified(policy: Policy, graph: CompiledGraph) -> CompiledGraph:
 def preset_adaptation(policy: Policy, base: CompiledGraph, adaptation: Adaptation) -> Adaptation:
     """In a community an adapter trains in rounds, unless `rounds` or `replicas` are given.
 
+    In a swarm it gets the default `check`, unless it or its base has one.
+
     Raises:
         UsageError: its `check` contradicts the charter.
     """
     if not policy.community_id:
-        return adaptation
+        is_open = not adaptation.check and base.check_mode == OFF
+        return replace(adaptation, check=default_check(policy)) if is_open else adaptation
     is_open = adaptation.rounds is None and not (adaptation.replicas or base.rounds)
     if is_open and len(base.inputs) == 1:
         adaptation = replace(adaptation, rounds=ROUND_STEPS)

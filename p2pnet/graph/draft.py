@@ -59,6 +59,7 @@ DTYPE = "float32"  # for everything except tokens and class targets
 INTEGER_DTYPE = "int64"  # for those
 DTYPE_BYTES = {"float32": 4, "int64": 8}
 
+_UNCHECKED = " (a public swarm checks unless you accept unverified results with check: off)"
 _DATASET = re.compile("[0-9a-f]{32}")
 _ID = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9_.-]{0,63}")  # never "." or ".."
 
@@ -313,12 +314,15 @@ class Settings:
                     f"{name} needs learning: chain, as local learning has no global step"
                 )
         if self.checked != OFF and self.replicas_max < 2:
-            raise SpecError("check needs another replica to recompute steps: replicas: 2")
+            raise SpecError(
+                f"check needs another replica to recompute steps: replicas: 2{_UNCHECKED}"
+            )
         if self.checked != OFF and self.staleness:
-            raise SpecError("check needs a staleness of 0")
+            raise SpecError(f"check needs a staleness of 0{_UNCHECKED}")
         plain = self.learning == CHAIN and self.experts != TRAIN
-        needing = ("lanes above 1", self.lanes > 1), ("exchange", self.is_rounded)
-        for name, is_set in (*needing, ("check", self.checked != OFF)):
+        if self.checked != OFF and not plain:
+            raise SpecError(f"check needs learning: chain, and no experts: train{_UNCHECKED}")
+        for name, is_set in (("lanes above 1", self.lanes > 1), ("exchange", self.is_rounded)):
             if is_set and not plain:
                 raise SpecError(f"{name} needs learning: chain, and no experts: train")
         if 1 < self.lanes < self.replicas:

@@ -396,6 +396,8 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
         spec.micro_batches = spec.lanes
     if spec.max_length and "batch_max" not in content:
         spec.batch_max = 1  # for inference, which returns logits
+    if not spec.trainable and "check" not in content:
+        spec.check = OFF  # it has no steps
     if spec.check != OFF and spec.rounds is None and "replicas" not in spec.model_fields_set:
         spec.replicas = 2
     rounds = spec.rounds or _Rounds(steps=0)

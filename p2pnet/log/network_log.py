@@ -7,6 +7,7 @@ import logging
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from google.protobuf.message import Message
@@ -137,6 +138,7 @@ class LogOnPeers(Log):
         self._hints = tuple(hints)
         self._proofs: dict[int, log_pb2.Proof] = {}
         self._catching_up: set[str] = set()  # replicas that are being sent earlier entries
+        self._informing: asyncio.Task[None] | None = None  # the owner's node
         self._rng = random.Random(swarm.keypair.peer_id + network_id)
         self._tasks = TaskSet(f"the log of network {network_id}")
 
@@ -166,7 +168,29 @@ class LogOnPeers(Log):
             if history.next_slot == self._known.next_slot:
                 self._known.add(decided.entry)
                 add_proof(self._proofs, decided.entry, decided.proof)
+            self._inform_owner_node()
             return decided.entry
+
+    def _inform_owner_node(self) -> None:
+        """Makes the owner's node a learner, unless it is a replica. No append waits for it."""
+        manifest = self._known.parsed_manifest
+        node = "" if manifest is None else manifest.owner_node
+        is_informing = self._informing is not None and not self._informing.done()
+        if node and node not in self._known.log_replicas and not is_informing:
+            self._informing = self._tasks.spawn(self._send_missing(node))
+
+    async def _send_missing(self, node: str) -> None:
+        """Sends a node the entries that it lacks, also those that are decided meanwhile."""
+        network_id, sent_until = self._known.network_id, 0
+        with suppress(P2PNetError):  # it is offline: the next append tries again
+            while sent_until < self._known.next_slot:
+                question = log_pb2.ListLogsRequest(name=network_id)
+                reply = await self._swarm.call(node, question, timeout_s=REPLICA_TIMEOUT_S)
+                slots = (log.next_slot for log in reply.logs if log.network_id == network_id)
+                entries, sent_until = self._known.since(next(slots, 1)), self._known.next_slot
+                for request in writing.learn_requests(network_id, entries, self._proofs):
+                    timeout_s = REPLICA_TIMEOUT_S + transfer_s(request.ByteSize())
+                    await self._swarm.call(node, request, timeout_s=timeout_s)
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -99,15 +99,19 @@ class Permissions:
                 return peer_id
         grantee = self._grantee(use, proven, caller)
         if grantee is None:
-            raise RefusedError(self._why_denied(use), code=NO_ACCESS)
+            raise RefusedError(self._why_denied(use, proven[-1]), code=NO_ACCESS)
         if action == FEED and (why := self.access.why_dataset_denied(self.name)):
             raise RefusedError(why, code=NO_ACCESS)
         return grantee
 
-    def _why_denied(self, use: str) -> str:
+    def _why_denied(self, use: str, peer_id: str) -> str:
         role = "governors" if self.access.governors else "owner"
         others = "" if getattr(self.access, use) == OWNER else f", and peers that the {role} named,"
-        return f"only the {role} of {self.name}{others} may {_PHRASES[use]}"
+        why = f"only the {role} of {self.name}{others} may {_PHRASES[use]}"
+        if self.access.governors:
+            return why
+        more = " beside those peers" if others else ""
+        return f"{why}: ask the owner for `p2pnet access {self.name} --{use} {peer_id}`{more}"
 
     def _grantee(self, use: str, proven: Sequence[str], caller: Principal) -> str | None:
         # The last id first: a program connects with a temporary key, then proves its user's.

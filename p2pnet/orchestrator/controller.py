@@ -74,6 +74,7 @@ class Controller:
         *,
         submitted: orchestrator_pb2.SubmitRequest | None = None,
         verifier: Verifier | None = None,
+        exempt_host: str = "",
         wall_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         network = ControllerState(
@@ -85,6 +86,7 @@ class Controller:
             submitted or orchestrator_pb2.SubmitRequest(),
             recover=lambda reason, host: self._recovery.recover(reason, host),
             flush_log=self._write,
+            exempt_host=exempt_host,
         )
         if network.parsed_manifest.community:
             network.verdicts += network.submitted.inherited.verdicts

@@ -47,10 +47,13 @@ class PlannerShell:
         graph: CompiledGraph,
         network_id: str,
         limits: records_pb2.Limits = NO_LIMITS,
+        exempt_host: str = "",
     ) -> None:
         self._swarm = swarm
         self._graph, self._network_id = graph, network_id
-        self._planning = PlacementPlanner(graph, limits=limits, me=swarm.keypair.peer_id)
+        self._planning = PlacementPlanner(
+            graph, limits=limits, me=swarm.keypair.peer_id, exempt_host=exempt_host
+        )
 
     async def plan(
         self,
@@ -260,7 +263,7 @@ class ControllerShell:
         state = core.network
         self._publisher = Publisher(swarm, state)
         self.planner = PlannerShell(
-            swarm, state.graph, state.network_id, state.parsed_manifest.limits
+            swarm, state.graph, state.network_id, state.parsed_manifest.limits, state.exempt_host
         )
         self._on_over, self._plan = on_over, plan
         self._feeders: dict[int, asyncio.Queue[orchestrator_pb2.TrainEvent]] = {}

@@ -10,6 +10,7 @@ from itertools import product
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas
+from p2pnet.graph.draft import OFF
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
 from p2pnet.log.permissions import Permissions
@@ -64,6 +65,7 @@ class ControllerState:
         submitted: the request that has created the network; empty after a takeover.
         recover: starts a recovery; takes a reason and the failed host, or "".
         flush_log: appends the next pending log entry.
+        exempt_host: see `p2pnet.graph.swarm_defaults.exempt_host`.
         term: the term of our last claim; 0 before the first.
         taken_over: the term in which we took the network over from another orchestrator.
         blocked: the last attempt to place the network failed.
@@ -87,6 +89,7 @@ class ControllerState:
     submitted: orchestrator_pb2.SubmitRequest
     recover: Callable[[str, str], None]
     flush_log: Callable[[], None]
+    exempt_host: str = ""
     phase: Phase = Phase.READING
     term: int = 0
     taken_over: int = 0
@@ -121,6 +124,18 @@ class ControllerState:
     def trusted(self) -> tuple[str, ...]:
         """The network's trusted nodes; empty unless it belongs to a community."""
         return trusted_nodes(self.parsed_manifest)
+
+    @property
+    def referee(self) -> str:
+        """The host whose results settle a dispute."""
+        return self.exempt_host or self.key.peer_id
+
+    @property
+    def lacks_verifier(self) -> bool:
+        """Whether a host with `check` has no other replica, although its results need one."""
+        replicas = self.assignment.left.values()
+        is_alone = any(len(hosts) < 2 and hosts != (self.exempt_host,) for hosts in replicas)
+        return self.graph.checked != OFF and is_alone
 
     @property
     def ready(self) -> bool:
@@ -341,9 +356,9 @@ class ControllerState:
         self.recover(why, "")
 
     def dispute(self, step: int, suspects: Sequence[str]) -> None:
-        """Recovers from the last commit, excluding the suspects (except this node) for a while."""
+        """Recovers from the last commit, excluding the suspects but `referee` for a while."""
         for host in suspects:
-            if host != self.key.peer_id:
+            if host != self.referee:
                 self.hosts.exclude_temporarily(host, self.now)
         self.emit("disputed", step=step, epoch=self.term, hosts=list(suspects))
         who = " and ".join(map(short, suspects))

@@ -25,6 +25,7 @@ from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import OFF
+from p2pnet.graph.swarm_defaults import exempt_host
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (
     BAD_REQUEST,
@@ -354,7 +355,14 @@ class Orchestrator:
         is_verified = graph.check_mode != OFF or (parsed.community and graph.rounds)
         verifier = self._node_verifier() if is_verified else None
         core = Controller(
-            key, history, signed, graph, submitted=submitted, verifier=verifier, wall_ms=wall_ms
+            key,
+            history,
+            signed,
+            graph,
+            submitted=submitted,
+            verifier=verifier,
+            exempt_host=exempt_host(self._swarm.policy(), parsed.owner_node, key.peer_id),
+            wall_ms=wall_ms,
         )
         log = self._logs.take(network_id, signed)
         network = ControllerShell(self._swarm, core, log, self._stopped, self._displacement.plan)

@@ -11,7 +11,6 @@ from itertools import pairwise
 
 from p2pnet.errors import RemoteError
 from p2pnet.graph.data_parallel import Replicas, others
-from p2pnet.graph.draft import OFF
 from p2pnet.hops.refusals import FAILED, REASON_CHARS_MAX
 from p2pnet.log.entries import placement_of
 from p2pnet.log.history import check_entry
@@ -365,7 +364,7 @@ class Recovery:
             network.emit("relocated", vnode=row.vnode, **hosts, epoch=term, reason=why)
         pending.settle()
         network.phase, network.blocked, network.why = Phase.READY, False, self._rollback_note
-        if network.graph.checked != OFF and not network.assignment.copied:
+        if network.lacks_verifier:
             network.why = self._rollback_note or "no second host can verify results: add peers"
         self._noticed_at, self._tries = None, 0
         self._ready_at = network.now

@@ -69,6 +69,8 @@ def open_manifest(signed: common_pb2.Signed) -> records_pb2.Manifest:
         raise MalformedError(f"a manifest names more than {ORCHESTRATORS_MAX} orchestrators")
     for peer_id in manifest.orchestrators:
         keys.public_key_of(peer_id)
+    if manifest.owner_node:
+        keys.public_key_of(manifest.owner_node)
     check_log_replicas(manifest.keepers)
     check_state_url(manifest.state_url)
     if manifest.keepers and manifest.state_url:
@@ -88,6 +90,8 @@ def _check_community(manifest: records_pb2.Manifest) -> None:
         raise MalformedError(f"a community's network has 1 to {TRUSTED_MAX} trusted nodes")
     if manifest.state_url or not set(manifest.keepers) <= set(manifest.orchestrators):
         raise MalformedError("the log of a community's network must be on its trusted nodes")
+    if manifest.owner_node:
+        raise MalformedError("a community's network names no node of its owner")
     if len(manifest.predecessors) > PREDECESSORS_MAX:
         raise MalformedError(f"a manifest names up to {PREDECESSORS_MAX} predecessors")
     for network_id in manifest.predecessors:

@@ -2,7 +2,8 @@
 
 A peer that stores such a state here also presents the network's manifest, its *guard*. The
 network's log then determines who may fetch the state: those with the `export` permission, the
-orchestrator, the VNode's hosts, and a community's trusted nodes, which replicate its states.
+orchestrator, the VNode's hosts, the owner's node, and a community's trusted nodes, which replicate
+its states. In a public swarm, every node is a worker of a job in rounds, and so may fetch them.
 
 Hosts could become confused deputies: any peer may submit a network whose initial states are those
 of another network. So a host names the network that it needs a state for, and gets only states of
@@ -21,9 +22,11 @@ from pathlib import Path
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import finished_files, write_private
+from p2pnet.base.keys import peer_id_of
 from p2pnet.base.versioned_files import MessageFormat
 from p2pnet.errors import LocalError, P2PNetError, RefusedError
 from p2pnet.graph.compiler import from_json
+from p2pnet.graph.swarm_defaults import is_public_swarm
 from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.hops.refusals import BUSY, NO_ACCESS
 from p2pnet.log.cache import CACHED_LOGS_MAX, LogCache
@@ -52,6 +55,9 @@ class _Rights:
 
     permissions: Permissions | None = None
     orchestrator: str = ""
+    owner_node: str = ""
+    has_rounds: bool = False
+    has_job: bool = False  # one that is running
     trusted: tuple[str, ...] = ()
     # by digest: the hosts that need that state
     hosts: dict[bytes, dict[str, None]] = field(default_factory=dict)
@@ -63,16 +69,21 @@ class _Rights:
         assert self.permissions is not None
         self.permissions = self.permissions.updated(history.access)
         self.orchestrator, self.next_slot, self.hosts = history.orchestrator, history.next_slot, {}
+        self.has_job = history.job is not None and history.job.end is None
         placement, standbys = history.placement, history.standbys
         for known in (history.genesis, *history.restorable.values()):
             for vnode, ref in () if known is None else known.states.items():
                 hosts = (placement.get(vnode, ""), *standbys.get(vnode, ()))
                 self.hosts.setdefault(ref.digest, {}).update(dict.fromkeys(hosts))
 
-    def authorize(self, caller: Caller, digest: bytes) -> None:
+    def authorize(self, caller: Caller, digest: bytes, swarm: Peers) -> None:
         assert self.permissions is not None
-        exempt = (self.orchestrator, *self.trusted, *self.hosts.get(digest, ()))
-        self.permissions.authorize(caller, EXPORT, exempt)
+        # Only the nodes themselves: their users' programs connect with other keys.
+        nodes = [self.orchestrator, self.owner_node, *self.hosts.get(digest, ())]
+        if self.has_rounds and self.has_job and is_public_swarm(swarm.policy()):
+            nodes += (member.peer_id for member in swarm.members() if member.alive)
+        if caller.peer_id not in filter(None, nodes):
+            self.permissions.authorize(caller, EXPORT, self.trusted)
 
 
 class BlobAccess:
@@ -156,13 +167,16 @@ class BlobAccess:
     async def _check(
         self, digest: bytes, network_id: str, manifest: common_pb2.Signed, caller: Caller
     ) -> None:
+        if peer_id_of(manifest.public_key) in caller.peer_ids:
+            return None  # the owner always may, also while the log cannot be read
         if self._swarm.policy().may_continue(manifest, caller.peer_ids):
             return None
         rights = await self._read(network_id, manifest, self._swarm.now() - RIGHTS_FRESH_S)
         with suppress(RefusedError):
-            return rights.authorize(caller, digest)
+            return rights.authorize(caller, digest, self._swarm)
         await asyncio.sleep(LEARNS_S)
-        (await self._read(network_id, manifest, self._swarm.now())).authorize(caller, digest)
+        rights = await self._read(network_id, manifest, self._swarm.now())
+        return rights.authorize(caller, digest, self._swarm)
 
     async def _read(self, network_id: str, manifest: common_pb2.Signed, since: float) -> _Rights:
         """The rights as of that time or later; raises RefusedError (BUSY) if they are unknown."""
@@ -186,7 +200,8 @@ class BlobAccess:
             graph = await asyncio.to_thread(from_json, compiled)
             opened = open_manifest_of(network_id, manifest)
             rights.permissions = Permissions.of(network_id, opened.owner, graph)
-            rights.trusted = trusted_nodes(opened)
+            rights.trusted, rights.owner_node = trusted_nodes(opened), opened.owner_node
+            rights.has_rounds = bool(graph.rounds)
         if rights.next_slot != history.next_slot:
             rights.update(history)
         rights.read_at = now

@@ -40,7 +40,7 @@ from p2pnet.graph.adapters import (
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.draft import PLANNED
+from p2pnet.graph.draft import OFF, PLANNED
 from p2pnet.graph.packable import usual_max_length
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.frozen import frozen_states
@@ -185,9 +185,10 @@ async def _with_rounds_for_recipe(
                 break
     else:
         return given
+    is_checked = given.check not in ("", OFF)
     if is_outdated:
         why = "some hosts run an earlier p2pnet"
-    elif given.rounds is not None or given.check or given.replicas or given.training_version:
+    elif given.rounds is not None or is_checked or given.replicas or given.training_version:
         why = "its settings make it train as a pipeline"
     else:
         version = await latest_known(session, graph.name, TRAINING_VERSION_OF_0_5)

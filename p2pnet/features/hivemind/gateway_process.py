@@ -13,6 +13,7 @@ from typing import Any
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import DataDir
+from p2pnet.base.keys import KeyPair
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError, root_of
 from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS
@@ -57,6 +58,13 @@ class GatewayInfo:
     node: str
 
 
+class _GatewayClient(AsyncClient):
+    """Acts for callers whom it does not know, so it never shows the key that owns networks."""
+
+    def _keys(self) -> list[KeyPair]:
+        return [key for key in super()._keys() if key.peer_id != self.owner().peer_id]
+
+
 async def run_gateway(
     options: GatewayOptions, on_ready: Callable[[GatewayInfo], None], stop: asyncio.Event
 ) -> None:
@@ -80,7 +88,7 @@ async def run_gateway(
             "with --data-dir"
         ) from None
     try:
-        async with AsyncClient(data_dir=data_dir) as client:
+        async with _GatewayClient(data_dir=data_dir) as client:
             node = NodeMonitor(client.session, data_dir, options.patience_s)
             await node.check()
             handler = ConnectionHandler(COMPRESSIONS[options.compression])

@@ -22,7 +22,7 @@ import numpy as np
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.text import decode_text
 from p2pnet.client import submission
-from p2pnet.client.networks import access_of
+from p2pnet.client.networks import access_of, has_guarded_states
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.release_memory import release_warning
 from p2pnet.client.session import NetworkInfo, Session
@@ -49,8 +49,8 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import PLANNED, USUAL_CLIP_NORM
 from p2pnet.graph.spec import with_access
+from p2pnet.graph.swarm_defaults import default_check, inherited_access
 from p2pnet.hops.tensors import Array
-from p2pnet.records.access import ANYONE
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 
@@ -82,7 +82,7 @@ async def adapt(
         SpecError: the network cannot be adapted with these settings.
         UsageError: the name is taken by a different network, or the swarm is too small.
     """
-    access = access_of(await session.status(network), graph)
+    status = await session.status(network)
     known = await session.look_up(adapter_name(graph, adaptation))
     theirs = None if known is None else from_json((await session.status(known)).graph)
     policy = await session.policy()
@@ -95,12 +95,15 @@ async def adapt(
         adaptation = replace(adaptation, rounds=PLANNED)
     if theirs is not None and adapters_of(theirs) and not adaptation.optimizer:
         adaptation = replace(adaptation, optimizer=theirs.optimizer.type)
+    if theirs is not None and not adaptation.check:
+        adaptation = replace(adaptation, check=default_check(policy, theirs))
     adaptation = presets.preset_adaptation(policy, graph, adaptation)
+    lists = inherited_access(policy, access_of(status, graph))
     clip_norm = (graph.clip_norm or USUAL_CLIP_NORM) if theirs is None else theirs.clip_norm
 
     def adapted(settings: Adaptation) -> CompiledGraph:
         made = replace(with_adapters(graph, settings), clip_norm=clip_norm)
-        return with_access(made, access.shown())
+        return with_access(made, lists)
 
     wanted = adapted(adaptation)
     is_open = known is None and adaptation.max_length is None
@@ -121,9 +124,7 @@ async def adapt(
         logger.warning("%s", warning)
     initial = learned(wanted)
     if known is not None and theirs is not None:
-        if with_access(theirs, access.shown()) != wanted or not await has_states(
-            session, known, initial
-        ):
+        if with_access(theirs, lists) != wanted or not await has_states(session, known, initial):
             raise UsageError(
                 f"there is a network {wanted.name!r} already, with other settings: choose another "
                 f"name with --adapter r={adaptation.rank},name=NAME"
@@ -131,7 +132,7 @@ async def adapt(
         return known
     _, snapshot = await committed(session, network, graph)
     await check_states(session, network, snapshot)
-    guarded = access.export != ANYONE
+    guarded = has_guarded_states(status, graph)
     states, kept = await frozen_states(session, network, graph, snapshot, guarded=guarded)
     made = await submission.submit(
         session,

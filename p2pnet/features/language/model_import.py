@@ -85,7 +85,7 @@ class ModelImporter(Connected):
             rounds: train in rounds (DiLoCo) of this many inner steps, or `auto`; or a spec's
                 `rounds`. In a community the default is `auto`, and 0 trains without rounds.
             seed: of the random weights.
-            check: `auto` or `all` to have other peers verify the training, as in a spec.
+            check: `off`, `auto` or `all`: what other peers verify of the training, as in a spec.
             training_version: as in a spec; a lower one lets outdated peers take part.
             downloaded: called with the bytes of weights downloaded so far, and the total.
 
@@ -116,6 +116,7 @@ class ModelImporter(Connected):
         from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, with_draft_model
         from p2pnet.graph import community_presets as presets
         from p2pnet.graph.spec import with_access
+        from p2pnet.graph.swarm_defaults import default_access, default_check
 
         if draft_model and guesser:
             raise UsageError("guesser is an alias of draft_model: pass only one of them")
@@ -143,8 +144,6 @@ class ModelImporter(Connected):
         settings: dict[str, Any] = {}
         if rounds:
             settings["rounds"] = dict(rounds) if isinstance(rounds, Mapping) else {"steps": rounds}
-        if check:
-            settings["check"] = check
         if training_version is not None:
             settings["training_version"] = training_version
         if from_scratch:
@@ -153,6 +152,8 @@ class ModelImporter(Connected):
             provenance = Provenance()
         taken = await with_timeout(session.look_up(name))
         theirs = None if taken is None else from_json((await session.status(taken)).graph)
+        if train and (check := check or default_check(policy, theirs)):
+            settings["check"] = check
         optimizer = dict(optimizer or {})
         if from_scratch:
             if "type" not in optimizer:
@@ -220,7 +221,7 @@ class ModelImporter(Connected):
             progress(len(uploaded), len(sizes))
             stored(sum(uploaded), sum(sizes.values()))
 
-        graph = with_access(graph, access or {})
+        graph = with_access(graph, {**default_access(policy, theirs), **(access or {})})
         if taken is not None and theirs is not None:
             if policy.trusted:  # its charter decides access
                 theirs = with_access(theirs, graph.access.shown())

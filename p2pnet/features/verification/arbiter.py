@@ -2,6 +2,7 @@
 
 They decide which results are recomputed, who recomputes them, and who is at fault when results
 differ. A *trusted* host is this node itself, or one that the network's authorities have registered.
+In a public swarm this node may be a stranger's, so the owner's node takes its place throughout.
 Agreement between untrusted hosts proves little, because they may collude.
 """
 
@@ -23,9 +24,10 @@ class Arbiter:
     Attributes:
         mode: the spec's `check` setting.
         draw: returns a random number in [0, 1) that no other peer can predict.
-        me: this node's peer id.
+        me: the peer id of this node, or of the owner's.
         registered: whether one of the network's authorities vouches for a host.
         ip_group: returns a host's IP group.
+        is_exempt: whether the steps of `me` count even if no other replica can verify them.
     """
 
     mode: str
@@ -34,6 +36,7 @@ class Arbiter:
     me: str = ""
     registered: Callable[[str], bool] = lambda host: False
     ip_group: Callable[[str], str] = lambda host: host
+    is_exempt: bool = False
 
     # Sampling
 

@@ -206,7 +206,8 @@ class StepVerification:
             if again is not None:
                 self._first = attempt
                 return Repeat(again)
-            if must:
+            is_exempt = self.arbiter.is_exempt and list(attempt.statements) == [self.arbiter.me]
+            if must and not is_exempt:
                 return Unverifiable()
         keep_latest(self._unverified, point.step, attempt, UNVERIFIED_MAX)
         return self._approve(point, attempt)

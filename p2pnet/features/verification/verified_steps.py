@@ -114,6 +114,8 @@ class VerifiedSteps(StepVerifier):
                 for host in without:
                     network.hosts.exclude_temporarily(host, network.now)
                 network.recover(f"no other replica can verify step {step}", "")
+            case Disputed(suspects) if network.exempt_host in suspects and len(suspects) == 2:
+                self._dispute(step, self._core.arbiter.settle_pair(*suspects), suspects)
             case Disputed(suspects):
                 network.dispute(step, suspects)
         return None

@@ -72,10 +72,17 @@ class NodeVerifier(Verifier):
         if self._file is not None:
             self._tasks.spawn(self._file.run())
 
-    def arbiter(self, graph: CompiledGraph) -> Arbiter:
+    def arbiter(self, network: ControllerState) -> Arbiter:
         """Creates a network's arbiter."""
-        me, registered = self._swarm.keypair.peer_id, partial(self._is_registered, graph)
-        return Arbiter(graph.check_mode, self.reputation, self._draw, me, registered, self._group)
+        return Arbiter(
+            network.graph.check_mode,
+            self.reputation,
+            self._draw,
+            network.referee,
+            partial(self._is_registered, network.graph),
+            self._group,
+            is_exempt=bool(network.exempt_host),
+        )
 
     def rng(self) -> random.Random:
         """Creates a source of randomness that no other peer can predict."""
@@ -104,7 +111,7 @@ class NodeVerifier(Verifier):
 
     def for_steps(self, network: ControllerState, journal: Journal) -> VerifiedSteps:
         graph = network.graph
-        return VerifiedSteps(network, StepVerification(graph, self.arbiter(graph)), journal)
+        return VerifiedSteps(network, StepVerification(graph, self.arbiter(network)), journal)
 
     async def close(self) -> None:
         await self._tasks.close()

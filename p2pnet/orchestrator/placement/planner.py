@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import fields, replace
 
 from p2pnet.errors import UsageError
@@ -41,11 +42,19 @@ class PlacementPlanner:
     Args:
         limits: the owner's limits; the number of hosts includes those of all replicas.
         me: this node. Networks are placed near it, and it hosts a replica during a dispute.
+        exempt_host: a host that does the latter instead, and that may train without a verifier.
     """
 
-    def __init__(self, graph: CompiledGraph, *, limits: Limits = NO_LIMITS, me: str = "") -> None:
+    def __init__(
+        self,
+        graph: CompiledGraph,
+        *,
+        limits: Limits = NO_LIMITS,
+        me: str = "",
+        exempt_host: str = "",
+    ) -> None:
         self._graph = graph
-        self._me = me
+        self._me, self._exempt_host = me, exempt_host
         self._limits = limits
         self._rebalancer = Rebalancer(graph, batch_size=usual_batch(graph), limits=limits)
         # By number of replicas: when the step time was last measured, and seconds per sample.
@@ -65,6 +74,8 @@ class PlacementPlanner:
             return self._improve(request, hosts, now)
         if self._graph.in_rows:
             replicas = self._rows(request, hosts)
+        elif self._starts_on_exempt_host(request) and (own := self._on_exempt_host(request, hosts)):
+            replicas = own
         else:
             placed = place(
                 self._graph,
@@ -82,6 +93,18 @@ class PlacementPlanner:
                 f"{len(vnodes_per_host(replicas))} can take VNodes now: add peers, or ask for fewer"
             )
         return Planned(request.purpose, replicas)
+
+    def _starts_on_exempt_host(self, request: MakePlan) -> bool:
+        """Verified rounds start from a commit of the network's hosts, which nobody verifies."""
+        is_first = not request.current and self._limits.hosts_min <= 1
+        return is_first and self._graph.round_check != OFF
+
+    def _on_exempt_host(self, request: MakePlan, hosts: Sequence[HostView]) -> Replicas | None:
+        """Places a single replica on the host that needs no verifier, if it fits there."""
+        if exempt := [host for host in hosts if host.peer_id == self._exempt_host]:
+            with suppress(SwarmTooSmallError):
+                return self._rows_on(request, exempt)
+        return None
 
     def _improve(self, request: MakePlan, hosts: Sequence[HostView], now: float) -> Planned:
         """Plans a better placement, or the same one with lost replicas replaced.
@@ -151,15 +174,18 @@ class PlacementPlanner:
             except SwarmTooSmallError as error:
                 problems.append(error)
                 continue
-            if full_replicas(found) > 1 or request.disputed:
+            if full_replicas(found) > 1 or (request.disputed and not self._exempt_host):
                 return found
             alone = alone or found
+        if own := self._on_exempt_host(request, able):
+            return own
         if alone is None:
             raise problems[0]
         if self._graph.checked == ALL:
             raise UsageError(
                 f"{self._graph.name} has check: all, which needs two replicas on machines that "
-                f"can verify each other, but only one fits on the {len(able)} available: add peers"
+                f"can verify each other, but only one fits on the {len(able)} available: add "
+                "peers, or accept unverified results with check: off"
             )
         return alone
 
@@ -174,12 +200,13 @@ class PlacementPlanner:
         ).replicas
 
     def _with_own_replica(self, request: MakePlan, hosts: Sequence[HostView]) -> Replicas | None:
-        """Places one replica on this node, whose results are trusted, and one on other hosts.
+        """Places one replica on the referee, whose results are trusted, and one on other hosts.
 
-        Returns None if this node lacks the memory, or there are no other hosts.
+        Returns None if the referee lacks the memory, or there are no other hosts.
         """
-        mine = [host for host in hosts if host.peer_id == self._me]
-        rest = [host for host in hosts if host.peer_id != self._me]
+        referee = self._exempt_host or self._me
+        mine = [host for host in hosts if host.peer_id == referee]
+        rest = [host for host in hosts if host.peer_id != referee]
         if not mine or self._limits.hosts_max == 1:
             return None
         try:
@@ -189,7 +216,7 @@ class PlacementPlanner:
             found = place_replicas(self._graph, rest, current=first, limits=limits)
         except SwarmTooSmallError:
             return None
-        return {vnode: (peers[0], self._me) for vnode, peers in found.items()}
+        return {vnode: (peers[0], referee) for vnode, peers in found.items()}
 
     def with_probed_memory(
         self, request: MakePlan, hosts: Sequence[HostView], rooms: Mapping[str, int]

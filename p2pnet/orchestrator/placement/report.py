@@ -21,6 +21,7 @@ from p2pnet.graph.draft import IN_FLIGHT_MAX, OFF, REPLICAS_MAX
 from p2pnet.graph.memory import vnode_bytes
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.round_needs import least_memory_bytes
+from p2pnet.graph.swarm_defaults import exempt_host
 from p2pnet.graph.tiles import is_tiled
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
@@ -125,9 +126,11 @@ def plan_json(
         if member.alive and not member.hosting
     ]
     out += [{"vnode": None, "peer_id": host.peer_id, "reason": why} for host in others]
+    exempt = exempt_host(policy, me if me in hosting else "", min(hosting, default=""))
+    planner = PlacementPlanner(graph, me=me, exempt_host=exempt)
     try:
         hosts = hosts if base is None else after_import(base, graph, hosts)
-        planned = PlacementPlanner(graph, me=me).plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
+        planned = planner.plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
     except SwarmTooSmallError as error:
         problem = {"error": f"{error}{note}", **asdict(error.shortage)}
         return {"name": graph.name, **problem, "rejected": out}

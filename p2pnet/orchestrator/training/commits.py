@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from p2pnet.base.keys import sha256
 from p2pnet.base.progress import BYTES_PER_S_MIN, TimeoutScale
 from p2pnet.errors import RemoteError
+from p2pnet.graph.draft import ALL
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.refusals import BUSY, NO_MEMORY, STATE_LOST
 from p2pnet.hops.timings import SAVE_TIMEOUT_S, STORE_TIMEOUT_S, WORKING_S
@@ -126,6 +127,9 @@ class Commits:
 
     def _ask(self, vnodes_of: Mapping[str, tuple[str, ...]]) -> None:
         network, graph = self._network, self._network.graph
+        if graph.checked == ALL and network.lacks_verifier:
+            network.recover(f"no other replica can verify step {self._snapshots.step}", "")
+            return
         for host, vnodes in vnodes_of.items():
             request = vnode_pb2.SaveRequest(
                 network_id=network.network_id,
@@ -161,7 +165,13 @@ class Commits:
         turned = others[at:] + others[:at]
         copies = copies_of(sum(network.graph.node(vnode).state_bytes for vnode in vnodes))
         wanted = min(max(copies, len(self.going_to)), HOLDERS_MAX - 1)
-        return sorted(turned, key=lambda peer: peer not in self.going_to)[:wanted]
+        chosen = sorted(turned, key=lambda peer: peer not in self.going_to)[:wanted]
+        # The owner's node comes last: it may have a slow link, and the others copy from the first.
+        owner_node = network.parsed_manifest.owner_node
+        is_paused = owner_node in hosts.alive and hosts.is_leaving(owner_node)
+        if (owner_node in others or is_paused) and owner_node not in (host, *chosen):
+            return [*chosen[: HOLDERS_MAX - 2], owner_node]
+        return chosen
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> Saved | Unsaved | None:
         """Handles the reply to a `SaveRequest`; returns the snapshot's outcome once known."""
@@ -320,6 +330,10 @@ class Commits:
         told, digests, unneeded = self._snapshots.to_retain(before, network.states, kept, spare)
         if network.trusted:  # other hosts have copies too, although no commit names them
             told = tuple(sorted({*told, *network.current_hosts}))
+        owner_node, graph = network.parsed_manifest.owner_node, network.graph
+        trained = (ref for vnode, ref in network.states.items() if not graph.is_frozen(vnode))
+        if not any(owner_node in ref.holders for ref in trained):  # it keeps the last that it got
+            told = tuple(peer for peer in told if peer != owner_node)
         # The claim lets a holder that does not know the network validate its log.
         request = vnode_pb2.RetainRequest(
             network_id=network.network_id, digests=digests, spare=unneeded, claim=claim

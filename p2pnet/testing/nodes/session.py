@@ -115,7 +115,9 @@ class NodeSession(ClientSession):
 
     def _info(self) -> control_pb2.InfoReply:
         policy = self.joined()
-        reply = control_pb2.InfoReply(peer_id=self._me, community=policy.community_id)
+        reply = control_pb2.InfoReply(
+            peer_id=self._me, community=policy.community_id, is_public=not policy.is_private
+        )
         if policy.charter is not None:
             reply.charter = policy.charter.signed.SerializeToString(deterministic=True)
         return reply

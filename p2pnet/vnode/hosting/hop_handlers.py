@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from p2pnet.base.driver import loop_time
 from p2pnet.errors import RefusedError
-from p2pnet.graph.draft import TARGET, TRAIN
+from p2pnet.graph.compiled import is_whole
+from p2pnet.graph.draft import FORWARD_ONLY, TARGET, TRAIN
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import ServedAnswer
 from p2pnet.hops.refusals import BUSY, bad_request
@@ -154,7 +155,9 @@ class HopHandlers:
         else:
             async with self._redirecting(request.network_id, request.vnode):
                 hosted = self._find_for_inference(request)
-        if hosted.net.permissions.access.infer != access.ANYONE:
+        # Whoever can choose a layer's input can compute its weights from the output.
+        lists = hosted.net.permissions.access
+        if lists.infer != access.ANYONE or lists.export != access.ANYONE:
             source = getattr(request, "source", TARGET)  # collecting an output needs permission too
             hosted.net.check_input(caller, access.INFER, source)
         inference, net, wait_s = self.engine().inference, hosted.net, caller.timeout_s
@@ -189,6 +192,9 @@ class HopHandlers:
         async with self._redirecting(request.network_id, node):
             hosted = self.hosted.find(request.network_id, request.epoch, node)
         hosted.net.authorize(caller, access.INFER)
+        graph, part = hosted.net.graph, hosted.net.graph.parts.get(request.part)
+        if graph.experts == FORWARD_ONLY and part is not None and not is_whole(graph, part):
+            hosted.net.permissions.authorize(caller, access.EXPORT)  # as in `_infer`
         await _await_step(hosted, request.after_step)
         return await answer_part(self.compute, hosted, request, payload)
 

@@ -66,7 +66,7 @@ class DilocoTraining(RoundStrategy):
         super().__init__(network, verifier)
         self._verifier = None
         if verifier is not None:
-            self._verifier = RoundVerification(verifier.arbiter(network.graph))
+            self._verifier = RoundVerification(verifier.arbiter(network))
         self._workers = Participants(network)
         self._round: Round | None = None
         self._ledger: RoundLedger  # set when a job begins
@@ -246,7 +246,7 @@ class DilocoTraining(RoundStrategy):
         verified = self._verifier is not None
         patience = float(plan.waits_for_all_steps) if self._ledger.wraps_up else None
         self._began, self._ahead_since = min(now, self._ahead_since), math.inf
-        me, slow_s = network.key.peer_id, mode_of(network.graph).slow_pass_s()
+        me, slow_s = network.referee, mode_of(network.graph).slow_pass_s()
         self._round = Round(
             shares, now, me, idle, verified, patience, now - self._began, slow_s=slow_s
         )

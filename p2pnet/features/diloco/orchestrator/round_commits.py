@@ -19,6 +19,7 @@ def with_holders(network: ControllerState, made: States, holders: Sequence[str])
     """The states of a round's commit: those that `holders` have made, and the frozen ones."""
     each_max = mode_of(network.graph).holder_names_max // max(1, len(made))
     most = min(HOLDERS_MAX, max(HOLDERS_MIN, each_max))
+    holders = sorted(holders, key=lambda peer: peer != network.parsed_manifest.owner_node)
     names = () if network.parsed_manifest.state_url else holders[:most]
     new = {
         vnode: common_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes, holders=names)

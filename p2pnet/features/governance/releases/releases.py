@@ -11,7 +11,7 @@ from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.base.tasks import cancel_all
 from p2pnet.client import names, submission
 from p2pnet.client.inspection.explain import history_of
-from p2pnet.client.networks import access_of
+from p2pnet.client.networks import has_guarded_states
 from p2pnet.client.release_checks import (
     check_digest,
     check_states,
@@ -38,7 +38,7 @@ from p2pnet.log.jobs import best_of
 from p2pnet.log.scores import comparable_scores, score_of
 from p2pnet.log.unverified_updates import caught_text, unverified_of
 from p2pnet.log.verdicts import quarantine_ends
-from p2pnet.records.access import ANYONE, Access
+from p2pnet.records.access import Access
 from p2pnet.records.charter import content_of
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, community_of, open_manifest
@@ -99,7 +99,7 @@ async def release(
         known = await _submit_merged(merge, owner, name, access, allow)
         pin = await merge.pin()
     else:
-        guarded = access_of(status, graph).export != ANYONE
+        guarded = has_guarded_states(status, graph)
         new, kept = await frozen_states(session, network, graph, states, guarded=guarded)
         digests = {vnode: states[vnode].digest for vnode in (*new, *kept)}
         digests |= {vnode: sha256(data) for vnode, data in new.items() if isinstance(data, bytes)}

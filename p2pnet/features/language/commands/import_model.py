@@ -90,8 +90,9 @@ _IMPORT_SECTIONS = {
     "with 1 those of 0.2.0, but training is slower.",
 )  # fmt: skip
 @option(
-    "--check", type=click.Choice(["auto", "all"]), default=None, advanced=True,
-    help="Have other peers verify a sample of the training (auto), or all of it.",
+    "--check", type=click.Choice(["off", "auto", "all"]), default=None, advanced=True,
+    help="Have other peers verify a sample of the training (auto), or all of it, which is the "
+    "default in a public swarm.",
 )  # fmt: skip
 @click.option(
     "--optimizer", type=click.Choice(["AdamW", "Muon"], case_sensitive=False), default=None,

@@ -10,7 +10,7 @@ from itertools import count
 
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import names, submission
-from p2pnet.client.networks import access_of
+from p2pnet.client.networks import access_of, has_guarded_states
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.state_upload import Delta, LazyState, held_state
@@ -29,8 +29,8 @@ from p2pnet.graph.compiled import CompiledGraph, Optimizer
 from p2pnet.graph.compiler import changed, draft_of, from_json
 from p2pnet.graph.draft import FORWARD_ONLY, TRAIN, Settings, least_version
 from p2pnet.graph.spec import with_access
+from p2pnet.graph.swarm_defaults import inherited_access
 from p2pnet.log.frozen import Pin, States, states_digest
-from p2pnet.records.access import ANYONE
 from p2pnet.records.manifest import Terms, community_of
 from p2pnet.v1.common_pb2 import BlobRef
 
@@ -150,7 +150,7 @@ class Merge:
             dataset, upload = await prepare_files(session, owner, files)
             wanted = replace(wanted, tokenizer=dataset)
         # Peers serve restricted states only to the trained network's hosts.
-        shared = access_of(await session.status(network), self.graph).export == ANYONE
+        shared = not has_guarded_states(await session.status(network), self.graph)
         vnodes = self._vnodes()
         kept = {v: self.states[v] for v in vnodes if shared and self._is_unchanged(v)}
         changing = [vnode for vnode in vnodes if vnode not in kept]
@@ -220,7 +220,7 @@ async def merge_network(
     graph = from_json(status.graph)
     _, states = await committed(session, network, graph, step)
     await check_states(session, network, states)
-    access = access_of(status, graph).shown()
+    access = inherited_access(await session.policy(), access_of(status, graph))
     merge = Merge(session, network, graph, states, weights)
     made = await merge.submit(owner, name, access, progress=progress)
     if (labels := await names.find(session, network, graph)) != NAMELESS:

@@ -13,5 +13,6 @@ TRAINED = {
     "loss": {"id": "loss", "type": "GivenGradient"},
     "optimizer": {"type": "SGD", "lr": RATE},
     "experts": "train",
+    "access": {"train": "anyone"},
     "cut_every": 4,
 }

@@ -58,6 +58,7 @@ NETWORK: dict[str, Any] = {
     "loss": {"id": "loss", "type": "GivenGradient"},
     "optimizer": {"type": "SGD", "lr": RATE},
     "experts": "train",
+    "access": {"train": "anyone"},
     "seed": 3,
 }  # fmt: skip
 
@@ -69,6 +70,7 @@ ONE: dict[str, Any] = {
     "loss": {"id": "loss", "type": "GivenGradient"},
     "optimizer": {"type": "SGD", "lr": RATE},
     "experts": "train",
+    "access": {"train": "anyone"},
 }
 
 
