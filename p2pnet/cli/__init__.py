@@ -19,6 +19,7 @@ from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
 from p2pnet.cli.output_queue import queued_output
 from p2pnet.cli.still_working import watching
 from p2pnet.cli.terminal import accept_any_locale, print_last
+from p2pnet.platforms.processes import hide_arguments
 from p2pnet.platforms.terminal import is_broken_pipe
 from p2pnet.wiring import Slot
 
@@ -88,6 +89,8 @@ def cli(context: click.Context, debug: bool) -> None:
 
 def main() -> None:
     """The entry point: reports every error as one sentence and an exit code."""
+    # Arguments have links, API keys, prompts and private names.
+    hide_arguments("p2pnet", next((word for word in sys.argv[1:3] if word in COMMANDS), ""))
     accept_any_locale()
     try:
         # On Windows, click would expand patterns and variables even in quoted arguments.

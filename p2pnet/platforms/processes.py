@@ -1,4 +1,4 @@
-"""Stop signals, and child processes."""
+"""Stop signals, child processes, and what others see of this process."""
 
 from __future__ import annotations
 
@@ -44,6 +44,19 @@ if sys.platform == "win32":
 
 else:
     OWN_GROUP: dict[str, Any] = {"start_new_session": True}
+
+
+def hide_arguments(program: str, command: str) -> None:
+    """Leaves only these words of the command line in `ps`, which all users of the machine can run.
+
+    Windows does not show a command line to other users.
+    """
+    if sys.platform != "win32":
+        os.environ.setdefault("SPT_NOENV", "1")  # or it also overwrites /proc/PID/environ
+        import setproctitle
+
+        setproctitle.setproctitle(f"{program} {command}".strip())
+        setproctitle.setthreadtitle(program)  # the name by which `killall` finds it
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
