@@ -1,8 +1,8 @@
 """Shared code for the HTTP servers: opening a socket, rejecting foreign requests, and running.
 
-A server on loopback needs no password, but a browser on this machine would let any site call it
-(CSRF, DNS rebinding). So a request must have a loopback Host header, and come from the server's own
-origin.
+A server on loopback needs no password from its own user (see `http_owner`), whose browser would let
+any site call it (CSRF, DNS rebinding). So a request must have a loopback Host header, and come from
+the server's own origin.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from p2pnet.platforms.accept_loop import accept_all
 
 
 def rejection_reason(request: web.Request, allowed_origin: str = "") -> str:
-    """Returns the reason to reject a request as foreign, or "" if it is from the local user."""
+    """Returns the reason to reject a request as foreign, or ""."""
     if not is_loopback(request.url.host or ""):
         return "use the address that the server printed"
     # Programs send no Origin. "null" is foreign: any site can get it with a sandboxed frame.

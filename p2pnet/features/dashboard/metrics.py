@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any
 
@@ -24,6 +24,7 @@ from p2pnet.v1 import control_pb2 as pb
 
 STATES = ("alive", "suspect", "failed", "left")
 _NETWORK = ("network", "network_id")
+_SHORT_ID_CHARS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,21 @@ class Sample:
     def ready(self) -> bool:
         """Whether the node has joined its swarm, or has started a new one."""
         return bool(self.others) or not self.bootstrap_peers
+
+    def without_names(self) -> Sample:
+        """The sample with the start of each network's id in place of its name.
+
+        No metric has the name of a member or a community.
+        """
+        figures = pb.FiguresReply()
+        figures.CopyFrom(self.figures)
+        for row in figures.sent:
+            row.network = row.network_id[:_SHORT_ID_CHARS]
+        figures.decided[:] = [
+            json.dumps(step | {"network": step["network_id"][:_SHORT_ID_CHARS]})
+            for step in map(json.loads, self.figures.decided)
+        ]
+        return replace(self, figures=figures)
 
 
 async def sample_node(session: Session) -> Sample:

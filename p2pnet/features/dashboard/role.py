@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import socket
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 
+from p2pnet.base.datadir import create_private
 from p2pnet.cli.node.rejoin import restart_as_member
+from p2pnet.client.http_owner import token_of_process
 from p2pnet.client.http_role import HttpRole
-from p2pnet.features.dashboard.controls import new_token, with_token
+from p2pnet.features.dashboard.launch import with_token
 from p2pnet.features.dashboard.server import TOKEN_FILE, URL_FILE, listen_on_loopback, serve
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Roles
-
-_token_of_process = cache(new_token)  # the page that joins a community outlasts the node's restart
 
 
 class DashboardRole(HttpRole):
@@ -23,7 +23,7 @@ class DashboardRole(HttpRole):
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         super().__init__(node, "dashboard", listen_on_loopback(node.config.dashboard))
         self._data_dir = node.directory
-        self._token = _token_of_process(node.directory)
+        self._token = token_of_process("dashboard")
         self._join = partial(restart_as_member, node)
         node.urls["controls"] = with_token(self.url, self._token)
         for name in (URL_FILE, TOKEN_FILE):
@@ -37,6 +37,6 @@ class DashboardRole(HttpRole):
     def start(self) -> None:
         super().start()
         with suppress(OSError):  # the disk is full
-            (self._data_dir / TOKEN_FILE).touch(mode=0o600)
-            (self._data_dir / TOKEN_FILE).write_text(self._token)
-            (self._data_dir / URL_FILE).write_text(self.url)
+            for name, text in ((TOKEN_FILE, self._token), (URL_FILE, self.url)):
+                (self._data_dir / name).unlink(missing_ok=True)  # of a node that was killed
+                create_private(self._data_dir / name, text.encode())

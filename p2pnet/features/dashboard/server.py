@@ -1,7 +1,7 @@
 """The HTTP server for a node's dashboard, chat, metrics and health checks.
 
-It listens on loopback only, and refuses cross-origin requests. Whatever changes anything, or uses
-the owner's key, also needs the token of `controls`.
+It listens on loopback only, and refuses cross-origin requests. A route answers only the node's
+owner (see `http_owner`), unless it is in `_OPEN`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import re
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing
+from functools import partial
 from http.client import HTTPConnection, HTTPException
 from importlib import resources
 from pathlib import Path
@@ -22,14 +23,15 @@ from aiohttp import web
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import DataDir
+from p2pnet.client.http_owner import Owner, is_secret
 from p2pnet.client.http_server import listen, parse_address, rejection_reason, run_app
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.inspection.explain import explain
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
-from p2pnet.features.dashboard import metrics, view_model
+from p2pnet.features.dashboard import launch, metrics, view_model
 from p2pnet.features.dashboard.community_poller import CommunityPoller, waiting_datasets
-from p2pnet.features.dashboard.controls import Controls, token_of
+from p2pnet.features.dashboard.controls import Controls
 from p2pnet.features.dashboard.governing.files import (
     SPREADSHEET_BYTES_MAX,
     Files,
@@ -43,8 +45,8 @@ from p2pnet.features.governance.membership import credits as credited
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.examples import ExampleRoutes
 from p2pnet.features.language.api.guests.routes import GuestRoutes
+from p2pnet.features.language.api.page import owner_url
 from p2pnet.features.language.api.server import HTTP_BODY_BYTES_MAX, Api
-from p2pnet.features.language.feedback.chat_address import announced_url, owner_token, owner_url
 from p2pnet.log.entries import peek
 from p2pnet.net import identity
 from p2pnet.net.multiaddr import is_loopback
@@ -73,11 +75,18 @@ _FILES = {
     **{f"/{name}.css": (f"{name}.css", "text/css") for name in ("dashboard", "controls")},
     **{f"/{name}.js": (f"{name}.js", "text/javascript") for name in _SCRIPTS},
 }
+_OPEN = (*_FILES, "/health", "/ready", "/metrics", "/open/{ticket}", "/downloads/{id}/{name}")
+_CHAT = "/chat"  # its routes have the API's guard
+_NOT_THE_OWNER = (
+    "this dashboard is only for its node's user: open the address that `p2pnet dashboard` prints, "
+    "or send the header `Authorization: Bearer TOKEN`, with the token at its end"
+)
 _HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "connect-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; "
     "frame-src 'self'; frame-ancestors 'none'",
     "Cross-Origin-Resource-Policy": "same-origin",
+    "X-Frame-Options": "SAMEORIGIN",  # for the chat page
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
 }
@@ -89,7 +98,7 @@ class Dashboard:
     """The request handlers.
 
     Args:
-        session: has the node's key, and reads what anybody on this machine may see.
+        session: has the node's key.
         client: has the owner's key.
         in_node: whether they run in the node's process.
         join: restarts that node as a member of a community.
@@ -113,12 +122,13 @@ class Dashboard:
         self._session = session
         self._watch = Watcher(session, self._poll_community)
         self._pages = 0
-        self._controls = Controls(session, data_dir, token)
+        self._owner = Owner(token)
         self._reviewer: DatasetReviewer | None = None
 
     def app(self) -> web.Application:
         """The server's routes."""
-        app = web.Application(client_max_size=HTTP_BODY_BYTES_MAX, middlewares=[_guard])
+        app = web.Application(client_max_size=HTTP_BODY_BYTES_MAX, middlewares=[self._guard])
+        controls = Controls(self._session)
         for path in _FILES:
             app.router.add_get(path, _file)
         app.router.add_get("/metrics", self.metrics)
@@ -128,22 +138,25 @@ class Dashboard:
         app.router.add_get("/history", self.history)
         app.router.add_get("/charter", self.charter)
         app.router.add_get("/credits", self.credits)
-        app.router.add_get("/chat", self.chat)
         app.router.add_get("/contributions", self.contributions)
         app.router.add_get("/contributions/{id}", self.review)
-        app.router.add_post("/pause", self._controls.pause)
-        app.router.add_post("/resume", self._controls.resume)
+        app.router.add_post("/pause", controls.pause)
+        app.router.add_post("/resume", controls.resume)
         app.router.add_get("/owner", self.owner)
+        app.router.add_get("/open/{ticket}", partial(launch.redeem, self._owner))
         app.router.add_get("/downloads/{id}/{name}", self.download)
         governing = GoverningRoutes(
-            self._client, self._runner, self._controls, self._data_dir, self._files, self._join
+            self._client, self._runner, self._owner, self._data_dir, self._files, self._join
         )
         app.add_subapp("/governing", governing.app())
-        api = Api(self._client, Access(owner_token(self._data_dir), prefix="/chat"))
+        api = Api(self._client, Access(owner=self._owner, prefix=_CHAT))
         chat = api.app()
-        ExampleRoutes(self._client, self._data_dir).add_to(chat)
-        GuestRoutes(api, self._client, self._data_dir, persistent=self._in_node).add_to(chat)
-        app.add_subapp("/chat", chat)
+        ExampleRoutes(self._client, self._data_dir, self._owner).add_to(chat)
+        guests = GuestRoutes(
+            api, self._client, self._data_dir, self._owner, persistent=self._in_node
+        )
+        guests.add_to(chat)
+        app.add_subapp(_CHAT, chat)
 
         async def close(app: web.Application) -> None:
             self._watch.close()
@@ -154,6 +167,40 @@ class Dashboard:
         app.on_cleanup.append(close)
         return app
 
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Checks access, and turns every error into a one-sentence JSON response."""
+        if no := rejection_reason(request):
+            return _error(403, no)
+        if not await self._admits(request):
+            return _error(403, _NOT_THE_OWNER)
+        try:
+            response = await handler(request)
+        except web.HTTPException as error:
+            return _error(error.status, f"{request.path}: {error.reason}")
+        except NotFoundError as error:
+            return _error(404, str(error))
+        except UsageError as error:
+            return _error(400 if request.path == "/history" else 503, str(error))
+        except P2PNetError as error:
+            return _error(503, str(error))
+        except TimeoutError:
+            return _error(503, "the node does not answer in time")
+        if not response.prepared:
+            for name, value in _HEADERS.items():
+                response.headers.setdefault(name, value)  # the chat page has its own policy
+        return response
+
+    async def _admits(self, request: web.Request) -> bool:
+        resource = request.match_info.route.resource
+        path = resource.canonical if resource else ""
+        if path in _OPEN or path.startswith(f"{_CHAT}/"):
+            return True
+        # A browser's EventSource cannot send a header.
+        if path == "/changes" and is_secret(request.query.get("token", ""), self._owner.token):
+            return True
+        return await self._owner.is_caller(request)
+
     async def _poll_community(self, board: Board) -> None:
         poller = CommunityPoller(self._session, board, lambda: self._runner.finished)
         await poller.run(with_timeline=True)
@@ -163,8 +210,8 @@ class Dashboard:
 
         `holds_model` is whether the node can chat even if no network is listed.
         """
-        self._controls.check_token(request)
-        key, chat = self._client.owner().peer_id, owner_url("chat", self._data_dir)
+        self._owner.check_token(request)
+        key, chat = self._client.owner().peer_id, owner_url("chat", self._owner.token)
         held = await held_model(self._session)
         holds_model = held is not None and bool(peek(held.held_graph, "tokenizer"))
         return web.json_response(
@@ -185,8 +232,10 @@ class Dashboard:
         return web.FileResponse(file, headers=headers)
 
     async def metrics(self, request: web.Request) -> web.Response:
-        """GET /metrics, for Prometheus."""
+        """GET /metrics, for Prometheus. Only the owner gets the networks' names."""
         sample = await metrics.sample_node(self._session)
+        if not await self._owner.is_caller(request):
+            sample = sample.without_names()
         text, kind = metrics.write(sample, request.headers.get("Accept", ""), in_node=self._in_node)
         return web.Response(body=text, headers={"Content-Type": kind})
 
@@ -253,13 +302,6 @@ class Dashboard:
         header = _attachment(f"{network.name}-credits.csv")
         return web.Response(text=credited.as_csv(rows), content_type="text/csv", headers=header)
 
-    async def chat(self, request: web.Request) -> web.Response:
-        """GET /chat: the URL of a running `p2pnet api`, or null. Only the owner gets its token."""
-        url = announced_url(self._data_dir)
-        if url and self._controls.is_owner(request):
-            url = owner_url(url, self._data_dir)
-        return web.json_response({"url": url or None})
-
     async def contributions(self, request: web.Request) -> web.Response:
         """GET /contributions: the datasets that wait for a governor."""
         async with asyncio.timeout(FIRST_VIEW_S):
@@ -267,7 +309,7 @@ class Dashboard:
 
     async def review(self, request: web.Request) -> web.Response:
         """GET /contributions/{id}?start=N, for the owner: a community's data may be private."""
-        self._controls.check_token(request)
+        self._owner.check_token(request)
         start = request.query.get("start", "0")
         if not re.fullmatch(r"[0-9]{1,15}", start):
             raise web.HTTPBadRequest(reason="start must be a number of records")
@@ -277,29 +319,6 @@ class Dashboard:
 
             self._reviewer = DatasetReviewer(self._session)
         return web.json_response(await self._reviewer.page(request.match_info["id"], int(start)))
-
-
-@web.middleware
-async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Refuses cross-origin requests, and turns every error into a one-sentence JSON response."""
-    if no := rejection_reason(request):
-        return _error(403, no)
-    try:
-        response = await handler(request)
-    except web.HTTPException as error:
-        return _error(error.status, f"{request.path}: {error.reason}")
-    except NotFoundError as error:
-        return _error(404, str(error))
-    except UsageError as error:
-        return _error(400 if request.path == "/history" else 503, str(error))
-    except P2PNetError as error:
-        return _error(503, str(error))
-    except TimeoutError:
-        return _error(503, "the node does not answer in time")
-    if not response.prepared:
-        for name, value in _HEADERS.items():
-            response.headers.setdefault(name, value)  # the chat page has its own policy
-    return response
 
 
 def _attachment(name: str) -> dict[str, str]:
@@ -350,18 +369,11 @@ async def serve(
         await run_app(dashboard.app(), listener, stop)
 
 
-def running_token(data_dir: Path) -> str:
-    """Returns the token of the dashboard at `running_url`."""
-    try:
-        return (data_dir.expanduser() / TOKEN_FILE).read_text()
-    except OSError:  # the node runs 0.4.0 or earlier
-        return token_of(data_dir)
-
-
-def running_url(data_dir: Path) -> str:
-    """Returns the URL of the dashboard that the node in `data_dir` serves, or ""."""
+def running_dashboard(data_dir: Path) -> tuple[str, str] | None:
+    """Returns the URL and the token of the dashboard that the node in `data_dir` serves, if any."""
     try:
         url = (data_dir.expanduser() / URL_FILE).read_text()
+        token = (data_dir.expanduser() / TOKEN_FILE).read_text()
         peer_id = identity.load(data_dir.expanduser() / "identity").peer_id
         where = urlsplit(url)
         with closing(
@@ -371,5 +383,5 @@ def running_url(data_dir: Path) -> str:
             reply = json.loads(connection.getresponse().read(HEALTH_BYTES_MAX))
     # the node was killed, and left a stale file
     except (OSError, ValueError, HTTPException, LocalError):
-        return ""
-    return url if isinstance(reply, dict) and reply.get("peer_id") == peer_id else ""
+        return None
+    return (url, token) if isinstance(reply, dict) and reply.get("peer_id") == peer_id else None

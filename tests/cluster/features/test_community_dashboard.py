@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -59,17 +60,16 @@ def test_a_volunteer_sees_the_community_and_pauses(tmp_path: Path) -> None:
         expect(data.get_by_text("you", exact=True)).to_be_visible()
         expect(page.locator("img")).to_have_count(0)
 
-        # Pausing needs the address that `p2pnet dashboard` prints, once.
+        # The same user pauses without the address that `p2pnet dashboard` prints, and with it.
         machine = section("This machine")
         expect(machine).to_contain_text("It trains the community's model")
-        expect(machine.get_by_role("button")).to_have_count(0)
-        page.goto(swarm.cli("dashboard", "--no-browser", "--json", node=volunteer).json["controls"])
         machine.get_by_label("Length of the pause").select_option(label="for 1 hour")
         machine.get_by_role("button", name="Pause").click()
         expect(machine).to_contain_text("It resumes in")
         volunteer.process.next_event("community")
         volunteer.process.next_event("paused")
-        assert "token" not in page.url
+        page.goto(swarm.cli("dashboard", "--no-browser", "--json", node=volunteer).json["controls"])
+        expect(page).not_to_have_url(re.compile("token"))
         page.reload()
         machine.get_by_role("button", name="Resume").click()
         volunteer.process.next_event("resumed")

@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from swarm import START_S, Figure, Node, Swarm, until
 
 import p2pnet
+from p2pnet.features.dashboard.launch import with_ticket
 
 STEPS = 5
 
@@ -70,7 +71,7 @@ def test_metrics_and_health_endpoints(watched: Watched) -> None:
     assert watched.get("/ready") == (200, json.dumps({"status": "ready", "members": 4}))
 
 
-def test_dashboard_is_local_and_read_only_without_its_token(watched: Watched) -> None:
+def test_dashboard_is_local_and_cannot_govern_without_its_token(watched: Watched) -> None:
     for headers in (
         {"Host": "evil.example"},
         {"Origin": "http://evil.example"},
@@ -79,7 +80,7 @@ def test_dashboard_is_local_and_read_only_without_its_token(watched: Watched) ->
         for path in ("/", "/metrics", "/changes", "/history?of=digits/fc1"):
             assert watched.get(path, **headers)[0] == 403
     assert watched.get("/metrics", "POST")[0] == 405
-    assert watched.get("/pause", "POST")[0] == 403
+    assert watched.get("/governing/runs")[0] == 403
     assert watched.get("/etc/passwd")[0] == 404
     assert watched.get("/history?of=digits/nothing")[0] == 404
     assert "specify the VNode" in watched.get("/history?of=digits")[1]
@@ -107,6 +108,30 @@ def test_command_opens_the_nodes_dashboard_or_serves_its_own(watched: Watched) -
 def page() -> Iterator[browsers.Page]:
     with open_page() as page:
         yield page
+
+
+@pytest.mark.more
+def test_a_browser_that_is_not_recognized_needs_the_token(
+    watched: Watched, page: browsers.Page
+) -> None:
+    shown = watched.swarm.cli("dashboard", "--no-browser", "--json", node=watched.node).json
+    url, token = shown["controls"].split("/#token=")
+    page.goto(with_ticket(url, token))
+    page.get_by_role("button", name="Found a community").wait_for()
+    page.evaluate("localStorage.clear()")
+
+    page.set_extra_http_headers({"X-Forwarded-For": "192.0.2.1"})
+    page.goto(with_ticket(url, token))
+    browsers.expect(page.get_by_text("This page is only for its node's user")).to_be_visible()
+    browsers.expect(page.locator("#members tr")).to_have_count(0)
+    page.goto(shown["controls"])
+    page.get_by_role("link", name="Swarm").click()
+    browsers.expect(page.locator("#members tr")).to_have_count(4)
+    browsers.expect(page.get_by_text("This page is only for its node's user")).to_be_hidden()
+    page.locator("#swarm-tab").get_by_text("Contributors").click()
+    with page.expect_download() as download:
+        page.locator(".credits a").click()
+    assert download.value.suggested_filename == "digits-credits.csv"
 
 
 @pytest.mark.more

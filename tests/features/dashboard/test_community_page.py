@@ -82,7 +82,7 @@ def show(page: browsers.Page, view: dict[str, Any], replies: dict[str, Any] | No
 
     def answer(route: browsers.Route) -> None:
         path = route.request.url.removeprefix(URL) or "dashboard.html"
-        if path == "changes":
+        if path.partition("?")[0] == "changes":
             parts = (json.dumps({"name": name, "value": value}) for name, value in view.items())
             events = "".join(f"data: {part}\n\n" for part in parts)
             route.fulfill(content_type="text/event-stream", body=f"retry: 9999999\n{events}")

@@ -1,4 +1,4 @@
-"""Only the node's owner can pause and resume it over HTTP."""
+"""Only the node's owner can pause and resume it over HTTP, and start a browser with its token."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from typing import Any
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
-from p2pnet.features.dashboard.controls import new_token, token_of
+from p2pnet.client.http_owner import new_token
+from p2pnet.features.dashboard import launch
 from p2pnet.features.dashboard.server import Dashboard
-from p2pnet.features.language.feedback.chat_address import announced, owner_url
-from p2pnet.net import identity
+from p2pnet.platforms.callers import Callers
 from p2pnet.v1.control_pb2 import PauseReply, PauseRequest, ResumeReply, ResumeRequest
 
 pytestmark = pytest.mark.runs_on("asyncio")
+
+TOKEN = new_token()
+OWNER, EARLIER_RUN = ({"Authorization": f"Bearer {token}"} for token in (TOKEN, new_token()))
 
 
 class Node:
@@ -32,63 +35,80 @@ class Node:
         return PauseReply(json='{"moved": 2, "left": 0}')
 
 
-def authorization(data_dir: Path) -> dict[str, str]:
-    data_dir.mkdir(exist_ok=True)
-    identity.load_or_create(data_dir / "identity")
-    return {"Authorization": f"Bearer {token_of(data_dir)}"}
+def become_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Callers, "is_own_program", lambda *_: False)
 
 
 @asynccontextmanager
 async def served(data_dir: Path) -> AsyncIterator[tuple[TestClient[Any, Any], list[object]]]:
     node: Any = Node()
-    app = Dashboard(node, node, data_dir, new_token(data_dir), in_node=True).app()
+    app = Dashboard(node, node, data_dir, TOKEN, in_node=True).app()
     async with TestClient(TestServer(app)) as client:
         yield client, node.asked
 
 
-async def test_only_the_owner_gets_the_chats_token_and_reads_datasets(tmp_path: Path) -> None:
-    owner, url = authorization(tmp_path), "http://127.0.0.1:8000"  # never dialled
+async def test_reading_a_dataset_needs_the_token(tmp_path: Path) -> None:
     async with served(tmp_path) as (client, _):
-        with announced(url, tmp_path):
-            for headers, expected in (({}, url), (owner, owner_url(url, tmp_path))):
-                assert await (await client.get("/chat", headers=headers)).json() == {
-                    "url": expected
-                }
-        assert await (await client.get("/chat", headers=owner)).json() == {"url": None}
         assert (await client.get("/contributions/d")).status == 403
-        assert (await client.get("/contributions/d?start=-1", headers=owner)).status == 400
+        assert (await client.get("/contributions/d?start=-1", headers=OWNER)).status == 400
 
 
-async def test_the_owner_pauses_and_resumes(tmp_path: Path) -> None:
-    owner = authorization(tmp_path)
+async def test_the_same_user_pauses_and_resumes_with_any_token(tmp_path: Path) -> None:
     async with served(tmp_path) as (client, asked):
-        assert await (await client.post("/pause", headers=owner)).json() == {"moved": 2, "left": 0}
-        assert await (await client.post("/resume", headers=owner)).json() == {"paused": False}
-        earlier_run = {"Authorization": f"Bearer {new_token(tmp_path)}"}
-        await client.post("/pause?for_s=1.5", headers=earlier_run)
+        assert await (await client.post("/pause")).json() == {"moved": 2, "left": 0}
+        assert await (await client.post("/resume", headers=OWNER)).json() == {"paused": False}
+        await client.post("/pause?for_s=1.5", headers=EARLIER_RUN)
         for invalid in ("", "0", "-1", "nan", "inf", "1h"):
-            reply = await client.post(f"/pause?for_s={invalid}", headers=owner)
+            reply = await client.post(f"/pause?for_s={invalid}")
             assert (reply.status, "positive number" in await reply.text()) == (400, True)
     assert asked == [PauseRequest(), ResumeRequest(), PauseRequest(for_s=1.5)]
 
 
-async def test_nobody_else_changes_anything(tmp_path: Path) -> None:
-    owner = authorization(tmp_path)
+async def test_the_same_users_browser_and_proxy_do_nothing_for_others(tmp_path: Path) -> None:
     async with served(tmp_path) as (client, asked):
-        routes = client.app.router.routes()
-        paths = [each.resource.canonical for each in routes if each.method not in ("GET", "HEAD")]
-        paths = [path for path in paths if not path.startswith(("/chat/", "/governing/"))]
-        assert paths == ["/pause", "/resume"]
-        for path in paths:
+        for path in ("/pause", "/resume"):
             for headers in (
-                {},
-                {"Authorization": "Bearer "},
-                {"Authorization": "Bearer é"},
-                authorization(tmp_path / "another node"),
-                owner | {"Origin": "http://127.0.0.1:1"},
-                owner | {"Origin": "null"},
-                owner | {"Host": "rebound.example"},
+                {"Sec-Fetch-Site": "cross-site"},
+                {"Sec-Fetch-Site": "same-site"},  # another port of this machine
+                {"X-Forwarded-For": "192.0.2.1"},
+                OWNER | {"Origin": "http://127.0.0.1:1"},
+                OWNER | {"Origin": "null"},
+                OWNER | {"Host": "rebound.example"},
             ):
                 assert (await client.post(path, headers=headers)).status == 403
-            assert (await client.get(path, headers=owner)).status == 405
+            assert (await client.get(path, headers=OWNER)).status == 405
     assert asked == []
+
+
+async def test_another_user_needs_this_runs_token(tmp_path: Path, monkeypatch) -> None:
+    become_another_user(monkeypatch)
+    async with served(tmp_path) as (client, asked):
+        for headers in ({}, {"Authorization": "Bearer "}, {"Authorization": "é"}, EARLIER_RUN):
+            reply = await client.post(f"/pause?token={TOKEN}", headers=headers)
+            assert (reply.status, "Authorization: Bearer" in await reply.text()) == (403, True)
+        await client.post("/resume", headers=OWNER)
+    assert asked == [ResumeRequest()]
+
+
+async def test_a_browsers_address_gives_the_token_briefly_and_only_to_the_same_user(
+    tmp_path: Path, monkeypatch
+) -> None:
+    async def leads_to(path: str) -> str:
+        async with served(tmp_path) as (client, _):
+            return (await client.get(path, allow_redirects=False)).headers["Location"]
+
+    path = launch.with_ticket("", TOKEN)
+    assert TOKEN not in path
+    assert await leads_to(path) == f"/#token={TOKEN}"
+    for wrong in (
+        launch.with_ticket("", new_token()),
+        path.replace("/open/", "/open/9"),
+        "/open/é",
+    ):
+        assert await leads_to(wrong) == "/"
+    with monkeypatch.context() as later:
+        expired_at_ms = launch.wall_ms() + launch.TICKET_MS
+        later.setattr(launch, "wall_ms", lambda: expired_at_ms)
+        assert await leads_to(path) == "/"
+    become_another_user(monkeypatch)
+    assert await leads_to(path) == "/"

@@ -28,13 +28,12 @@ from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.waits import waiting
 from p2pnet.cli import cli
 from p2pnet.client.connection import RetryBudget
+from p2pnet.client.http_owner import new_token
 from p2pnet.errors import UsageError
-from p2pnet.features.dashboard.controls import new_token, token_of
 from p2pnet.features.dashboard.governing import actions
 from p2pnet.features.dashboard.governing.comparison_view import comparison_of
 from p2pnet.features.dashboard.governing.runner import KEPT_ACTIONS_MAX, ActionRunner
 from p2pnet.features.governance.charters import charters
-from p2pnet.features.language.feedback.chat_address import owner_token
 
 NOTE = "--json; it's $(new)"
 ONE_CALL = [
@@ -171,11 +170,10 @@ async def test_runs_are_limited_and_can_be_interrupted() -> None:
 async def test_only_this_runs_token_from_this_site_governs(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("P2PNET_API_TOKEN", "api-key")
     async with served(tmp_path, monkeypatch) as (http, client, token):
-        chat, earlier_run = owner_token(tmp_path), new_token(tmp_path)
         others = [
             {},
-            *map(bearer, ("", "é", "api-key", chat, token_of(tmp_path), earlier_run, f"{token}0")),
-            {"X-Api-Key": token, "X-Owner-Token": chat, "Cookie": f"token={token}"},
+            *map(bearer, ("", "é", "api-key", new_token(), f"{token}0")),
+            {"X-Api-Key": token, "Cookie": f"token={token}"},
             bearer(token) | {"Origin": "http://127.0.0.1:1"},
             bearer(token) | {"Origin": "null"},
             bearer(token) | {"Host": "rebound.example"},
@@ -191,8 +189,8 @@ async def test_only_this_runs_token_from_this_site_governs(tmp_path, monkeypatch
                 reply = await http.request(method, url, headers=headers, json=body)
                 assert reply.status == 403, (path, headers)
                 assert "Access-Control-Allow-Origin" not in reply.headers
-        assert (await http.get("/owner", headers=bearer(chat))).status == 403
-        assert (await http.get("/chat/v1/models", headers=bearer("api-key"))).status == 401
+        assert (await http.get("/owner", headers=bearer("api-key"))).status == 403
+        assert (await http.get("/chat/")).headers["X-Frame-Options"] == "SAMEORIGIN"
         assert "frame-ancestors 'none'" in (await http.get("/")).headers["Content-Security-Policy"]
         assert client.method_calls == []
 

@@ -114,3 +114,11 @@ def test_the_grafana_dashboard_uses_only_existing_metrics() -> None:
     # A fixed window would be empty with a longer scrape interval.
     windows = {window for query in queries for window in re.findall(r"rate\(.*?\[(.*?)\]", query)}
     assert windows == {"$__rate_interval"}
+
+
+def test_without_names_networks_keep_their_series() -> None:
+    assert b"bare" not in (text := write(SEEN.without_names(), "")[0])
+    assert b"gits" not in text
+    steps = families(SEEN.without_names())["p2pnet_network_step"]
+    assert values(steps) == {("ab", "ab"): 7, ("cd", "cd"): 2}
+    assert ("bare", "cd") in values(families(SEEN)["p2pnet_network_step"])

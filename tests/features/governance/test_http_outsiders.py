@@ -10,17 +10,15 @@ from p2pnet.features.dashboard.server import Dashboard
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.page import PAGE_PATHS
 from p2pnet.features.language.api.server import Api
-from p2pnet.net import identity
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
 FOREIGN = {"Origin": "https://site.example"}, {"Host": "site.example"}
 
 
-async def answered(app, headers, under="/"):
+async def answered(app, headers):
     """The paths at which a request with these headers reaches a handler."""
     routes = [(route.method, route.resource.canonical) for route in app.router.routes()]
-    routes = [(method, path) for method, path in routes if path.startswith(under)]
     found = set()
     async with TestClient(TestServer(app)) as client:
         for method, path in routes:
@@ -33,16 +31,13 @@ async def answered(app, headers, under="/"):
 
 @pytest.mark.parametrize("headers", FOREIGN, ids=["other origin", "other host"])
 async def test_servers_on_loopback_refuse_other_sites(tmp_path, headers):
-    identity.load_or_create(tmp_path / "identity")
     assert not await answered(Dashboard(None, None, tmp_path, "token", in_node=True).app(), headers)
     assert not await answered(Api(None, Access()).app(), headers)
 
 
-async def test_the_dashboards_chat_needs_the_owners_token(tmp_path):
-    identity.load_or_create(tmp_path / "identity")
-    app = Dashboard(None, None, tmp_path, "token", in_node=True).app()
-    static = {f"/chat{path}" for path in (*PAGE_PATHS, "/health")}
-    assert await answered(app, {}, under="/chat/") == static
+async def test_what_another_site_embeds_gets_only_static_pages():
+    embedded = {"Sec-Fetch-Site": "cross-site"}  # an image or a script has no Origin
+    assert await answered(Api(None, Access()).app(), embedded) == {*PAGE_PATHS, "/health"}
 
 
 async def test_without_the_api_key_only_static_pages_are_served():

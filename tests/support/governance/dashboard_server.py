@@ -14,8 +14,8 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.client.http_owner import new_token
 from p2pnet.features.dashboard import server
-from p2pnet.features.dashboard.controls import new_token
 from p2pnet.net import identity
 
 on_asyncio, in_virtual_time = pytest.mark.runs_on("asyncio"), pytest.mark.runs_on("virtual asyncio")
@@ -45,7 +45,7 @@ def bearer(token: str) -> dict[str, str]:
 @asynccontextmanager
 async def served(data_dir: Path, monkeypatch: Any) -> AsyncIterator[tuple[Any, Any, str]]:
     identity.load_or_create(data_dir / "identity")
-    client, token = recording_client(), new_token(data_dir)
+    client, token = recording_client(), new_token()
     monkeypatch.setattr(server, "AsyncClient", lambda data_dir: nullcontext(client))
     app = server.Dashboard(client.session, client, data_dir, token, in_node=True).app()
     async with TestClient(TestServer(app)) as http:

@@ -28,19 +28,16 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
 
     If the node does not serve it (`p2pnet join --dashboard`), this command does, until Ctrl-C.
     JSON: {"event": "ready", "dashboard", "metrics", "controls"}. `controls` is the dashboard's
-    address with the token that lets a page chat, pause the node, and sign as you: do not share it.
+    address with this run's token, which lets a page read your examples and sign as you: do not
+    share it.
     """
     import asyncio
 
     from p2pnet.base.datadir import DataDir
+    from p2pnet.client.http_owner import new_token
     from p2pnet.client.http_server import url_of
-    from p2pnet.features.dashboard.controls import new_token, with_token
-    from p2pnet.features.dashboard.server import (
-        listen_on_loopback,
-        running_token,
-        running_url,
-        serve,
-    )
+    from p2pnet.features.dashboard.launch import with_ticket, with_token
+    from p2pnet.features.dashboard.server import listen_on_loopback, running_dashboard, serve
 
     DataDir(data_dir).socket()  # raises if no node runs there
 
@@ -50,18 +47,18 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
         text = f"Chat and dashboard, for you only: {controls}"
         print_result({"event": "ready", **urls}, as_json, text)
         if not no_browser:
-            click.launch(controls)
+            click.launch(with_ticket(url, token))
 
     async def run() -> None:
-        stop, token = stop_event(as_json), new_token(data_dir)
+        stop, token = stop_event(as_json), new_token()
         with listen_on_loopback(address) as listener:
             show(url_of(listener), token)
             if not as_json:
                 click.echo("Press Ctrl-C to stop.")
             await serve(data_dir, listener, token, stop)
 
-    if url := running_url(data_dir):
-        show(url, running_token(data_dir))
+    if running := running_dashboard(data_dir):
+        show(*running)
     else:
         source_code.pin()
         asyncio.run(run())

@@ -1,4 +1,4 @@
-"""The routes behind the page's buttons. They act as the owner, so each needs the whole token.
+"""The routes behind the page's buttons. They act as the owner, so each needs the token.
 
 Whether that key is a governor's is checked where it is for commands: by the client and its peers.
 """
@@ -18,8 +18,8 @@ from pydantic import BaseModel, Field, ValidationError
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.datadir import default_data_dir
 from p2pnet.base.tasks import cancellable
+from p2pnet.client.http_owner import Owner
 from p2pnet.errors import UsageError
-from p2pnet.features.dashboard.controls import Controls
 from p2pnet.features.dashboard.governing.actions import ACTIONS, Action, Contribute
 from p2pnet.features.dashboard.governing.files import Files
 from p2pnet.features.dashboard.governing.runner import ActionRunner
@@ -49,7 +49,7 @@ class GoverningRoutes:
         self,
         client: AsyncClient,
         runner: ActionRunner,
-        controls: Controls,
+        owner: Owner,
         data_dir: Path,
         files: Files,
         join: Join | None,
@@ -57,7 +57,7 @@ class GoverningRoutes:
         self._files, self._join = files, join
         self._client = client
         self._runner = runner
-        self._controls = controls
+        self._owner = owner
         self._data_dir = data_dir.absolute()
 
     def app(self) -> web.Application:
@@ -75,7 +75,7 @@ class GoverningRoutes:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        self._controls.check_whole_token(request)
+        self._owner.check_token(request)
         try:
             return await handler(request)
         except ValidationError as error:

@@ -4,6 +4,7 @@
 // holds a lock reads it, and passes it on to the others.
 
 import {redraw, view} from "./common.js";
+import {readAsOwner, tokenQuery} from "./owner.js";
 
 const RECONNECT_MS = 1000, ANSWER_MS = 5000;
 const SILENCE_MS = 25_000;  // the node sends a heartbeat every 10 s
@@ -11,11 +12,13 @@ const tabs = new BroadcastChannel("changes");
 let stream = null, unanswered, queued, silence;
 
 export let connected = null;  // until the first attempt has ended
+export let refused = false;
 
-function apply({parts = {}, isWhole = false, isConnected}) {
+function apply({parts = {}, isWhole = false, isConnected, isRefused = false}) {
   if (isWhole) Object.keys(view).forEach(name => delete view[name]);
   Object.assign(view, parts);
   connected = isConnected;
+  refused = isRefused;
   redraw();
 }
 
@@ -28,17 +31,20 @@ function share(update) {
 }
 
 function connect() {
-  const opened = stream = new EventSource("changes");
+  const opened = stream = new EventSource(`changes${tokenQuery()}`);
   // After a restart the node does not send the parts that it no longer has.
   opened.onopen = () => share({isWhole: true, isConnected: true});
   opened.onmessage = ({data}) => {
     const {name, value} = JSON.parse(data);
     share({parts: {[name]: value}, isConnected: true});
   };
-  opened.onerror = () => {
-    share({isConnected: false});
-    const hasGivenUp = opened.readyState == EventSource.CLOSED;
-    if (hasGivenUp) setTimeout(() => stream == opened && connect(), RECONNECT_MS);
+  opened.onerror = async () => {
+    share({isConnected: false, isRefused: refused});
+    if (opened.readyState != EventSource.CLOSED) return;  // the browser tries again
+    const error = await readAsOwner("charter").then(() => null, error => error);  // a stream does not tell its status
+    if (stream != opened) return;
+    share({isConnected: false, isRefused: error?.status == 403});
+    setTimeout(() => stream == opened && connect(), RECONNECT_MS);
   };
 }
 
@@ -70,7 +76,7 @@ function ask() {
 
 tabs.onmessage = ({data}) => {
   if (data == "ask") {
-    if (stream) tabs.postMessage({parts: view, isWhole: true, isConnected: connected});
+    if (stream) tabs.postMessage({parts: view, isWhole: true, isConnected: connected, isRefused: refused});
   } else if (!stream) {
     clearTimeout(unanswered);
     apply(data);

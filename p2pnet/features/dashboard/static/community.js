@@ -53,7 +53,7 @@ function warning({found, trusted}) {
 function nextStep({members}) {
   const {proposals, has_new_data} = decisions(), [offer] = waiting(), [job] = jobs();
   const trained = candidates().find(network => network.id == part("community", "state")?.last_job?.network_id);
-  if (!owner) return ["This page is read-only. To chat and to use its buttons, open it with `p2pnet dashboard`."];
+  if (!owner) return ["To correct replies and to use all buttons, open this page with `p2pnet dashboard`."];
   if (!proposals || proposals.some(awaitsMe) || isBusy() || needsModel()) return [];  // those are at the top already
   if (isGovernor() && offer) return [`To review: ${offerText(offer)}.`, reviewButton(offer.id)];
   if (job) return [`Training ${job.network}: ${job.progress}.`, {label: "Watch", onclick: () => $("training-title").scrollIntoView()}];

@@ -1,11 +1,12 @@
 // Draws the view model (view_model.py) whenever it changes.
 
-import {$, an, copyOf, date, hue, indexMembers, isGone, me, name, part, plural, read, reconcile, setText, size, time, view} from "./common.js";
+import {$, an, copyOf, date, hue, indexMembers, isGone, me, name, part, plural, reconcile, setText, size, time, view} from "./common.js";
 import {drawActions} from "./actions.js";
-import {connected} from "./changes.js";
+import {connected, refused} from "./changes.js";
 import {drawCommunity} from "./community.js";
 import {drawMachine} from "./machine.js";
 import {drawNetworks} from "./networks.js";
+import {readAsOwner} from "./owner.js";
 import {drawTabs} from "./tabs.js";
 import {drawWelcome, isJoining} from "./welcome.js";
 
@@ -54,7 +55,7 @@ const TERMS = ["governors", "train", "infer", "export", "datasets", "release", "
 let charter = null;
 
 async function drawCharter() {
-  const body = document.hidden ? null : await read("charter").catch(() => null);  // `drawLive` reports the failure
+  const body = document.hidden ? null : await readAsOwner("charter").catch(() => null);  // `drawLive` reports the failure
   if (body) fillCharter(charter = body);
   setTimeout(drawCharter, CHARTER_EVERY_MS);
 }
@@ -126,7 +127,8 @@ function drawLive() {
   const live = connected && !view.trouble;  // trouble: `p2pnet dashboard` serves the page, but the node is down
   document.body.classList.toggle("stale", !live);
   $("live").className = live ? "on" : "";
-  setText($("live"), live ? "Live" : isJoining() || connected === null ? "Connecting…" : "The node does not answer: showing its last known state");
+  $("refused").hidden = !refused;
+  setText($("live"), live ? "Live" : refused ? "Not connected" : isJoining() || connected === null ? "Connecting…" : "The node does not answer: showing its last known state");
 }
 
 $("routine").onchange = draw;

@@ -1,7 +1,7 @@
 // Draws the panel for this machine, and pauses and resumes its node (controls.py).
 
 import {$, capitalized, date, duration, me, part, plural, reason, sentence, setLines, setText, size, view} from "./common.js";
-import {hasToken, readAsOwner} from "./owner.js";
+import {readAsOwner} from "./owner.js";
 
 const ROLES = {
   trusted: "It is a trusted node: it directs the training, stores the community's models and data, and answers in the chat.",
@@ -57,8 +57,6 @@ export function drawMachine() {
   setText($("switch"), isOff ? "Resume" : "Pause");
   $("switch").value = isOff ? "resume" : "pause";
   $("pause-for").hidden = isOff;
-  $("controls").hidden = !hasToken();
-  $("no-controls").hidden = hasToken();
 }
 
 function role({id, memory_bytes}, {trusted, may_host}) {

@@ -1,6 +1,7 @@
 // Draws the networks: their curves, their graphs of VNodes, and a VNode's history.
 
-import {$, an, capitalized, copyOf, figure, hue, isGone, name, part, plural, read, reconcile, setText, size, view} from "./common.js";
+import {$, an, capitalized, copyOf, figure, hue, isGone, name, part, plural, reconcile, setText, size, view} from "./common.js";
+import {authorization, readAsOwner} from "./owner.js";
 
 const HOSTS_NAMED = 16;  // more colours cannot be told apart
 const FAULTS = ["recovering", "lost", "no orchestrator"];
@@ -44,12 +45,24 @@ function drawNetwork(card, id) {
   credits.ontoggle ??= () => credits.open && showCredits(credits, id);
 }
 
+/** Downloads the table. A link alone cannot send the token. */
+async function saveCredits(url) {
+  const reply = await fetch(url, {headers: authorization()});
+  if (!reply.ok) throw new Error((await reply.json()).error);
+  const download = decodeURIComponent(reply.headers.get("Content-Disposition").split("''")[1]);
+  Object.assign(an("a")(), {href: URL.createObjectURL(await reply.blob()), download}).click();
+}
+
 async function showCredits(box, id) {
   const of = `credits?of=${encodeURIComponent(id)}`, find = kind => box.querySelector(kind);
   find("a").href = `${of}&as=csv`;
+  find("a").onclick = event => {
+    event.preventDefault();
+    saveCredits(event.target.href).catch(error => setText(find("p"), `The log cannot be read: ${error.message}`));
+  };
   setText(find("p"), "Reading the log…");
   try {
-    const rows = await read(of);
+    const rows = await readAsOwner(of);
     setText(find("p"), rows.length ? "" : "None yet: contributions count from the first commit.");
     reconcile(find("tbody"), rows, credit => credit.peer_id, copyOf("a-credit"), (row, credit) => {
       const texts = [credit.name ? `${credit.name} (${name(credit.peer_id)})` : name(credit.peer_id), credit.steps,
@@ -242,7 +255,7 @@ async function showHistory(network, vnode) {
   $("vnode-history").replaceChildren();
   $("vnode").showModal();
   try {
-    const body = await read(`history?of=${encodeURIComponent(`${network.id}/${vnode.id}`)}`);
+    const body = await readAsOwner(`history?of=${encodeURIComponent(`${network.id}/${vnode.id}`)}`);
     if ($("vnode-title").textContent != `${network.name}/${vnode.id}`) return;  // another VNode was selected meanwhile
     setText($("vnode-wait"), "");
     reconcile($("vnode-history"), body.rows, row => `${row.epoch} ${row.what}`, an("li"), (line, row) => {

@@ -1,4 +1,4 @@
-// The owner's token (controls.py), which comes in the fragment of the address that the node prints.
+// The owner's token (http_owner.py), which comes in the fragment of the address that the node prints.
 
 import {read, redraw, view} from "./common.js";
 
@@ -7,11 +7,14 @@ let token = null;
 
 /** Once the node has accepted the token: the owner's `key`, and the rest of GET /owner (server.py). */
 export let owner = null;
-export const hasToken = () => !!token;
 export const isGovernor = () => !!view.community?.governors?.some(({id}) => id == owner?.key);
 
-/** Like `read`, as the node's owner. */
-export const readAsOwner = (path, options = {}) => read(path, {...options, headers: {Authorization: `Bearer ${token}`}});
+export const authorization = () => ({Authorization: `Bearer ${token}`});
+/** For an event stream, which cannot send a header. */
+export const tokenQuery = () => token ? `?${new URLSearchParams({token})}` : "";
+
+/** Like `read`, with the token. Without a valid one, the node answers only a browser of its own user. */
+export const readAsOwner = (path, options = {}) => read(path, {...options, headers: authorization()});
 
 function takeToken() {
   token = new URLSearchParams(location.hash.slice(1)).get("token") ?? token;

@@ -1,7 +1,7 @@
 // Lists the datasets that wait for a governor and those in the training mix, and shows one of them
 // as conversations (dataset_review.py).
 
-import {$, drawNote, keepCurrent, me, name, part, plural, read, reason, setButtons, setCode, setLines, setRows, setText, size, view} from "./common.js";
+import {$, drawNote, keepCurrent, me, name, part, plural, reason, setButtons, setCode, setLines, setRows, setText, size, view} from "./common.js";
 import {commandOf, openAction} from "./actions.js";
 import {option} from "./fields.js";
 import {isGovernor, owner, readAsOwner} from "./owner.js";
@@ -22,7 +22,7 @@ let contributions = null, problem = "";
 
 const refreshOnChange = keepCurrent(async () => {
   try {
-    contributions = await read("contributions");
+    contributions = await readAsOwner("contributions");
     problem = "";
   } catch (error) {
     problem = `This cannot be read now: ${reason(error)}.`;

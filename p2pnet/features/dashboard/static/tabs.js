@@ -27,9 +27,9 @@ export function drawTabs() {
   $("tabs").hidden = !exists.swarm && !exists.chat;
   if (current == "chat" && document.body.dataset.tab != "chat") tellChat();
   document.body.dataset.tab = current;
-  frame.hidden = !owner;
-  $("no-chat").hidden = !!owner;
-  if (current == "chat" && owner && !frame.src) frame.src = owner.chat;
+  // A token that arrives later changes only the fragment, so the chat is not reloaded.
+  const chat = owner?.chat ?? "chat/#";
+  if (current == "chat" && frame.getAttribute("src") != chat) frame.src = chat;
 }
 
 $("chat-frame").addEventListener("load", tellChat);

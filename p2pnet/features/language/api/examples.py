@@ -14,10 +14,9 @@ from aiohttp import web
 from pydantic import BaseModel
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.client.http_owner import Owner
 from p2pnet.errors import UsageError
-from p2pnet.features.language.api.access import check_owner
 from p2pnet.features.language.feedback import contributing
-from p2pnet.features.language.feedback.chat_address import owner_token
 from p2pnet.features.language.feedback.saved_examples import SavedExamples, new_example
 
 
@@ -40,10 +39,10 @@ class _ContributeRequest(BaseModel):
 class ExampleRoutes:
     """The request handlers, for the owner of `data_dir`."""
 
-    def __init__(self, client: AsyncClient, data_dir: Path) -> None:
+    def __init__(self, client: AsyncClient, data_dir: Path, owner: Owner) -> None:
         self._client = client
         self._saved = SavedExamples(data_dir)
-        self._token = owner_token(data_dir)
+        self._owner = owner
         self._contributing = asyncio.Lock()
 
     def add_to(self, app: web.Application) -> None:
@@ -56,14 +55,14 @@ class ExampleRoutes:
 
     async def examples(self, request: web.Request) -> web.Response:
         """GET /examples: the saved examples, oldest first. This needs no peers."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         found = await asyncio.to_thread(self._saved.read)
         rows = [{"id": name, **example} for name, example in found.items()]
         return web.json_response({"folder": str(self._saved.folder), "examples": rows})
 
     async def save(self, request: web.Request) -> web.Response:
         """POST /examples: saves a reply, or with `rejected` a preference pair."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         given = _SaveRequest.model_validate_json(await request.read())
         prompt = [turn.model_dump() for turn in given.prompt]
         example = new_example(prompt, given.reply, given.rejected)
@@ -72,20 +71,20 @@ class ExampleRoutes:
 
     async def delete(self, request: web.Request) -> web.Response:
         """DELETE /examples/{id}."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         await asyncio.to_thread(self._saved.delete, request.match_info["id"])
         return web.json_response({})
 
     async def contribution(self, request: web.Request) -> web.Response:
         """GET /contribution: who could read one, and the user's last one."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         session = self._client.session
         last = await contributing.last_contribution(session, self._client.owner())
         return web.json_response({"readers": await contributing.who_reads(session), "last": last})
 
     async def contribute(self, request: web.Request) -> web.Response:
         """POST /contribution: contributes the saved examples, if `reviewed` has just their ids."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         given = _ContributeRequest.model_validate_json(await request.read())
         if self._contributing.locked():
             raise UsageError("your examples are being contributed already: wait for that")

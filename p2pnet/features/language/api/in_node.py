@@ -7,11 +7,12 @@ import os
 import socket
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.client.http_owner import Owner, token_of_process
 from p2pnet.client.http_role import HttpRole
 from p2pnet.client.http_server import listen
 from p2pnet.features.language.api.access import Access
+from p2pnet.features.language.api.page import owner_url
 from p2pnet.features.language.api.server import serve
-from p2pnet.features.language.feedback.chat_address import owner_url
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Roles
 
@@ -21,9 +22,11 @@ class ApiRole(HttpRole):
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         token = os.environ.get("P2PNET_API_TOKEN", "")
-        self._access, self._data_dir = Access(token, node.config.api_origins), node.directory
+        owner = Owner(token_of_process("api"))
+        self._access = Access(token, node.config.api_origins, owner=owner)
+        self._data_dir = node.directory
         super().__init__(node, "api", listen(node.config.api, token))
-        node.urls["chat"] = owner_url(self.url, node.directory)
+        node.urls["chat"] = owner_url(self.url, owner.token)
 
     async def serve(self, listener: socket.socket) -> None:
         async with AsyncClient(data_dir=self._data_dir) as client:

@@ -22,6 +22,13 @@ _HEADERS = {
 }
 
 
+def owner_url(url: str, token: str) -> str:
+    """Returns the chat page's URL for the owner. Browsers never send a URL's fragment."""
+    # Browsers refuse a wildcard address.
+    url = url.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
+    return f"{url}/#owner={token}"
+
+
 def add_page(app: web.Application, *, for_guests: bool = False) -> None:
     """Adds the routes of `PAGE_PATHS`, which need no key."""
 

@@ -12,7 +12,7 @@ import logging
 import socket
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -24,7 +24,7 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.core import keep_latest
 from p2pnet.base.tasks import all_of
-from p2pnet.client.http_server import run_app, url_of
+from p2pnet.client.http_server import run_app
 from p2pnet.client.inference.chat_lookup import find_for_chat
 from p2pnet.client.inference.held_release import held_model
 from p2pnet.client.networks import is_pinned, runs_in
@@ -48,7 +48,6 @@ from p2pnet.features.language.api.openai import ChatRequest, CompletionRequest
 from p2pnet.features.language.api.page import add_page
 from p2pnet.features.language.api.request_waits import RequestWaits
 from p2pnet.features.language.api.responses import Response, ResponsesRequest
-from p2pnet.features.language.feedback.chat_address import announced
 from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.records.community import Community
@@ -119,7 +118,7 @@ class Api:
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Checks access, and converts every error to the protocol's format."""
-        if refused := self._access.refusal(request):
+        if refused := await self._access.refusal(request):
             status, reason = refused
             code = "invalid_api_key" if status == 401 else None
             return _failed(request, Failure(status, reason, code=code))
@@ -442,8 +441,6 @@ async def serve(
     With a `data_dir`, its owner can save and contribute examples in the chat page.
     """
     app = Api(client, access, releases_only=releases_only, local=local).app()
-    with ExitStack() as stack:
-        if data_dir is not None:
-            ExampleRoutes(client, data_dir).add_to(app)
-            stack.enter_context(announced(url_of(listener), data_dir))
-        await run_app(app, listener, stop)
+    if data_dir is not None:
+        ExampleRoutes(client, data_dir, access.owner).add_to(app)
+    await run_app(app, listener, stop)

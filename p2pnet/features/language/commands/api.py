@@ -8,7 +8,7 @@ from p2pnet.base import source_code
 from p2pnet.cli.input_options import local_option
 from p2pnet.cli.options import Command, CommonOptions, allow_origin_option, client_options
 from p2pnet.cli.terminal import stop_event
-from p2pnet.errors import LocalError, UsageError
+from p2pnet.errors import LocalError, UsageError, file_errors
 
 
 @click.command(cls=Command, example="api --listen 127.0.0.1:8000")
@@ -18,7 +18,8 @@ from p2pnet.errors import LocalError, UsageError
 )  # fmt: skip
 @click.option(
     "--token", default="", envvar="P2PNET_API_TOKEN", show_envvar=True, metavar="SECRET",
-    help="The API key that clients must send; required unless the address is loopback.",
+    help="The API key that all clients must send. Without one, the address must be loopback, and "
+    "only your own programs are served.",
 )  # fmt: skip
 @click.option(
     "--releases-only", is_flag=True,
@@ -38,8 +39,8 @@ def api(
     """Serve language models over an OpenAI-compatible HTTP API.
 
     Give clients the printed base URL. Anthropic's Messages API and a chat page are served too.
-    JSON: {"event": "ready", "url", "base_url", "chat"}. `chat` is the page's address with the
-    token that lets you save corrected replies on this machine, and contribute them.
+    JSON: {"event": "ready", "url", "base_url", "chat"}. `chat` is the page's address with this
+    run's token, which lets you save corrected replies on this machine, and contribute them.
     """
     import asyncio
 
@@ -47,6 +48,7 @@ def api(
     from p2pnet.client.http_server import listen, url_of
     from p2pnet.client.inference.prompt_choice import store_choice
     from p2pnet.features.language.api.access import Access
+    from p2pnet.features.language.api.page import owner_url
     from p2pnet.features.language.api.server import serve
 
     access = Access(token, origins)
@@ -63,7 +65,7 @@ def api(
             await store_choice(client.session, local)
             with listen(address, token) as listener:
                 url = url_of(listener)
-                chat = _owner_url(url, common)
+                chat = owner_url(url, access.owner.token) if _can_save(common) else None
                 lines = [f"Chat at {url}, or give programs the base URL {url}/v1"]
                 if chat:
                     lines += [f"To correct replies, open this address, and do not share it: {chat}"]
@@ -82,12 +84,16 @@ def api(
     asyncio.run(run())
 
 
-def _owner_url(url: str, common: CommonOptions) -> str | None:
-    """Returns None if the data dir cannot hold a key, as in a read-only container."""
-    from p2pnet.features.language.feedback.chat_address import owner_url
+def _can_save(common: CommonOptions) -> bool:
+    """Whether the data dir can hold the user's key and examples. A read-only container's cannot."""
+    from p2pnet.net import identity
 
+    data_dir = common.data_dir.expanduser()
     try:
-        return owner_url(url, common.data_dir)
+        with file_errors(f"{data_dir} cannot be created"):  # `api --bootstrap` needs no node
+            data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        identity.load_or_create(data_dir / "owner")
     except LocalError as error:
         click.echo(f"p2pnet: the chat page cannot save corrections: {error}", err=True)
-        return None
+        return False
+    return True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -15,24 +15,28 @@ from api_server import ANSWERS, Swarm, run
 from chat_page import api, opened, send_message
 
 from p2pnet.base.owned_files import find_owned_files, is_dedicated
+from p2pnet.client.http_owner import Owner, new_token
 from p2pnet.client.http_server import listen, url_of
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.access import Access
+from p2pnet.features.language.api.page import owner_url
 from p2pnet.features.language.api.server import serve
 from p2pnet.features.language.data.records import parse_record
 from p2pnet.features.language.feedback import contributing, saved_examples
-from p2pnet.features.language.feedback.chat_address import announced_url, owner_token, owner_url
 from p2pnet.features.language.feedback.saved_examples import SavedExamples, new_example
+from p2pnet.net import identity
 
 HI = [{"role": "user", "content": "Hi"}]
+TOKEN = new_token()
 MARKUP = "<img src=x> **" + "W" * 80 + "**"
 
 
 @asynccontextmanager
-async def served(data_dir: Path, access: Access) -> AsyncIterator[str]:
+async def served(data_dir: Path, key: str = "", origins: Sequence[str] = ()) -> AsyncIterator[str]:
     swarm: Any = Swarm()
     swarm.owner, swarm.script.doubt, stop = lambda: None, -20.0, asyncio.Event()
+    access = Access(key, origins, owner=Owner(TOKEN))
     with listen("127.0.0.1:0", "") as listener:
         serving = asyncio.create_task(serve(swarm, listener, access, stop, data_dir))
         try:
@@ -69,7 +73,7 @@ def test_saved_examples_are_training_data_for_only_their_last_reply(tmp_path: Pa
     saved.save(new_example(prompt, "right", "wrong"))
     assert TrainingData(str(saved.folder)).about()["records"] == 2
     assert parse_record(json.dumps(saved.read()[name]))[0].trained == [3]
-    owner_token(tmp_path)
+    identity.load_or_create(tmp_path / "owner")
     assert {*saved.folder.iterdir()} < {*find_owned_files(tmp_path)}
     (saved.folder / f"{name}.jsonl").write_text("[]")
     with pytest.raises(UsageError, match=f"{name}.jsonl is damaged"):
@@ -122,32 +126,30 @@ def test_the_api_key_and_an_allowed_origin_are_not_enough(
 
     async def use() -> None:
         async with (
-            served(tmp_path, Access("secret", ["*"])) as url,
+            served(tmp_path, "secret", ["*"]) as url,
             aiohttp.ClientSession(url, headers=key) as http,
         ):
             for headers, status in (
                 ({}, 403),
                 ({"Origin": "https://site.example"}, 403),
                 ({"X-Owner-Token": "secret"}, 403),
-                ({"X-Owner-Token": owner_token(tmp_path)}, 200),
+                ({"X-Owner-Token": TOKEN}, 200),
             ):
                 assert not uploaded
                 for verb, path in (*routes, ("DELETE", f"/examples/{name}")):
                     async with http.request(verb, path, json=body, headers=headers) as reply:
                         assert reply.status == status
-            assert announced_url(tmp_path) == url
 
     run(use())
     assert uploaded == [new_example(HI, "private")]
-    assert announced_url(tmp_path) == ""
     assert is_dedicated(tmp_path)
 
 
 def test_bad_examples_are_refused(tmp_path: Path) -> None:
     async def use() -> None:
         async with (
-            served(tmp_path, Access()) as url,
-            aiohttp.ClientSession(url, headers={"X-Owner-Token": owner_token(tmp_path)}) as http,
+            served(tmp_path) as url,
+            aiohttp.ClientSession(url, headers={"X-Owner-Token": TOKEN}) as http,
         ):
             for body, why in (
                 (None, "Invalid JSON"),
@@ -169,7 +171,7 @@ def test_the_page_contributes_only_what_it_has_shown(tmp_path: Path, uploaded: l
     late = new_example([{"role": "user", "content": "From a terminal"}], "Yes")
 
     async def use() -> None:
-        async with opened() as (page, _), served(tmp_path, Access()) as url:
+        async with opened() as (page, _), served(tmp_path) as url:
 
             async def press(name: str, then_shows: str) -> None:
                 await page.get_by_role("button", name=name, exact=True).last.click()
@@ -182,7 +184,7 @@ def test_the_page_contributes_only_what_it_has_shown(tmp_path: Path, uploaded: l
             for name in ("Keep", "Compare", "Examples", "Guests"):
                 await api.expect(page.get_by_role("button", name=name)).to_have_count(0)
 
-            await page.goto(owner_url(url, tmp_path))
+            await page.goto(owner_url(url, TOKEN))
             await press("Keep", "Saved on your machine")
             assert list(saved.read().values()) == [new_example(HI, ANSWERS["Hi"])]
             await press("Compare", "no different reply")
@@ -219,7 +221,7 @@ def test_conversation_and_system_prompt_survive_a_reload_and_are_saved(tmp_path:
     prompt = [{"role": "system", "content": MARKUP}, *HI]
 
     async def use() -> None:
-        async with opened() as (page, _), served(tmp_path, Access()) as url:
+        async with opened() as (page, _), served(tmp_path) as url:
 
             async def messages_sent() -> Any:
                 async with page.expect_request("**/chat/completions") as request:
@@ -228,7 +230,7 @@ def test_conversation_and_system_prompt_survive_a_reload_and_are_saved(tmp_path:
                 return (await request.value).post_data_json["messages"]
 
             await page.set_viewport_size({"width": 320, "height": 640})
-            await page.goto(owner_url(url, tmp_path))
+            await page.goto(owner_url(url, TOKEN))
             summary = page.locator("#settings summary")
             editor = page.get_by_label("System prompt")
             await summary.click()
@@ -261,7 +263,7 @@ def test_the_page_teaches_no_reply_that_was_cut_off_or_corrected(tmp_path: Path)
     saved = SavedExamples(tmp_path)
 
     async def use() -> None:
-        async with opened() as (page, _), served(tmp_path, Access()) as url:
+        async with opened() as (page, _), served(tmp_path) as url:
 
             async def cut_next_reply_at(tokens: int) -> None:
                 async def limit(route: Any) -> None:
@@ -274,7 +276,7 @@ def test_the_page_teaches_no_reply_that_was_cut_off_or_corrected(tmp_path: Path)
                 await page.get_by_role("button", name=name, exact=True, disabled=False).click()
                 await page.get_by_text(then_shows).wait_for()
 
-            await page.goto(owner_url(url, tmp_path))
+            await page.goto(owner_url(url, TOKEN))
             await cut_next_reply_at(2)
             await send_message(page, "Hi")
             await page.get_by_text("This reply was cut off.").wait_for()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -18,7 +19,9 @@ from aiohttp.test_utils import TestClient, TestServer
 from api_server import ANSWERS, Swarm, stub_network
 from chat_page import api, opened, send_message
 
+from p2pnet.base.datadir import write_private
 from p2pnet.base.owned_files import find_owned_files, is_dedicated
+from p2pnet.client.http_owner import Owner, new_token
 from p2pnet.client.http_server import listen
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.access import Access
@@ -27,11 +30,14 @@ from p2pnet.features.language.api.guests import link, routes, server
 from p2pnet.features.language.api.page import PAGE_PATHS
 from p2pnet.features.language.api.server import Api
 from p2pnet.features.language.feedback import contributing, suggestions
-from p2pnet.features.language.feedback.chat_address import owner_token
 from p2pnet.features.language.feedback.saved_examples import SavedExamples, new_example
+from p2pnet.net import identity
+from p2pnet.platforms.callers import Callers
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
+TOKEN = new_token()
+HOUR_MS = 3_600_000
 HI = [{"role": "user", "content": "Hi"}]
 CHAT, QUESTION = "/v1/chat/completions", {"model": "lm", "messages": HI}
 ENDLESS_QUESTION = {"model": "lm", "messages": [{"role": "user", "content": "Sing"}]}
@@ -74,20 +80,20 @@ async def member(data_dir: Path, persistent: bool = True) -> AsyncIterator[tuple
     swarm: Any = Swarm()
     swarm.owner, swarm.script.doubt, swarm.script.stuck = lambda: None, -20.0, "Sing"
     swarm._networks["week1"] = stub_network(swarm._networks["lm"].writer, trainable=True)
-    token = owner_token(data_dir)
-    handlers = Api(swarm, Access(token, prefix="/chat"))
+    identity.load_or_create(data_dir / "owner")
+    access = Access(owner=Owner(TOKEN), prefix="/chat")
+    handlers = Api(swarm, access)
     app, chat = web.Application(), handlers.app()
-    ExampleRoutes(swarm, data_dir).add_to(chat)
-    routes.GuestRoutes(handlers, swarm, data_dir, persistent=persistent).add_to(chat)
+    ExampleRoutes(swarm, data_dir, access.owner).add_to(chat)
+    routes.GuestRoutes(handlers, swarm, data_dir, access.owner, persistent=persistent).add_to(chat)
 
     async def frame(request: web.Request) -> web.Response:
-        text = f'<iframe src="chat/#owner={token}" width=900 height=650></iframe>'
+        text = f'<iframe src="chat/#owner={TOKEN}" width=900 height=650></iframe>'
         return web.Response(text=text, content_type="text/html")
 
     app.router.add_get("/", frame)
     app.add_subapp("/chat", chat)
-    headers = bearer(token) | {"X-Owner-Token": token}
-    async with TestClient(TestServer(app), headers=headers) as owner:
+    async with TestClient(TestServer(app), headers=bearer(TOKEN)) as owner:
         yield owner, swarm
 
 
@@ -106,18 +112,16 @@ def guest_of(shown: dict[str, Any]) -> aiohttp.ClientSession:
     return aiohttp.ClientSession(f"http://127.0.0.1:{shown['port']}", headers=bearer(token))
 
 
-async def test_each_route_needs_its_own_token(tmp_path: Path) -> None:
+async def test_each_route_needs_its_own_token(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(Callers, "is_own_program", lambda *_: False)
     async with member(tmp_path) as (owner, _), guest_of(await new_link(owner)) as guest:
         stored = link.LinkFile(tmp_path).read()
         assert routes_of(server.GuestServer(None, None, None, stored).app()) == GUEST_ROUTES
         for verb, path in GUEST_ROUTES:
-            for token in ("", "é", f"{stored.token}0", owner_token(tmp_path)):
+            for token in ("", "é", f"{stored.token}0", TOKEN):
                 await call(guest, verb, path, status=401, headers=bearer(token))
         for verb, path in routes_of(owner.app) - {("GET", "/health")}:
             await call(owner, verb, f"/chat{path}", status=401, headers=bearer(stored.token))
-            if path.startswith(("/guests", "/suggestions")):
-                as_guest = {"X-Owner-Token": stored.token}
-                await call(owner, verb, f"/chat{path}", status=403, headers=as_guest)
             if (verb, path) not in GUEST_ROUTES:
                 await call(guest, verb, path, status=405 if path == "/suggestions" else 404)
 
@@ -196,7 +200,13 @@ async def test_a_link_is_off_by_default_and_outlasts_a_restart(
     tmp_path, monkeypatch, listeners
 ) -> None:
     async with member(tmp_path) as (owner, _):
-        for wrong in ({"host": ""}, {"host": None}, {"port": 65536}, {"proxy_url": "chat"}):
+        for wrong in (
+            {"host": ""},
+            {"host": None},
+            {"port": 65536},
+            {"proxy_url": "chat"},
+            {"hours": 0},
+        ):
             await call(owner, "POST", "/chat/guests", {"host": "127.0.0.1"} | wrong, 400)
         assert not listeners
         shown = await new_link(owner)
@@ -216,6 +226,66 @@ async def test_a_link_is_off_by_default_and_outlasts_a_restart(
         monkeypatch.setattr(routes, "listen", lambda address, token: kept)
         await call(guest, "GET", "/v1/models")
         assert not (await call(owner, "GET", "/chat/guests"))["problem"]
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    clock = SimpleNamespace(now_ms=0)
+    monkeypatch.setattr(link, "wall_ms", lambda: clock.now_ms)
+    return clock
+
+
+@pytest.mark.parametrize(("chosen", "hours"), [({}, 24), ({"hours": 2}, 2)])
+async def test_an_expired_link_is_refused_at_once(tmp_path, clock, chosen, hours: int) -> None:
+    async with (
+        member(tmp_path) as (owner, _),
+        guest_of(shown := await new_link(owner, **chosen)) as guest,
+    ):
+        assert shown["expires_at_ms"] == hours * HOUR_MS
+        clock.now_ms = hours * HOUR_MS - 1
+        await call(guest, "GET", "/v1/models")
+        clock.now_ms += 1
+        assert "expired" in str(await call(guest, "GET", "/v1/models", status=401))
+
+
+async def test_expiry_ends_replies_and_the_listener(
+    tmp_path, monkeypatch, clock, listeners
+) -> None:
+    monkeypatch.setattr(routes, "GUEST_EXPIRY_CHECK_S", 0.01)
+    async with member(tmp_path) as (owner, _), guest_of(await new_link(owner)) as guest:
+        async with guest.post(CHAT, json=ENDLESS_QUESTION) as reply:
+            clock.now_ms = 24 * HOUR_MS
+            with pytest.raises(aiohttp.ClientError):
+                await reply.read()
+        assert listeners[0].fileno() == -1
+        status = await call(owner, "GET", "/chat/guests")
+        assert (status["link"], status["problem"]) == (
+            None,
+            "your link has expired: create another",
+        )
+        await new_link(owner)
+        assert not (await call(owner, "GET", "/chat/guests"))["problem"]
+
+
+async def test_a_link_of_0_6_0_works_for_a_day_despite_restarts(tmp_path, clock, listeners) -> None:
+    stored = {
+        "host": "127.0.0.1",
+        "port": 0,
+        "proxy_url": "",
+        "token": "5" * 32,
+        "community_id": "",
+    }
+    write_private(tmp_path / "guests" / "link.json", json.dumps(stored).encode())
+    for clock.now_ms in (0, 23 * HOUR_MS):
+        async with member(tmp_path) as (owner, _):
+            shown = (await call(owner, "GET", "/chat/guests"))["link"]
+            assert shown["expires_at_ms"] == 24 * HOUR_MS
+            async with guest_of(shown | {"port": listeners[-1].getsockname()[1]}) as guest:
+                await call(guest, "GET", "/v1/models", headers=bearer(stored["token"]))
+    clock.now_ms = 24 * HOUR_MS
+    async with member(tmp_path) as (owner, _):
+        assert (await call(owner, "GET", "/chat/guests"))["link"] is None
+    assert (len(listeners), link.LinkFile(tmp_path).read()) == (2, None)
 
 
 async def test_a_suggestion_changes_no_example_until_it_is_accepted(tmp_path, monkeypatch) -> None:
@@ -252,6 +322,7 @@ async def test_a_guests_correction_reaches_the_members_page(tmp_path, monkeypatc
         await chat.get_by_label("Network address").select_option("127.0.0.1")
         await press(chat, "Create link")
         await api.expect(chat.locator("#guest-qr")).not_to_have_js_property("naturalWidth", 0)
+        await chat.get_by_text("The link expires on").wait_for()
 
         phone = await page.context.new_page()
         await phone.set_viewport_size({"width": 320, "height": 640})

@@ -36,7 +36,8 @@ def test_only_allowed_origins_pass(
 ) -> None:
     async def ask() -> None:
         async with server(token, origins) as (_, url), aiohttp.ClientSession() as browser:
-            path, page = f"{url}/v1/chat/completions", {"Origin": origin}
+            path = f"{url}/v1/chat/completions"
+            page = {"Origin": origin, "Sec-Fetch-Site": "cross-site"}
             async with browser.options(path, headers=page | PREFLIGHT) as response:
                 assert response.status == (204 if allowed else 403)
                 assert response.headers.get(ALLOWED) == (origin if allowed else None)

@@ -1,18 +1,23 @@
-"""The guests' link: where it leads, its secret, and the file that keeps it across restarts."""
+"""The guests' link: its address, secret and expiry, and the file that keeps it across restarts."""
 
 from __future__ import annotations
 
 import re
+import secrets
 from pathlib import Path
 from typing import Annotated
 
 from pydantic import BaseModel, Field, ValidationError
 
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.datadir import read_whole, write_private
 from p2pnet.errors import UsageError, file_errors
 from p2pnet.net.interfaces import machine_ips
 from p2pnet.net.multiaddr import in_url
 
+GUEST_LINK_HOURS = 24
+GUEST_LINK_HOURS_MAX = 30 * 24
+_HOUR_MS = 3_600_000
 _LINK_FILE_BYTES_MAX = 4096
 _PROXY_URL = re.compile(r"https?://[\w.:\[\]-]{1,100}(/[\w./~-]{0,100})?", re.ASCII)
 
@@ -46,6 +51,12 @@ class GuestLink(GuestAddress):
 
     token: Annotated[str, Field(min_length=16)]
     community_id: str
+    # 0.6.0 stored none.
+    expires_at_ms: int = Field(default_factory=lambda: wall_ms() + GUEST_LINK_HOURS * _HOUR_MS)
+
+    @property
+    def has_expired(self) -> bool:
+        return wall_ms() >= self.expires_at_ms
 
     @property
     def url(self) -> str:
@@ -58,6 +69,20 @@ class GuestLink(GuestAddress):
         import segno  # most nodes never have guests
 
         return segno.make_qr(self.url, error="m").svg_data_uri(light="white", omitsize=True)
+
+
+class LinkRequest(GuestAddress):
+    """What the owner chooses for a new link."""
+
+    hours: Annotated[int, Field(ge=1, le=GUEST_LINK_HOURS_MAX)] = GUEST_LINK_HOURS
+
+    def new_link(self, community_id: str) -> GuestLink:
+        return GuestLink(
+            **self.model_dump(exclude={"hours"}),
+            token=secrets.token_hex(16),
+            community_id=community_id,
+            expires_at_ms=wall_ms() + self.hours * _HOUR_MS,
+        )
 
 
 def own_hosts() -> list[str]:
@@ -75,15 +100,18 @@ class LinkFile:
     def read(self) -> GuestLink | None:
         """Raises UsageError if the file is damaged."""
         data = read_whole(self._path, _LINK_FILE_BYTES_MAX)
+        if data is None:
+            return None
         try:
-            return None if data is None else GuestLink.model_validate_json(data)
+            link = GuestLink.model_validate_json(data)
         except ValidationError:
             raise UsageError(f"{self._path} is damaged: create a new link") from None
+        if "expires_at_ms" not in link.model_fields_set:  # or each restart would extend it
+            self.write(link)
+        return link
 
     def write(self, link: GuestLink) -> None:
-        with file_errors(f"{self._path} cannot be written"):
-            self._path.parent.mkdir(mode=0o700, exist_ok=True)
-        write_whole(self._path, link.model_dump_json().encode())
+        write_private(self._path, link.model_dump_json().encode())
 
     def delete(self) -> None:
         with file_errors(f"{self._path} cannot be deleted"):

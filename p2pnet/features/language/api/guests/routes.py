@@ -4,27 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 import socket
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 
 from aiohttp import web
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.client.http_owner import Owner
 from p2pnet.client.http_server import listen, run_app
 from p2pnet.errors import P2PNetError, UsageError
-from p2pnet.features.language.api.access import check_owner
-from p2pnet.features.language.api.guests.link import GuestAddress, GuestLink, LinkFile, own_hosts
+from p2pnet.features.language.api.guests.link import GuestLink, LinkFile, LinkRequest, own_hosts
 from p2pnet.features.language.api.guests.server import GuestServer, community_id_of
 from p2pnet.features.language.api.server import Api
-from p2pnet.features.language.feedback.chat_address import owner_token
 from p2pnet.features.language.feedback.suggestions import Suggestions
 
 logger = logging.getLogger(__name__)
 
 GUEST_CONNECTIONS_MAX = 256
 GUEST_LISTEN_EVERY_S = 10.0  # after a boot, the node may start before its network
+GUEST_EXPIRY_CHECK_S = 10.0  # a timer would not count the time for which the machine sleeps
 
 
 class GuestRoutes:
@@ -34,10 +34,12 @@ class GuestRoutes:
         persistent: the link outlasts a restart. Only one process of a data dir may set this.
     """
 
-    def __init__(self, api: Api, client: AsyncClient, data_dir: Path, *, persistent: bool) -> None:
+    def __init__(
+        self, api: Api, client: AsyncClient, data_dir: Path, owner: Owner, *, persistent: bool
+    ) -> None:
         self._api = api
         self._client = client
-        self._token = owner_token(data_dir)
+        self._owner = owner
         self._suggestions = Suggestions(data_dir)
         self._file = LinkFile(data_dir) if persistent else None
         self._link: GuestLink | None = None
@@ -58,7 +60,7 @@ class GuestRoutes:
 
     async def status(self, request: web.Request) -> web.Response:
         """GET /guests: the link or null, any problem with it, and how many suggestions wait."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         hosts = await asyncio.to_thread(own_hosts)
         link, problem, shown = self._link, self._problem, None
         if link:
@@ -68,6 +70,7 @@ class GuestRoutes:
                 "host": link.host,
                 "port": link.port,
                 "has_proxy": bool(link.proxy_url),
+                "expires_at_ms": link.expires_at_ms,
             }
             if link.host not in hosts:
                 problem = "this machine's address has changed: revoke the link, and create another"
@@ -84,28 +87,28 @@ class GuestRoutes:
         )
 
     async def create(self, request: web.Request) -> web.Response:
-        """POST /guests: listens on a `GuestAddress`, with a new secret. Returns as `status`."""
-        check_owner(request, self._token)
-        address = GuestAddress.model_validate_json(await request.read())
-        await asyncio.to_thread(address.check)
-        community_id, token = await community_id_of(self._client), secrets.token_hex(16)
+        """POST /guests: makes a link for a `LinkRequest`, and listens. Returns as `status`."""
+        self._owner.check_token(request)
+        wanted = LinkRequest.model_validate_json(await request.read())
+        await asyncio.to_thread(wanted.check)
+        link = wanted.new_link(await community_id_of(self._client))
         if self._link:
             raise UsageError("there is a link already: revoke it first")
-        listener = listen(address.host_and_port, token)
-        address.port = listener.getsockname()[1]
-        link = GuestLink(**address.model_dump(), token=token, community_id=community_id)
+        listener = listen(link.host_and_port, link.token)
+        link.port = listener.getsockname()[1]
         try:
             if self._file:
                 self._file.write(link)
         except P2PNetError:
             listener.close()
             raise
+        self._problem = ""
         self._start(link, listener)
         return await self.status(request)
 
     async def revoke(self, request: web.Request) -> web.Response:
         """DELETE /guests: closes the listener, and ends guests' replies. Returns as `status`."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         try:
             if self._file:
                 self._file.delete()
@@ -116,7 +119,7 @@ class GuestRoutes:
     async def _lifetime(self, app: web.Application) -> AsyncIterator[None]:
         try:
             if self._file and (link := self._file.read()):
-                self._start(link, self._listen_again(link))
+                self._start(link, None if link.has_expired else self._listen_again(link))
         except P2PNetError as error:
             self._report(error)
         yield
@@ -124,7 +127,7 @@ class GuestRoutes:
 
     def _start(self, link: GuestLink, listener: socket.socket | None) -> None:
         self._link = link
-        self._serving = asyncio.create_task(self._serve(link, listener))
+        self._serving = asyncio.create_task(self._serve_until_expired(link, listener))
 
     async def _stop(self) -> None:
         serving = self._serving
@@ -133,6 +136,17 @@ class GuestRoutes:
             if not serving.cancelling():  # a second time would interrupt its cleanup
                 serving.cancel()
             await asyncio.wait([serving])
+
+    async def _serve_until_expired(self, link: GuestLink, listener: socket.socket | None) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            serving = tasks.create_task(self._serve(link, listener))
+            while not link.has_expired:  # noqa: ASYNC110
+                await asyncio.sleep(GUEST_EXPIRY_CHECK_S)
+            serving.cancel()
+        self._link, self._problem = None, "your link has expired: create another"
+        if self._file:
+            with suppress(P2PNetError):  # it stays expired
+                self._file.delete()
 
     async def _serve(self, link: GuestLink, listener: socket.socket | None) -> None:
         while listener is None:
@@ -158,18 +172,18 @@ class GuestRoutes:
 
     async def suggestions(self, request: web.Request) -> web.Response:
         """GET /suggestions: those that wait, oldest first."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         found = await asyncio.to_thread(self._suggestions.read)
         return web.json_response([{"id": key, **each.model_dump()} for key, each in found.items()])
 
     async def accept(self, request: web.Request) -> web.Response:
         """POST /suggestions/{id}: makes it one of the owner's examples."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         await asyncio.to_thread(self._suggestions.accept, request.match_info["id"])
         return web.json_response({})
 
     async def dismiss(self, request: web.Request) -> web.Response:
         """DELETE /suggestions/{id}."""
-        check_owner(request, self._token)
+        self._owner.check_token(request)
         await asyncio.to_thread(self._suggestions.dismiss, request.match_info["id"])
         return web.json_response({})

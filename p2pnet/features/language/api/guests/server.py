@@ -17,9 +17,9 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.base import waits
 from p2pnet.base.core import add_count
 from p2pnet.base.units import format_size
+from p2pnet.client.http_owner import has_secret
 from p2pnet.dht.request_handler import SenderRates
 from p2pnet.errors import NotFoundError
-from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.errors import Failure, failure_of
 from p2pnet.features.language.api.guests.link import GuestLink
 from p2pnet.features.language.api.markdown import MarkdownRoute
@@ -40,7 +40,7 @@ GUEST_QUESTIONS_PER_MINUTE = 20
 GUEST_SUGGESTIONS_PER_MINUTE = 10
 GUEST_REQUESTS_PER_MINUTE = 900  # a page has a growing reply rendered several times a second
 
-_INVALID_LINK = "this link is incomplete or was revoked: ask for a new one"
+_INVALID_LINK = "this link is incomplete, has expired or was revoked: ask for a new one"
 
 
 class _Question(BaseModel):
@@ -60,7 +60,6 @@ class GuestServer:
         self._client = client
         self._suggestions = suggestions
         self._link = link
-        self._access = Access(link.token)
         self._rates = {
             what: SenderRates(per_s=per_minute / 60, burst=per_minute)
             for what, per_minute in (
@@ -91,7 +90,8 @@ class GuestServer:
         """Checks the link's secret and the limits, and turns every error into one sentence."""
         try:
             self._spend(request, "requests")
-            if request.path not in PAGE_PATHS and self._access.refusal(request):
+            is_invited = has_secret(request, self._link.token) and not self._link.has_expired
+            if request.path not in PAGE_PATHS and not is_invited:
                 raise web.HTTPUnauthorized(reason=_INVALID_LINK)
             async with asyncio.timeout(GUEST_REQUEST_S):
                 return await handler(request)

@@ -27,7 +27,7 @@ export function takeOwnerToken() {
 
 /** Like `fetch`, with a JSON body. A refusal throws an error with the server's message and `status`. */
 export async function request(method, path, body, {headers, signal} = {}) {
-  const key = isGuest ? inFragment("guest") : $("token").value || (isInDashboard && ownerToken);
+  const key = isGuest ? inFragment("guest") : $("token").value || ownerToken;
   const reply = await fetch(path, {
     method, signal, body: JSON.stringify(body),
     headers: {"Content-Type": "application/json", ...(key && {Authorization: `Bearer ${key}`}), ...headers}

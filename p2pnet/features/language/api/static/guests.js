@@ -46,8 +46,9 @@ function drawLink(status) {
   if (!link) return;
   $("guest-code").replaceChildren(element("img", "", {id: "guest-qr", src: link.qr, alt: "The link as a QR code"}));
   $("guest-url").textContent = link.url;
-  const until = status.persistent ? "you revoke it, also after a restart" : "you revoke it, or end p2pnet dashboard";
-  $("guest-reach").textContent = `${reachOf(link)} The link works until ${until}.`;
+  const expiry = new Date(link.expires_at_ms).toLocaleString([], {dateStyle: "medium", timeStyle: "short"});
+  const earlier = status.persistent ? "" : ", or when you end p2pnet dashboard";
+  $("guest-reach").textContent = `${reachOf(link)} The link expires on ${expiry}${earlier}.`;
   // Browsers store chats by address, so guests keep theirs if the next link has the same one.
   saveSetting("guest-host", link.host);
   saveSetting("guest-port", $("guest-port").value = link.port);
@@ -81,7 +82,10 @@ export function startGuests() {
   };
   $("guests-off").onsubmit = event => {
     event.preventDefault();
-    change("POST", {host: $("guest-host").value, port: Number($("guest-port").value), proxy_url: $("guest-proxy").value});
+    change("POST", {
+      host: $("guest-host").value, port: Number($("guest-port").value), proxy_url: $("guest-proxy").value,
+      hours: Number($("guest-hours").value),
+    });
   };
   $("revoke-link").onclick = () => change("DELETE");
   $("guest-port").value = setting("guest-port") ?? "";
