@@ -11,13 +11,17 @@ from dataclasses import dataclass
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
+import click
 import pytest
 from browser import browsers, check_accessibility, open_page
+from click.testing import CliRunner
 from digits import DIGITS, digits_batches, memory_for
+from http_caller import Request, send
 from prometheus_client.parser import text_string_to_metric_families
 from swarm import START_S, Figure, Node, Swarm, until
 
 import p2pnet
+from p2pnet.features.dashboard.commands.dashboard import dashboard
 from p2pnet.features.dashboard.launch import with_ticket
 
 STEPS = 5
@@ -102,6 +106,16 @@ def test_command_opens_the_nodes_dashboard_or_serves_its_own(watched: Watched) -
     assert serving.next_event("ready")["dashboard"] != url
     serving.signal(signal.SIGINT)
     assert serving.wait() == 0
+
+
+def test_a_browsers_arguments_have_no_token(watched: Watched, monkeypatch) -> None:
+    launched: list[str] = []
+    monkeypatch.setattr(click, "launch", launched.append)
+    shown = CliRunner().invoke(dashboard, ["--json", "--data-dir", str(watched.node.data_dir)])
+    token = json.loads(shown.stdout)["controls"].partition("#token=")[2]
+    (url,) = launched
+    assert token not in url
+    assert f"Location: /#token={token}" in send(Request("GET", url, {}))[1]
 
 
 @pytest.fixture
