@@ -50,9 +50,10 @@ class Workload:
     async def prepare(self) -> None:
         """Creates what lasts for the whole run. Mortal nodes are the first orchestrators."""
         rounds = {"name": "rounds", "rounds": {"steps": 5}, "check": "auto"}
+        shared = {**DIGITS, "access": {"train": "anyone"}}  # another node's user trains them
         async with self._client(-1) as client:
-            await client.submit({**DIGITS, "name": "job"}, hosts_min=3, exist_ok=True)
-            await client.submit({**DIGITS, **rounds}, exist_ok=True)
+            await client.submit({**shared, "name": "job"}, hosts_min=3, exist_ok=True)
+            await client.submit({**shared, **rounds}, exist_ok=True)
         async with self._client() as client:
             await client.register_data(DATA, "digits:train")
             await client.import_model(self._model, name="lm")

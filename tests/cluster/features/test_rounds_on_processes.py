@@ -25,7 +25,7 @@ def test_rounds_survive_kills(tmp_path: Path, figure: Figure) -> None:
     spec.write_text(json.dumps({**plain, "rounds": {"steps": ROUND}, "check": "auto"}))
     with Swarm(tmp_path / "swarm") as swarm:
         first, second, _, fourth = swarm.grow(4)
-        assert swarm.cli("submit", str(spec), "--json", node=first).rc == 0
+        assert swarm.cli("submit", str(spec), "--train", second.peer_id, node=first).rc == 0
         network = second.client.network("digits")
 
         def kill() -> None:

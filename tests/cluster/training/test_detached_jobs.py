@@ -34,7 +34,7 @@ def test_job_survives_its_user_and_its_feeder(tmp_path: Path, figure: Figure) ->
 
         data = swarm.cli("data", "register", "mine", "digits:train", "--json", node=first)
         assert len(data.json["keepers"]) == 3
-        assert swarm.cli("submit", str(spec), "--json", node=first).rc == 0
+        assert swarm.cli("submit", str(spec), "--train", second.peer_id, node=first).rc == 0
         options = ("--epochs", str(EPOCHS), "--batch-size", str(BATCH), "--seed", str(SEED))
         begun = swarm.cli(
             "train", "digits", "--data", "mine", *options, "--detach", "--json", node=second

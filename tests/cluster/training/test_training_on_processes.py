@@ -105,7 +105,7 @@ def test_training_is_exclusive_and_survives_ctrl_c(
     shared_swarm: Swarm, trained_network: p2pnet.Network
 ) -> None:
     first, second = shared_swarm.nodes[1], shared_swarm.nodes[2]
-    network = first.client.submit({**DIGITS, "name": "busy"})
+    network = first.client.submit({**DIGITS, "name": "busy"}, access={"train": "anyone"})
     events = first.events()
     train = ("train", "busy", "--json", "--data")
     forever = ("digits:train", "--epochs", "1000", "--data-dir", str(first.data_dir))

@@ -179,6 +179,19 @@ def test_concurrent_calls_are_batched(served: Served) -> None:
 
 
 @pytest.mark.more
+def test_gateway_on_the_owners_node_trains_only_once_that_is_allowed(served: Served) -> None:
+    network = served.node.client.submit({**NETWORK, "name": "mine", "access": {}})
+    served.client.until_found("mine.0")
+    a, tokens, gradient = given(8)
+    with pytest.raises(StockError, match=f"p2pnet access mine --train {served.node.peer_id}"):
+        served.client.backward("mine.0", [a, tokens], [gradient])
+    assert network.status().step == 0
+    network.access(train=[served.node.peer_id])
+    served.client.backward("mine.0", [a, tokens], [gradient])
+    assert network.status().step == 1
+
+
+@pytest.mark.more
 def test_compressed_tensors_both_ways(world: World, served: Served) -> None:
     served.node.client.submit({**NETWORK, "name": "small"})
     options = ("--network", "small", "--compression", "FLOAT16")
