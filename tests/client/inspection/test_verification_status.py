@@ -45,10 +45,10 @@ def test_check_replaces_that_of_the_spec() -> None:
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_swarm_without_a_community_has_no_presets(tmp_path: Path) -> None:
+async def test_swarm_has_none_of_a_communitys_presets(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm, InMemory(swarm, tmp_path) as client:
         network = await client.submit(SMALL)
         history = await swarm.log_of(network.info.network_id)
         assert history.access is None
         assert history.parsed_manifest.any_orchestrator
-        assert (await network.graph()).access == small_graph().access
+        assert (await network.graph()).access == small_graph(access={"train": "owner"}).access
