@@ -116,14 +116,14 @@ class Relay:
     """The relay server: reserves ports for peers behind NAT, and forwards their connections.
 
     Args:
-        willing: returns why this node currently refuses to relay, or "" if it accepts.
+        willing: returns why this node currently refuses to relay for a peer, or "" if it accepts.
         peers_max: returns how many peers it serves at most.
     """
 
     network: Swarm
     nursery: trio.Nursery
     pace: Pace
-    willing: Callable[[], str] = lambda: ""
+    willing: Callable[[str], str] = lambda peer_id: ""
     peers_max: Callable[[], int] = lambda: RELAYED_PEERS_MAX
 
     def __post_init__(self) -> None:
@@ -151,7 +151,8 @@ class Relay:
         # Renewals are refused too. Machines behind one NAT take each other for dialable until an
         # outsider is online, and would otherwise keep relays that nobody else can reach.
         others = self.peers - (reservation is not None)
-        if why := refusal(ports, others, self.pace.bytes_per_s, self.peers_max()) or self.willing():
+        why = refusal(ports, others, self.pace.bytes_per_s, self.peers_max())
+        if why := why or self.willing(peer_id):
             return reach_pb2.RelayReply(refusal=why)
         if reservation is None:
             reservation = self._reservations[peer_id] = _Reservation()
@@ -167,7 +168,7 @@ class Relay:
 
     def _own_port(self, peer_id: str) -> int:
         """The libp2p port that this node announces for the IP version that a peer uses."""
-        own = [parse(addr) for addr in self.network.own_addrs()]
+        own = [parse(addr) for addr in self.network.addrs()]  # a port mapping comes first
         seen = self.network.seen_at(peer_id)
         return next((end for end in own if seen.startswith(f"/{end.kind}/")), own[0]).port
 

@@ -77,6 +77,7 @@ class Connectivity:
             notify=lambda text, relays: report(text, relays, self._invitation()),
             can_meet=self.puncher.can_punch,
             leads_here=self.puncher.leads_here,
+            admits_newcomers=self._admits_newcomers,
         )
         nursery.start_soon(reach.run)
 
@@ -103,6 +104,11 @@ class Connectivity:
         if self.reach is not None:
             self.reach.addrs_changed()
 
+    async def await_port_mapping(self) -> None:
+        """See `Reachability.await_port_mapping`."""
+        if self.reach is not None:
+            await self.reach.await_port_mapping()
+
     async def check(self) -> CheckReachReply:
         """Tests this node's ports from outside and every relayed route, concurrently."""
         node, me = self._node, self._node.network.peer_id
@@ -125,7 +131,10 @@ class Connectivity:
                     route = reply.relayed.add(peer_id=member.peer_id)
                     nursery.start_soon(test, route, *self._ports[LIBP2P_LISTENER], member.peer_id)
             ports = self._outside_ports()
-            answers = await self._dial_back.reached([port for port in ports if port in PORTS])
+            answers = await self._dial_back.reached(
+                [port for port in ports if port in PORTS],
+                mapped=self.reach is not None and self.reach.is_mapped,
+            )
         for port in ports:
             tried = len(answers) if port in PORTS else 0
             reply.ports.add(
@@ -179,9 +188,18 @@ class Connectivity:
         is_trusted = self._node.keypair.peer_id in self._node.policy().trusted
         return TRUSTED_RELAYED_MAX if is_trusted else RELAYED_PEERS_MAX
 
-    def _why_not_relay(self) -> str:
-        can_relay = self.reach is None or self.reach.can_relay
-        return "" if can_relay else "this peer cannot be dialled itself"
+    def _admits_newcomers(self) -> bool:
+        """Whether this is a community's trusted node or a `--public` one, and behind a router."""
+        policy, me = self._node.policy(), self._node.keypair.peer_id
+        is_entry = me in policy.trusted if policy.community_id else not policy.is_private
+        return is_entry and not self._has_public_addr
+
+    def _why_not_relay(self, peer_id: str = "") -> str:
+        if self.reach is None:
+            return ""
+        if self.reach.is_mapped and peer_id and not self._dial_back.is_outsider(peer_id):
+            return "this peer is behind the same router"
+        return "" if self.reach.can_relay else "this peer cannot be dialled itself"
 
 
 def _local(host: str, port: int) -> tuple[str, int]:

@@ -71,17 +71,18 @@ class DialBack:
         self._network = network
         self._gossip = gossip
         self._rng = rng
-        self._outsider_has_answered = False
+        self.outsider_has_answered = False
 
     def addrs_changed(self) -> None:
         """Forgets what outsiders have said, since this machine may be in another network now."""
-        self._outsider_has_answered = False
+        self.outsider_has_answered = False
 
-    async def reached(self, ports: Sequence[int]) -> list[Sequence[int]]:
+    async def reached(self, ports: Sequence[int], *, mapped: bool = False) -> list[Sequence[int]]:
         """Returns, for each member that answered, which of these ports it could reach.
 
         Neighbours in the local network reach a node even behind NAT. So they are asked only until
-        an outsider has answered, and never overturn its verdict while it is offline.
+        an outsider has answered, and never overturn its verdict while it is offline. They
+        cannot test ports that are `mapped` on the router.
         """
         request = reach_pb2.ReachRequest(ports=ports).SerializeToString()
         answers: list[Sequence[int]] = []
@@ -92,18 +93,19 @@ class DialBack:
                     peer_id, REACH_PROTOCOL, request, timeout_s=ASK_PEER_S
                 )
                 answers.append(parse_message(reach_pb2.ReachReply, reply).reached)
-                self._outsider_has_answered |= is_outsider
+                self.outsider_has_answered |= is_outsider
 
         async with trio.open_nursery() as nursery:
             for peer_id in self._pick_testers():
-                nursery.start_soon(ask, peer_id, self._is_outsider(peer_id))
+                if (is_outsider := self.is_outsider(peer_id)) or not mapped:
+                    nursery.start_soon(ask, peer_id, is_outsider)
         return answers
 
     def can_ask_first_outsider(self) -> bool:
         """Whether only neighbours have answered so far, and an outsider would be asked now."""
-        if self._outsider_has_answered:
+        if self.outsider_has_answered:
             return False
-        return any(map(self._is_outsider, self._pick_testers()))
+        return any(map(self.is_outsider, self._pick_testers()))
 
     def direct_members(self) -> list[str]:
         """Returns the members connected without a relay. Only these can observe this node's
@@ -126,18 +128,19 @@ class DialBack:
     def _pick_testers(self) -> list[str]:
         """Picks the members to ask, from different IP groups if possible."""
         connected = self.direct_members()
-        if self._outsider_has_answered:
-            connected = [peer for peer in connected if self._is_outsider(peer)]
+        if self.outsider_has_answered:
+            connected = [peer for peer in connected if self.is_outsider(peer)]
         # Most peers connect over IPv4, so ask IPv6 peers only if there are no others.
         connected = [peer for peer in connected if ":" not in self._host(peer)] or connected
         # Reachability from the same local network says nothing about the internet.
-        outside = [peer for peer in connected if self._is_outsider(peer)]
+        outside = [peer for peer in connected if self.is_outsider(peer)]
         connected = outside or connected
         self._rng.shuffle(connected)
         by_group = {ip_group(peer, self._network.seen_at(peer)): peer for peer in connected}
         return list(dict.fromkeys((*by_group.values(), *connected)))[:TESTERS]
 
-    def _is_outsider(self, peer_id: str) -> bool:
+    def is_outsider(self, peer_id: str) -> bool:
+        """Whether a connected peer is outside this machine's local networks."""
         return not in_our_networks(self._host(peer_id))
 
     def _host(self, peer_id: str) -> str:

@@ -2,7 +2,8 @@
 
 Three members from different IP groups dial back, and the majority decides. A node behind NAT
 reserves two relays and announces their addresses as its own. It then requests port mappings from
-its router, which make the relays unnecessary.
+its router, which make the relays unnecessary. A node through which others join requests them at
+once, because no outsider could become a member without them.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ logger = logging.getLogger(__name__)
 RECHECK_REACH_S = 120.0
 LACKING_S = 5.0  # how long to be without a relay before telling the user
 MAP_EVERY_S = 1200.0  # a third of a mapping's lease
+MAPPING_WAIT_S = 10.0  # for which the founding of a community waits for the router
 MAP_AGAIN_S = 10.0  # the minimum, however short the lease
 # A relay whose test has failed may only have been busy, so the wait doubles up to the second value.
 CLOSED_FIRST_S, CLOSED_S = 5.0, 600.0
@@ -52,6 +54,7 @@ class Reachability:
         notify: called with a sentence for the user, and the relays, when either changes.
         can_meet: returns whether hole punching works with other peers behind NAT.
         leads_here: tests whether a connection to an address arrives at this node.
+        admits_newcomers: returns whether newcomers from the internet join through this node.
     """
 
     network: Network
@@ -64,6 +67,7 @@ class Reachability:
     notify: Callable[[str, Sequence[str]], None]
     can_meet: Callable[[], Awaitable[bool]]
     leads_here: Callable[[str, int, str], Awaitable[bool]]
+    admits_newcomers: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
         self.how = UNKNOWN
@@ -76,9 +80,11 @@ class Reachability:
         self._dial_back = DialBack(self.network, self.gossip, self.rng)
         self._mapped: Mapped | None = None
         self._map_at = -math.inf
+        self._is_asking_router = False
         self._reported = UNKNOWN
         self._lacking_since = math.inf
         self._wake = trio.Event()
+        self._checked = trio.Event()  # set at the end of each check
         self.network.watch(self._connection_changed)
 
     @property
@@ -88,10 +94,13 @@ class Reachability:
 
     @property
     def can_relay(self) -> bool:
-        """Whether this node can relay. It cannot with a port mapping, which opens only its own
-        ports.
-        """
-        return self.how == DIRECT and self._mapped is None
+        """Whether this node relays. One in a home does so only if newcomers depend on it."""
+        return self.how == DIRECT and (self._mapped is None or self.admits_newcomers())
+
+    @property
+    def is_mapped(self) -> bool:
+        """Whether others reach this node through port mappings."""
+        return self._mapped is not None
 
     @property
     def _entry_points(self) -> Sequence[RelayRoute | Mapped]:
@@ -120,6 +129,13 @@ class Reachability:
         self._dial_back.addrs_changed()
         self._wake.set()
 
+    async def await_port_mapping(self) -> None:
+        """Waits until the router has answered, if this node has just come to need mappings."""
+        with trio.move_on_after(MAPPING_WAIT_S):
+            while self._is_asking_router or self._router_due_in_s <= 0:
+                self._wake.set()
+                await self._checked.wait()
+
     def _connection_changed(self, change: ConnectionChange) -> None:
         if not change.connected and change.peer_id in (way.relay for way in self.ways):
             self._wake.set()  # the relay is gone, or will drop the reservation
@@ -138,8 +154,9 @@ class Reachability:
             ):
                 self._wake = trio.Event()
                 asked_at = now
-                self.how = await self._test_ports(self.ports) or self.how
+                self.how = await self._test_ports(self._mapped) or self.how
             if self._router_due_in_s <= 0:
+                self._is_asking_router = True
                 await self._ask_router()
             if self.how == BY_RELAY:
                 self._mapped = None
@@ -152,6 +169,9 @@ class Reachability:
             if (self.how, self._entry_points) != (how, entry_points):
                 self.changed()
             self._report()
+            self._is_asking_router = False
+            self._checked.set()
+            self._checked = trio.Event()
             waits_s = NO_RELAY_S if self.how == UNKNOWN or self._lacks_relays else ASK_RELAY_S
             with trio.move_on_after(max(0.0, min(waits_s, self._router_due_in_s))):
                 await self._wake.wait()
@@ -165,7 +185,9 @@ class Reachability:
         """The time until port mappings are requested or renewed. Relays come first, being faster to
         find.
         """
-        needed = bool(self.ways) or self._mapped is not None
+        has_sought_relays = bool(self.ways) or self._lacking_since < math.inf
+        is_untested = self.admits_newcomers() and not self._dial_back.outsider_has_answered
+        needed = has_sought_relays or is_untested or self._mapped is not None
         return self._map_at - trio.current_time() if self.router and needed else math.inf
 
     async def close(self) -> None:
@@ -180,25 +202,34 @@ class Reachability:
         return ports if self._mapped is None else self._mapped.ports
 
     async def _ask_router(self) -> None:
-        """Requests port mappings, and uses them if members can dial back through them."""
+        """Requests port mappings, and uses them if members can dial back through them.
+
+        With no member to ask, the router's word counts for a renewal, or if newcomers need it.
+        """
         assert self.router is not None
         self._map_at = trio.current_time() + MAP_EVERY_S
         try:
             mapped = await self.router.map([port for _, port in self.relayed.ports])
             again_s = max(MAP_AGAIN_S, mapped.lease_s / 2)  # RFC 6887, section 11.2.1
             self._map_at = trio.current_time() + min(MAP_EVERY_S, again_s)
-            if await self._test_ports(mapped.ports) == DIRECT:
+            is_presumed = self._mapped is not None or self.admits_newcomers()
+            verdict = await self._test_ports(mapped)
+            if verdict == DIRECT or (verdict == UNKNOWN and is_presumed):
                 self.how, self._mapped = DIRECT, mapped
                 return
             logger.info("the router maps ports, but peers cannot connect through them")
             await self.router.close()
         except UnreachableError as error:
             logger.info("%s", error)
+        if self._mapped is not None and self.how == DIRECT:
+            self.how = UNKNOWN
         self._mapped = None
 
-    async def _test_ports(self, ports: Sequence[int]) -> str:
-        """Returns the majority's verdict on these ports, or UNKNOWN if no member answered."""
-        answers = [set(ports) <= set(reached) for reached in await self._dial_back.reached(ports)]
+    async def _test_ports(self, mapped: Mapped | None) -> str:
+        """Returns the majority's verdict on the mapped or own ports; UNKNOWN without answers."""
+        ports = [port for _, port in self.relayed.ports] if mapped is None else mapped.ports
+        replies = await self._dial_back.reached(ports, mapped=mapped is not None)
+        answers = [set(ports) <= set(reached) for reached in replies]
         if not answers:
             return UNKNOWN
         return DIRECT if 2 * sum(answers) >= len(answers) else BY_RELAY
@@ -251,7 +282,7 @@ class Reachability:
 
     def _report(self) -> None:
         relays = [way.relay for way in self.ways]
-        now = f"{self.how} {self.can_relay} {' '.join(sorted(relays))}"
+        now = f"{self.how} {self.is_mapped} {' '.join(sorted(relays))}"
         at = trio.current_time()
         self._lacking_since = min(self._lacking_since, at) if self._lacks_relays else math.inf
         is_seeking = self._lacks_relays and at < self._lacking_since + LACKING_S

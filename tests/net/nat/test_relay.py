@@ -165,7 +165,7 @@ async def test_all_bytes_pass_when_splice_fails(
 async def test_relay_may_refuse_and_releases_its_ports() -> None:
     async with peers() as (one, other, nursery):
         why = ["it is busy"]
-        lending = Relay(one, nursery, Pace(RATE), lambda: why[0])
+        lending = Relay(one, nursery, Pace(RATE), lambda peer_id: why[0])
         relayed = RelayClient(other, nursery, [("127.0.0.1", 1)])
         with pytest.raises(UnreachableError, match="it is busy"):
             await relayed.ask(one.peer_id)

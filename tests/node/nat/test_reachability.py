@@ -321,3 +321,41 @@ async def test_an_outsiders_verdict_outranks_a_neighbours() -> None:
         found.addrs_changed()  # the machine has moved to another network
         assert await verdict(offline=outsiders, after_s=1) == DIRECT
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.runs_on("virtual trio", limit_s=7200)
+@pytest.mark.parametrize("has_neighbour", [False, True])
+@pytest.mark.parametrize("works", [False, True])
+async def test_a_founder_maps_ports_before_any_outsider_can_test_them(
+    has_neighbour: bool, works: bool
+) -> None:
+    members, router = Members(*MAPPED.ports if works else ()), Router(MAPPED)
+    members.disconnected = set(SEEN) - ({"beside"} if has_neighbour else set())
+    has_founded = False
+    async with trio.open_nursery() as nursery:
+        network: Any = members
+        found = Reachability(
+            network, network, RelayClient(network, nursery, PORTS), router,  # type: ignore[arg-type]
+            rng=random.Random(1), changed=lambda: None, notify=lambda text, relays: None,
+            can_meet=members.can_meet, leads_here=members.leads_here,
+            admits_newcomers=lambda: has_founded,
+        )  # fmt: skip
+        nursery.start_soon(found.run)
+        await trio.sleep(100.5)
+        assert not router.asked_at, "a private swarm leaves the router closed"
+        has_founded = True
+        await found.await_port_mapping()
+        assert found.addrs() == ("/ip4/11.0.9.9/tcp/5001",)
+        assert found.can_relay
+        await trio.sleep(2 * RECHECK_REACH_S)
+        assert found.is_mapped
+        members.disconnected = set()
+        await trio.sleep(ASK_RELAY_S + 1)
+        assert (found.how, found.is_mapped) == (DIRECT if works else BY_RELAY, works)
+        nursery.cancel_scope.cancel()
+
+
+async def test_ports_are_mapped_although_nobody_relays() -> None:
+    members = Members(*MAPPED.ports)
+    members.gone = {"far", "farther"}
+    assert (await settled(members, Router(MAPPED), DIRECT, 0)).is_mapped
