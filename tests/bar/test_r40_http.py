@@ -84,6 +84,7 @@ API |= {
     "POST /markdown": Row(USER, body={"text": PROMPT}),
     "GET /community": Row(USER, (COMMUNITY,)),
     "GET /readers": Row(USER, query=f"model={MODEL}"),
+    "PUT /readers": Row(USER, body={"only_local": True}),
     "GET /waits/{id}": Row(USER),
     "GET /examples": Row(TOKEN, (EXAMPLE, PROMPT)),
     "POST /examples": Row(TOKEN, body={"prompt": TURNS, "reply": "changed"}),

@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from aiohttp import web
 from memory_client import MemorySession
 from memory_swarm import NOTICE_S
 from objective_jobs import imported
@@ -18,6 +19,7 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.errors import ResourceError
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.server import Api
+from p2pnet.vnode.hosting.reservations import Use
 from p2pnet.vnode.inference.release_follower import RELEASE_EVERY_S
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
@@ -26,6 +28,7 @@ pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]
 def user_of(swarm: Any, name: str) -> AsyncClient:
     client = AsyncClient(data_dir=swarm.directory / f"user of {name}")
     client._session = MemorySession(swarm, name)
+    client.session.prompt_choices = swarm.directory / f"user of {name}" / "prompts"
     return client
 
 
@@ -55,6 +58,32 @@ async def test_imported_model_answers_before_the_first_release(tmp_path: Path, h
         await asyncio.sleep(2 * NOTICE_S)
         assert await reply(await user.chat_model("tiny")) == wanted
         assert [row["id"] for row in await Api(user, Access())._models()] == ["tiny"]
+
+
+async def test_readers_tell_and_change_the_choice_of_all_programs(tmp_path: Path) -> None:
+    async with imported(tmp_path, "ax", trusted="a") as (swarm, _):
+        access, body = Access(), {"model": "tiny", "prompt": "Hi", "max_tokens": 1}
+        page, program = Api(user_of(swarm, "x"), access), Api(user_of(swarm, "x"), Access())
+
+        def request(body: Any = None, token: str = access.owner.token) -> Any:
+            read = AsyncMock(return_value=json.dumps(body).encode())
+            headers, query = {"X-Owner-Token": token}, {"model": "tiny"}
+            return SimpleNamespace(read=read, headers=headers, query=query, transport=None)
+
+        async def readers() -> tuple[bool, bool]:
+            found = json.loads((await page.readers(request())).text)
+            return found["local"], found["only_local"]
+
+        memory = swarm["x"].host._memory
+        assert memory.reserve(Use.ROUNDS, "job", memory.limit_bytes, lambda: None)
+        assert await readers() == (True, True)
+        with pytest.raises(ResourceError, match="--no-local"):
+            await program.complete(request(body))
+        with pytest.raises(web.HTTPForbidden):
+            await page.choose_readers(request({"only_local": False}, token="an API key"))
+        await page.choose_readers(request({"only_local": False}))
+        assert await readers() == (False, False)
+        assert (await program.complete(request(body))).status == 200
 
 
 async def test_local_and_ordinary_requests_share_a_server(tmp_path: Path) -> None:

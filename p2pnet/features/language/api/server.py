@@ -18,17 +18,19 @@ from typing import Any, TypeVar
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
-from pydantic import BaseModel
+from pydantic import BaseModel, StrictBool
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.core import keep_latest
+from p2pnet.base.redaction import redacted
 from p2pnet.base.tasks import all_of
 from p2pnet.client.http_server import run_app
 from p2pnet.client.inference.chat_lookup import find_for_chat
 from p2pnet.client.inference.held_release import held_model
+from p2pnet.client.inference.prompt_choice import choice_of
 from p2pnet.client.networks import is_pinned, runs_in
-from p2pnet.errors import NotFoundError, P2PNetError, UnreachableError, UsageError
+from p2pnet.errors import NotFoundError, P2PNetError, ResourceError, UnreachableError, UsageError
 from p2pnet.features.language.api import inference, sse
 from p2pnet.features.language.api.access import Access, is_preflight
 from p2pnet.features.language.api.anthropic import (
@@ -64,6 +66,10 @@ NOTICE_CHARACTERS_MAX = 500
 LOCAL_HEADER = "X-Local-Only"  # with any value: the prompt must stay on this machine
 
 A = TypeVar("A", bound=BaseModel)
+
+
+class _ReadersChoice(BaseModel):
+    only_local: StrictBool
 
 
 class Api:
@@ -102,6 +108,7 @@ class Api:
         app.router.add_get("/health", _health)
         app.router.add_get("/community", self.community)
         app.router.add_get("/readers", self.readers)
+        app.router.add_put("/readers", self.choose_readers)
         app.router.add_get("/waits/{id}", self._waits.read)
         for base in ("/v1", "", "/v1/v1"):  # clients differ in whether the base URL includes /v1
             app.router.add_get(f"{base}/models", self.models)
@@ -143,10 +150,11 @@ class Api:
         return web.json_response({"name": community.name, "release": release})
 
     async def readers(self, request: web.Request) -> web.Response:
-        """GET /readers?model=NAME: {"local", "text", "awaited"}, who would see a prompt.
+        """GET /readers?model=NAME: {"local", "only_local", "text", "awaited"}, who sees a prompt.
 
         It is null outside a community, where any host may, unless prompts must stay here. `awaited`
-        is the new release for which an earlier model still answers, or null.
+        is the new release for which an earlier model still answers, or null. With `only_local`, a
+        request fails if this machine cannot answer, and `text` says so if it cannot now.
         """
         local = self._is_local(request)
         if not local and await self._client.session.community() is None:
@@ -155,8 +163,23 @@ class Api:
             raise UsageError("name a model, as in /readers?model=NAME")
         network = await self._network(name, local=local)
         network = network.local() if local else network
-        found = {"text": await network.who_answers(), "local": await network.runs_locally()}
+        try:
+            text, stays_here = await network.who_answers(), await network.runs_locally()
+        except ResourceError as error:
+            text, stays_here = f"Not available: {redacted(str(error))}.", True
+        is_allowed = not local and (await choice_of(self._client.session)).read() is False
+        found = {"text": text, "local": stays_here, "only_local": stays_here and not is_allowed}
         return web.json_response(found | {"awaited": network.info.stands_in_for or None})
+
+    async def choose_readers(self, request: web.Request) -> web.Response:
+        """PUT /readers with {"only_local"}: stores the owner's choice for all programs."""
+        if not await self._access.owner.is_caller(request):
+            raise web.HTTPForbidden(reason="only this machine's user can choose who sees prompts")
+        local = (await _read(request, _ReadersChoice)).only_local
+        if self._local and not local:
+            raise UsageError("this server was started with --local: restart it with --no-local")
+        await asyncio.to_thread((await choice_of(self._client.session)).choose, local=local)
+        return web.json_response({})
 
     def _is_local(self, request: web.Request) -> bool:
         return self._local or LOCAL_HEADER in request.headers
@@ -379,7 +402,7 @@ async def _kind_of(network: AsyncNetwork) -> str:
 
 
 async def _runs_locally(network: AsyncNetwork) -> bool:
-    with suppress(UnreachableError):  # then an earlier release may
+    with suppress(ResourceError, UnreachableError):  # then an earlier release may
         return await network.runs_locally()
     return False
 

@@ -77,34 +77,35 @@ def test_a_stalled_reply_says_that_the_node_does_not_answer() -> None:
 
 
 @pytest.mark.more
-def test_a_prompt_leaves_the_machine_only_after_the_page_has_said_so() -> None:
-    readers = {"local": True, "text": "It runs here."}
-    stayed_here: list[bool] = []
+def test_the_checkbox_shows_and_changes_the_nodes_choice() -> None:
+    readers = {"local": True, "only_local": True, "text": "It runs here."}
+    chosen: list[bool] = []
 
-    async def complete(route: api.Route) -> None:
-        stayed_here.append("x-local-only" in route.request.headers)
-        await route.fulfill(body='data: {"choices": [{"delta": {"content": "Yes"}}]}\n\n')
+    async def choose(route: api.Route) -> None:
+        readers.update(route.request.post_data_json)
+        chosen.append(readers["only_local"])
+        await route.fulfill(json={})
 
     async def use() -> None:
         async with opened() as (page, _):
             await page.route("**/readers?*", lambda route: route.fulfill(json=readers))
-            await page.route("**/chat/completions", complete)
+            await page.route("**/readers", choose)
             await page.reload()
-            await page.get_by_text("It runs here.").wait_for()
-            replies = page.locator(".assistant", has_text="Yes")
-            await send_message(page, "Hi")
-            await replies.wait_for()
-            readers.update(local=False, text="The attic sees it.")
-            await send_message(page, "Secret")
-            await page.get_by_text("Not sent. The attic sees it.").wait_for()
-            assert stayed_here == [True]
-            await page.get_by_role("button", name="Send").click()
-            await replies.nth(1).wait_for()
-            assert stayed_here == [True, False]
-            await page.get_by_label("Only on this machine").check()
-            async with page.expect_request(lambda sent: "x-local-only" in sent.headers):
-                await page.reload()
-            assert await page.get_by_label("Only on this machine").is_checked()
+            box = page.get_by_label("Only on this machine")
+            await api.expect(box).to_be_checked()
+            async with page.expect_response("**/readers?*"):
+                await box.uncheck()
+            assert chosen == [False]
+            readers["only_local"] = True  # in another tab
+            await page.evaluate("window.dispatchEvent(new Event('focus'))")
+            await api.expect(box).to_be_checked()
+
+            readers["only_local"] = False
+            await page.evaluate("localStorage.setItem('local', '1')")  # as 0.6.0 stored it
+            await page.reload()
+            await api.expect(box).to_be_checked()
+            assert chosen == [False, True]
+            assert not await page.evaluate("localStorage.getItem('local')")
             await page.unroute_all(behavior="ignoreErrors")
 
     asyncio.run(use())
@@ -142,15 +143,6 @@ def test_a_new_release_is_announced_only_when_it_answers() -> None:
             await api.expect(preparing).to_have_count(0)
             await ask(3)
             await api.expect(switched).to_have_count(1)
-
-            # If others answer with the release, the user must still agree to that.
-            readers["awaited"] = "week2-60"
-            await ask(4)
-            readers.update(awaited=None, local=False, text="The attic sees it.")
-            await page.clock.run_for(10_000)
-            await api.expect(preparing).to_have_count(0)
-            await send_message(page, "Secret")
-            await page.get_by_text("Not sent. The attic sees it.").wait_for()
             await page.unroute_all(behavior="ignoreErrors")
 
     asyncio.run(use())

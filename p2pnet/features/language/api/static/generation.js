@@ -2,7 +2,7 @@
 
 import {NO_ANSWER, ask, request} from "./access.js";
 import {$, randomId} from "./common.js";
-import {LOCAL_ONLY, mustStayHere, readers} from "./models.js";
+import {checkTold, readers} from "./models.js";
 import {keepScrolledDown} from "./rendering.js";
 
 const WAIT_POLL_MS = 2000, STALLED_MS = 10_000;
@@ -31,9 +31,9 @@ export class Generation {
 
   /** Resolves when the reply is complete and shown. */
   async run(prompt, options = {}) {
-    const isLocal = await mustStayHere(this.#told, this.signal, this.#wait);
+    await checkTold(this.#told, this.signal, this.#wait);
     const body = {model: $("model").value, messages: prompt, stream: true, truncation: "auto", ...options};
-    const headers = {...(isLocal && LOCAL_ONLY), "X-Wait-Id": this.#wait.id};
+    const headers = {"X-Wait-Id": this.#wait.id};
     let shown;
     for await (const chunk of chunksOf(await request("POST", "v1/chat/completions", body, {headers, signal: this.signal}))) {
       if (chunk.error) throw new Error(chunk.error.message);

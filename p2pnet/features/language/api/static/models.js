@@ -1,9 +1,8 @@
 // The list of models, and who would see a prompt for the chosen one.
 
-import {ask, isElsewhere, isGuest} from "./access.js";
+import {ask, askAsOwner, isElsewhere, isGuest} from "./access.js";
 import {$, element, saveSetting, sentence, setting} from "./common.js";
 
-export const LOCAL_ONLY = {"X-Local-Only": "1"};
 const AWAITED_POLL_MS = 10_000;
 const KINDS = {
   community: {label: "Your community's model", about: "Your community's current release."},
@@ -13,9 +12,9 @@ const KINDS = {
   unknown: {label: "Others", about: ""}
 };
 
-/** Who sees prompts, as the page says: {local, text}; null outside a community. */
+/** Who sees prompts, as the page says: {local, only_local, text}; null outside a community. */
 export let readers;
-let readersAsked = 0, awaitedPoll;
+let readersAsked = 0, awaitedPoll, choosing;
 let models = [], listing;
 let release;  // the community's when the page last looked: "" if it had none, and null if the page never has
 
@@ -88,20 +87,20 @@ async function followRelease(signal) {
 }
 
 /** Asks who would see a prompt, shows that, and returns it. It waits while this machine loads the model. */
-async function checkReaders(signal, wait, isPoll = false) {
+async function checkReaders(signal, wait) {
+  await choosing;
   const number = ++readersAsked;
-  const headers = {...($("local").checked && LOCAL_ONLY), ...(wait && {"X-Wait-Id": wait.id})};
+  const headers = wait && {"X-Wait-Id": wait.id};
   const show = (found, text) => {
     if (number != readersAsked) return;
-    // A change that the user may not notice must not count as their consent to other readers.
-    if (isPoll && readers?.local && !found?.local) [found, text] = [{...readers, awaited: null}, ""];
     readers = found;
+    if (found) $("local").checked = found.only_local;
     const server = isElsewhere ? `The server ${location.hostname} sees your prompts. It says: ` : "";
     $("privacy").hidden = found === null;
     $("who-reads").textContent = text ? server + text : "";
     explainModel();
     clearTimeout(awaitedPoll);
-    if (found?.awaited) awaitedPoll = setTimeout(() => checkReaders(undefined, undefined, true).catch(() => {}), AWAITED_POLL_MS);
+    if (found?.awaited) awaitedPoll = setTimeout(() => checkReaders().catch(() => {}), AWAITED_POLL_MS);
   };
   try {
     const found = await ask("GET", `readers?${new URLSearchParams({model: $("model").value})}`, undefined, {signal, headers});
@@ -120,12 +119,23 @@ function refreshReaders() {
   checkReaders().catch(() => {});  // the request for a reply will say why
 }
 
-/** Returns whether a prompt must stay here. Throws if others would see it, and the page had not said so. */
-export async function mustStayHere(told, signal, wait) {
-  if (isGuest) return false;  // their page always says that others do
+/** Throws if others would see a prompt, and the page had not yet said who does. */
+export async function checkTold(told, signal, wait) {
+  if (isGuest) return;  // their page always says that others do
   const now = $("model").value && await checkReaders(signal, wait);
-  if (now && !now.local && (!told || told.local)) throw new Error(`Not sent. ${now.text} Repeat it to agree.`);
-  return $("local").checked || !!now?.local;
+  if (now && !now.local && !told) throw new Error(`Not sent. ${now.text} Repeat it to agree.`);
+}
+
+/** Has the node store whether prompts must stay on its machine. Resolves to whether it has. */
+async function choose(onlyLocal) {
+  readersAsked++;  // earlier answers are out of date
+  try {
+    await askAsOwner("PUT", "readers", {only_local: onlyLocal});
+    return true;
+  } catch (error) {
+    $("problem").textContent = sentence(error.message);
+    return false;
+  }
 }
 
 export function startModels() {
@@ -137,10 +147,13 @@ export function startModels() {
     refreshReaders();
     explainModel();
   };
-  $("local").checked = !!setting("local");
+  // Until 0.6.0, each browser stored the choice.
+  if (setting("local")) choosing = choose(true).then(isStored => isStored && saveSetting("local", ""));
   $("local").onchange = () => {
-    saveSetting("local", $("local").checked ? "1" : "");
+    choosing = choose($("local").checked);
     refreshReaders();
   };
+  // Another tab or program may have changed it.
+  window.addEventListener("focus", () => readers && checkReaders().catch(() => {}));
   refreshModels();
 }
