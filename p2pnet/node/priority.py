@@ -7,6 +7,8 @@ Only Windows lets an unprivileged process raise its priority again. So a node lo
 it can, when it first computes. By then it has imported torch, which holds the GIL for long, and it
 has usually founded or joined its community. A trusted node keeps its priority, since every member
 waits for it.
+
+On Linux, a low priority counts only within one terminal or service: see `cpu_budget.py`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,10 @@ import logging
 import threading
 from collections.abc import Callable
 
+from p2pnet.base import clock
+from p2pnet.node.cpu_budget import CpuBudget
 from p2pnet.platforms import priorities
+from p2pnet.platforms.system import usable_cpus
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +36,7 @@ class NodePriority:
         self._is_trusted = is_trusted
         self._lock = threading.Lock()
         self._original: priorities.Priority | None = None  # set while the priority is lowered
+        self._budget: CpuBudget | None = None
         self._has_warned = False
 
     def is_lowered(self) -> bool:
@@ -43,6 +49,18 @@ class NodePriority:
             if self._original is None and not (self._is_dedicated or self._is_trusted()):
                 self._original = priorities.current()
                 priorities.apply(priorities.lowered(self._original))
+                if (others_s := priorities.normal_cpu_s()) is not None:
+                    self._budget = CpuBudget(usable_cpus(), others_s, clock.now())
+
+    def rest_after(self, used_s: float) -> float:
+        """How long a worker that has used this much CPU time must leave to other programs."""
+        with self._lock:
+            if self._budget is None or self._original is None or self._is_trusted():
+                return 0.0
+            now = clock.now()
+            if self._budget.is_stale(now):
+                self._budget.observe(priorities.normal_cpu_s() or 0.0, now)
+            return self._budget.spend(used_s, now)
 
     async def keep_reviewing(self, is_paused: Callable[[], bool]) -> None:
         """Calls `review` until it is cancelled."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -63,6 +64,17 @@ def apply(priority: Priority) -> bool:
     except (OSError, psutil.Error):
         return False
     return True
+
+
+def normal_cpu_s() -> float | None:
+    """The user time of all programs of normal priority, on the CPUs that this process may use.
+
+    None where a low priority holds against all programs by itself, that is outside Linux.
+    """
+    if sys.platform == "linux" and system.IS_LINUX:
+        ours, times = os.sched_getaffinity(0), psutil.cpu_times(percpu=True)
+        return sum(each.user for cpu, each in enumerate(times) if cpu in ours)
+    return None
 
 
 def _tasks() -> Iterator[psutil.Process]:

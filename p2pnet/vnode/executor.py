@@ -57,6 +57,7 @@ class _Job:
     is_urgent: bool = False
     is_started: bool = False
     is_suspended: bool = False  # at a preemption point, or resting
+    charged_s: float = 0.0  # its thread's CPU time at the last call of `rest_after`
     joins: Sequence[Future[None]] = ()  # the borrowed workers that it waits for
 
     @property
@@ -78,6 +79,8 @@ class ComputePool:
         cpus: how many CPUs it may use on average. If this is less than `threads`, the thread
             pauses after each function to stay within that share.
         before_computing: called in the worker before each function, once torch is imported.
+        rest_after: given the CPU time that a function has used, at its end or a preemption point,
+            returns how long its worker rests. Urgent functions are exempt.
         now, used: the node's clock, and the calling thread's CPU time, in seconds.
 
     Attributes:
@@ -108,6 +111,7 @@ class ComputePool:
         device: str = CPU,
         cpus: float | None = None,
         before_computing: Callable[[], None] = lambda: None,
+        rest_after: Callable[[float], float] = lambda used_s: 0.0,
         now: Callable[[], float] = clock.now,
         used: Callable[[], float] = time.thread_time,
     ) -> None:
@@ -121,6 +125,7 @@ class ComputePool:
         self.busy_s = 0.0
         self.steps = self.batches = 0
         self._before_computing = before_computing
+        self._rest_after = rest_after
         self._stretch = max(1.0, threads / (threads if cpus is None else cpus))
         self._now = now
         self._used = used
@@ -332,9 +337,18 @@ class ComputePool:
         return not self._urgent and (not self._is_preempting or self._closed.is_set())
 
     def _pause(self, job: _Job) -> None:
+        self._yield_cpu(job, self._used())
         if not self._may_compute():
             with self._suspended(job):
                 pass
+
+    def _yield_cpu(self, job: _Job, thread_s: float) -> None:
+        """Rests for other programs, except while a paused node stores its last states."""
+        rest_s = self._rest_after(self.threads * (thread_s - job.charged_s))
+        job.charged_s = thread_s
+        if rest_s > 0 and not self.paused:
+            with self._suspended(job):
+                self.rest(rest_s)
 
     @contextmanager
     def _suspended(self, job: _Job) -> Iterator[None]:
@@ -399,6 +413,7 @@ class ComputePool:
             self._set_up()
             self._before_computing()
             began, before_s = self._count_busy(1), self._used()
+            job.charged_s = before_s
             try:
                 result = job.call()
             finally:
@@ -408,6 +423,8 @@ class ComputePool:
             job.future.set_exception(error)
         else:
             job.future.set_result(result)
+        if used_s and not job.is_urgent:
+            self._yield_cpu(job, before_s + used_s)
         if self._stretch > 1.0:
             rest_s = began + used_s * self._stretch - self._now()
             if job.is_urgent:

@@ -67,6 +67,15 @@ async def test_a_pass_and_the_queue_wait_for_all_round_trips_of_a_reply(
         await asyncio.gather(*others)
 
 
+async def test_work_rests_for_other_programs_between_layers_but_a_reply_does_not() -> None:
+    thread_s, rests = iter(range(100)), list[float]()
+    with closing(ComputePool(rest_after=lambda used_s: 9 * used_s, used=thread_s.__next__)) as pool:
+        pool.rest = rests.append  # type: ignore[method-assign,assignment]
+        await pool.run(lambda: [preemption_point(), preemption_point()])
+        await reply(pool, preemption_point)
+    assert rests == [9, 9, 9]
+
+
 async def test_a_worker_that_waits_for_a_preempted_one_holds_up_no_reply() -> None:
     work = LongPass()
 

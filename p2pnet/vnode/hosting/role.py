@@ -51,6 +51,7 @@ class HostRole(Host, Role, LocalHost):
             device=node.device.name,
             cpus=cpus,
             before_computing=self._priority.before_computing,
+            rest_after=self._priority.rest_after,
         )
         super().__init__(
             roles.find(Peers),
