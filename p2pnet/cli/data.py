@@ -78,13 +78,17 @@ def register(
     """Store the data REF (as for `train --data`) on peers, under a name.
 
     The limit is 16 GiB, or 8 billion tokens. Your machine reads the files and URLs, and sends their
-    contents to peers. In a community, a member's limit is lower, a governor decides whether the
-    model is trained on the data, and the data is public unless the community is private. Columns
-    that are not read stay on your machine.
+    contents to peers. In a community, a member's limit is lower, and a governor decides whether the
+    model is trained on the data. Columns that are not read stay on your machine.
+
+    In a private swarm all members can read the data, and in a public one only you and the machines
+    that store it or train on it. In a community, the governors and trusted nodes can, and other
+    members once it is in the training mix.
 
     JSON: the dataset.
     """
     from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
+    from p2pnet.records.readers import readers_of_new_dataset
 
     if not name or (ref is None) == (named is None):
         raise click.UsageError("give the data and one name for it: NAME REF, or REF --name NAME")
@@ -94,19 +98,18 @@ def register(
     found = TrainingData(chosen, max_length=max_length)  # reports an invalid file before connecting
     with common.connect() as client:
         row = client.register_data(name, found, model, license=license)
+        readers = readers_of_new_dataset(client.run(client.session.policy()))
     # A file or folder of that name would take precedence.
     stored = f"{MEM_SCHEME}{row['dataset_id']}" if os.path.exists(name) else shlex.quote(name)
     text = f"{_stored_on(row, 'peer')} Train with them: `p2pnet train NETWORK --data {stored}`."
     if "community" in row:
-        common.print(row, _contribution_lines(row))
+        common.print(row, _contribution_lines(row, readers))
     else:
-        common.print(row, text)
+        common.print(row, f"{text} {readers}")
 
 
-def _contribution_lines(row: dict[str, Any]) -> Iterator[str]:
-    yield (
-        f"{_stored_on(row, 'trusted node')} Anyone who can join {row['community']} can read them."
-    )
+def _contribution_lines(row: dict[str, Any], readers: str) -> Iterator[str]:
+    yield f"{_stored_on(row, 'trusted node')} {readers}"
     command = f"`p2pnet propose --add-data {row['dataset_id']}`"
     if row["by_governor"]:
         yield f"{command} adds them to the training mix."
@@ -159,7 +162,7 @@ def read(ref: str, common: CommonOptions) -> None:
     """Print samples of a stored dataset: by default the first 10.
 
     The range counts conversations, a text's lines or a table's rows, from 0; 'NAME[:]' is all of
-    them. Control characters are escaped.
+    them. Control characters are escaped. `p2pnet data register --help` says who may read what.
 
     \b
     JSON: dataset_id, unit (record, line or sample), total

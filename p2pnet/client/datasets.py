@@ -147,6 +147,9 @@ async def upload(session: Session, dataset: OpenDataset, samples: Samples) -> No
         try:
             if not holders:  # the others fetch it from the first
                 await _send_shards(session, peer_id, dataset, samples)
+            elif not policy.is_private:
+                allow = data_pb2.KeepRequest(dataset=dataset.signed, new_holder=peer_id)
+                raise_refusal(await session.call(holders[0], allow, timeout_s=KEEP_TIMEOUT_S))
             await _ask_to_hold(session, peer_id, dataset, holders)
             holders.append(peer_id)
         except RemoteError as error:
@@ -167,7 +170,7 @@ async def _upload_to_trusted(
     why: RemoteError = no_trusted_error(policy)
     for peer_id in online:
         try:
-            await _send_shards(session, peer_id, dataset, samples, to_trusted=True)
+            await _send_shards(session, peer_id, dataset, samples)
             await _ask_to_hold(session, peer_id, dataset, ())
         except RemoteError as error:
             if isinstance(error, RefusedError) and error.code == NO_ACCESS:
@@ -222,26 +225,17 @@ def _describe(samples: Samples, source: str, tokenizer: str = "") -> dict[str, A
 
 
 async def _send_shards(
-    session: Session,
-    peer_id: str,
-    dataset: OpenDataset,
-    samples: Samples,
-    *,
-    to_trusted: bool = False,
+    session: Session, peer_id: str, dataset: OpenDataset, samples: Samples
 ) -> None:
     if (tokens := samples_of(samples.x, samples.y)) is not None:
         shards = token_shards.encode_shards(tokens, len(dataset.about.parts))
     else:
         shards = encode_shards(samples.x, samples.y, dataset.about.part_samples, samples.names)
-    put = partial(session.put_blob, network_id=dataset.dataset_id, timeout_s=UPLOAD_TIMEOUT_S)
     with working("uploading the data's shards") as work:
         for number, digest in enumerate(dataset.about.parts):
             work.count(number, len(dataset.about.parts))
             shard = await asyncio.to_thread(next, shards)
-            if to_trusted:
-                await session.put_shard(peer_id, dataset.signed, shard, digest)
-            else:
-                await put(peer_id, shard, digest=digest)
+            await session.put_shard(peer_id, dataset.signed, shard, digest)
 
 
 async def ask_to_copy(
@@ -251,10 +245,14 @@ async def ask_to_copy(
     holders: Sequence[str],
     *,
     is_contribution: bool = False,
+    network_id: str = "",
 ) -> data_pb2.KeepReply:
     """Has a peer keep a dataset, and waits while it fetches the shards from `holders`."""
     request = data_pb2.KeepRequest(
-        dataset=dataset.signed, holders=holders, is_contribution=is_contribution
+        dataset=dataset.signed,
+        holders=holders,
+        is_contribution=is_contribution,
+        network_id=network_id,
     )
     # Only the peer sees the progress, and refuses if a shard stalls.
     timeout_s = KEEP_TIMEOUT_S + (transfer_s(dataset.about.size_bytes) if holders else 0.0)
@@ -381,19 +379,19 @@ async def _records(session: Session, name: str) -> list[tuple[OpenDataset, str]]
     return found
 
 
-async def fetch_near(session: Session, name: str, here: str) -> Samples:
+async def fetch_near(session: Session, name: str, here: str, network_id: str) -> Samples:
     """Downloads a dataset by name or id, after asking the nearby peer `here` to become a holder.
 
-    This keeps a job's data on its feeder's machine, also across restarts. Raises as `existing` and
-    `download`.
+    This keeps a job's data on its feeder's machine, also across restarts. `network_id` is the
+    job's. Raises as `existing` and `download`.
     """
     dataset, holders = await existing(session, name)
     try:
-        await _ask_to_hold(session, here, dataset, holders)
+        raise_refusal(await ask_to_copy(session, here, dataset, holders, network_id=network_id))
         holders = [here]
     except RemoteError as error:  # it has no space, or stores nothing for others
         logger.info("peer %s does not store the data: %s", short(here), error)
-    return await download(session, dataset, holders)
+    return await download(session, dataset, holders, network_id=network_id)
 
 
 async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[Samples, slice]:
@@ -415,11 +413,19 @@ async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[Samples,
 
 
 async def download(
-    session: Session, dataset: OpenDataset, holders: Sequence[str], shards: range | None = None
+    session: Session,
+    dataset: OpenDataset,
+    holders: Sequence[str],
+    shards: range | None = None,
+    *,
+    network_id: str = "",
 ) -> Samples:
     """Downloads some shards of a dataset, by default all, from its holders.
 
+    A job's feeder passes its `network_id`.
+
     Raises:
+        RefusedError: this user may not read it (code NO_ACCESS).
         UnreachableError: a shard cannot be fetched now.
         ResourceError: there is not enough space on this disk.
     """
@@ -428,13 +434,18 @@ async def download(
         digest, first = dataset.about.parts[number], number % len(holders)
         wait.why = f"at shard {number - wanted.start + 1} of {len(wanted)}"
         why: RemoteError | None = None
+        denied: RefusedError | None = None
         for holder in (*holders[first:], *holders[:first]):
             try:
-                return await session.get_blob(holder, digest, timeout_s=UPLOAD_TIMEOUT_S)
+                return await get(holder, digest, timeout_s=UPLOAD_TIMEOUT_S)
             except RemoteError as error:
                 why = error
-        raise UnreachableError(f"none of {len(holders)} peers sends a shard of the dataset: {why}")
+                if isinstance(error, RefusedError) and error.code == NO_ACCESS:
+                    denied = error
+        failed = f"none of {len(holders)} peers sends a shard of the dataset: {why}"
+        raise denied or UnreachableError(failed)
 
+    get = partial(session.get_blob, dataset_id=dataset.dataset_id, network_id=network_id)
     wanted = shards or range(len(dataset.about.parts))
     with working("downloading a dataset") as wait:
         return await assemble(dataset.about, wanted, fetch_shard)

@@ -20,10 +20,9 @@ from p2pnet.data.labels import Names, numbering
 from p2pnet.errors import P2PNetError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.access import TRAIN, Access
-from p2pnet.records.datasets import COMPARISON_PREFIX, OpenDataset
+from p2pnet.records.datasets import COMPARISON_PREFIX, NAMES, NAMES_PREFIX, OpenDataset
 
 VERSIONS_MAX = 16  # the most versions that `forget` deletes
-_PREFIX = "names-of-"
 
 logger = logging.getLogger(__name__)
 
@@ -133,7 +132,7 @@ async def keep(session: Session, network_id: str, key: KeyPair, names: Names) ->
     y = np.arange(max(1, len(names.classes)))
     samples = Samples(0 * y, y, names)  # not `register`: earlier datasets may have the same name
     await datasets.upload(
-        session, await datasets.sign(key, _name(network_id), samples, "names"), samples
+        session, await datasets.sign(key, _name(network_id), samples, NAMES), samples
     )
 
 
@@ -160,8 +159,8 @@ async def forget(session: Session, network_id: str, key: KeyPair) -> None:
 
 def is_of_network(dataset: OpenDataset) -> bool:
     """Whether a dataset holds a network's names or comparison, and not training data."""
-    return bool(dataset.about.name.startswith((_PREFIX, COMPARISON_PREFIX)))
+    return bool(dataset.about.name.startswith((NAMES_PREFIX, COMPARISON_PREFIX)))
 
 
 def _name(network_id: str) -> str:
-    return f"{_PREFIX}{network_id}"
+    return f"{NAMES_PREFIX}{network_id}"

@@ -143,9 +143,15 @@ class Peers(Protocol):
         """Stores a copy of a state on a peer; see `Transfers.put_blob`. Raises as `call`."""
 
     async def get_blob(
-        self, peer_id: str, digest: bytes, *, timeout_s: float, network_id: str = ""
+        self,
+        peer_id: str,
+        digest: bytes,
+        *,
+        timeout_s: float,
+        network_id: str = "",
+        dataset_id: str = "",
     ) -> bytes:
-        """Fetches a state, for a network if given, and checks its digest.
+        """Fetches a state or a dataset's shard, for a network if given, and checks its digest.
 
         Raises ForgedError, and the errors of `call`.
         """
@@ -158,6 +164,7 @@ class Peers(Protocol):
         *,
         timeout_s: float,
         network_id: str = "",
+        dataset_id: str = "",
         bytes_max: int = 0,
         accepts_delta: bool = False,
         patch_of: bytes = b"",

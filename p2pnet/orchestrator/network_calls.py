@@ -113,6 +113,8 @@ class NetworkCalls:
         if (stored := self._stored.status(request.network_id)) is not None:
             return pb.StatusReply(network_id=request.network_id) if request.traffic_only else stored
         network = self._find(request.network_id)
+        if request.assignee:
+            return pb.StatusReply(is_assigned=network.core.training.is_assigned(request.assignee))
         if request.timeline_only:
             timeline = network.core.training.timeline(self._swarm.now())
             if timeline is not None and not request.with_spans:

@@ -7,6 +7,7 @@ dataset's id and under its name.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from p2pnet.base import keys
@@ -21,9 +22,16 @@ PART_BYTES_MAX = 64 << 20
 DESCRIPTOR_BYTES_MAX = 14 << 10
 SOURCE_CHARS_MAX = 512
 COMPARISON_PREFIX = "comparison-of-"  # of the name of a dataset that records a release's comparison
+NAMES_PREFIX = "names-of-"  # likewise for a network's classes and columns; its id follows
+TOKENIZER, ADAPTER, NAMES = "tokenizer", "adapter", "names"  # the `source` of a model's file
 DIMS_MAX = 8
 SAMPLES_MAX = 2**48
 DTYPES = ("float32", "int64", "uint8")
+_MODEL_FILE_NAMES = {
+    TOKENIZER: re.compile(f"{TOKENIZER}-[0-9a-f]{{16}}"),
+    ADAPTER: re.compile(f"{ADAPTER}-[0-9a-f]{{16}}"),
+    NAMES: re.compile(f"{NAMES_PREFIX}[0-9a-f]{{32}}"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +47,12 @@ class OpenDataset:
         """The DHT keys under which the dataset's holders publish their records."""
         by_name = (dataset_name_key(self.about.name),) if self.about.name else ()
         return (dataset_key(self.dataset_id), *by_name)
+
+    @property
+    def model_file(self) -> str:
+        """TOKENIZER, ADAPTER or NAMES if it has such a part of a model; "" if it has data."""
+        pattern = _MODEL_FILE_NAMES.get(self.about.source)
+        return self.about.source if pattern and pattern.fullmatch(self.about.name) else ""
 
     def is_named(self, name: str) -> bool:
         """Whether this is its id or its name. A name that looks like an id never matches."""

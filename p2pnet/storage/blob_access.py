@@ -7,7 +7,7 @@ its states. In a public swarm, every node is a worker of a job in rounds, and so
 
 Hosts could become confused deputies: any peer may submit a network whose initial states are those
 of another network. So a host names the network that it needs a state for, and gets only states of
-that network.
+that network. Nobody gets a dataset's shard as a state; see `p2pnet.storage.dataset_access`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -87,10 +87,10 @@ class _Rights:
 
 
 class BlobAccess:
-    """The access-restricted states on this node. Lives on the gRPC thread.
+    """The access-restricted states and the shards on this node. Lives on the gRPC thread.
 
     Args:
-        directory: holds a file for each restricted state; None: nothing is persisted.
+        directory: holds a file for each restricted blob; None: nothing is persisted.
         stored: the digests of the states on disk, in hex.
     """
 
@@ -100,20 +100,34 @@ class BlobAccess:
         self._swarm = swarm
         self._directory = directory
         self._manifests: dict[bytes, dict[str, common_pb2.Signed]] = {}  # by digest and network id
+        self._shards: set[bytes] = set()
         self._rights: dict[str, _Rights] = {}
         self._logs = LogCache(swarm)
         for path in () if directory is None else finished_files(directory):
-            if path.name in stored:
-                self._manifests[bytes.fromhex(path.name)] = _load(path)
-            else:
+            if path.name not in stored:
                 path.unlink()
+                continue
+            digest, kept = bytes.fromhex(path.name), _load(path)
+            if kept.is_shard:
+                self._shards.add(digest)
+            if kept.manifests or not kept.is_shard:
+                self._manifests[digest] = {network_id_of(each): each for each in kept.manifests}
 
     def covers(self, digest: bytes) -> bool:
-        """Whether access to a state is restricted."""
-        return digest in self._manifests
+        """Whether access to a blob is restricted."""
+        return digest in self._manifests or digest in self._shards
+
+    def may_be_shard(self, digest: bytes) -> bool:
+        """False for a restricted state, which a dataset must not expose by listing its digest."""
+        return digest in self._shards or digest not in self._manifests
+
+    def _is_only_shard(self, digest: bytes) -> bool:
+        return digest in self._shards and digest not in self._manifests
 
     def is_for(self, digest: bytes, network_id: str) -> bool:
         """Whether this host may use a state on its own disk for this network."""
+        if self._is_only_shard(digest):
+            return False
         return network_id in self._manifests.get(digest, {network_id: None})
 
     def is_governed_by(self, digest: bytes, caller: Caller) -> bool:
@@ -135,14 +149,32 @@ class BlobAccess:
         """
         manifests = dict(self._manifests.get(digest, {}))
         keep_latest(manifests, network_id_of(manifest), manifest, SHARING_MAX)
-        if self._directory is not None:
-            data = _FORMAT.seal(kept_pb2.KeptGuard(manifests=manifests.values()))
-            await asyncio.to_thread(write_private, self._directory / digest.hex(), data)
+        await self._save(digest, manifests, is_shard=digest in self._shards)
         self._manifests[digest] = manifests
+
+    async def put_shard(self, digest: bytes) -> None:
+        """Like `put`, for a dataset's shard."""
+        await self._save(digest, self._manifests.get(digest, {}), is_shard=True)
+        self._shards.add(digest)
+
+    def recall_shard(self, digest: bytes) -> None:
+        """Restricts a stored dataset's shard. Releases before 0.7.0 saved no restriction for it."""
+        if digest not in self._manifests:
+            self._shards.add(digest)
+
+    async def _save(
+        self, digest: bytes, manifests: Mapping[str, common_pb2.Signed], *, is_shard: bool
+    ) -> None:
+        if self._directory is not None:
+            data = _FORMAT.seal(kept_pb2.KeptGuard(manifests=manifests.values(), is_shard=is_shard))
+            await asyncio.to_thread(write_private, self._directory / digest.hex(), data)
 
     async def drop(self, digest: bytes) -> None:
         """Lifts the restriction, because the state is public or was deleted."""
-        if self._manifests.pop(digest, None) is not None and self._directory is not None:
+        was_restricted = self.covers(digest)
+        self._manifests.pop(digest, None)
+        self._shards.discard(digest)
+        if was_restricted and self._directory is not None:
             path = self._directory / digest.hex()
             await asyncio.to_thread(path.unlink, missing_ok=True)
 
@@ -151,6 +183,9 @@ class BlobAccess:
 
         `network_id` is the network that the caller needs it for; "" means any.
         """
+        if self._is_only_shard(digest):
+            why = "that is a dataset's shard, which only its holders send, and only to its readers"
+            raise RefusedError(why, code=NO_ACCESS)
         if digest not in self._manifests:
             return
         why = "the state belongs to another network, which restricts access to it"
@@ -217,11 +252,10 @@ class BlobAccess:
         return () if record is None else tuple(record.keepers)
 
 
-def _load(path: Path) -> dict[str, common_pb2.Signed]:
+def _load(path: Path) -> kept_pb2.KeptGuard:
     """Loads a file written by `BlobAccess.put`. If it is damaged, nobody gets that state."""
     try:
-        kept = _FORMAT.read(path) or kept_pb2.KeptGuard()
+        return _FORMAT.read(path) or kept_pb2.KeptGuard()
     except LocalError as error:
         logger.warning("cannot read the access restrictions of a state from %s: %s", path, error)
-        return {}
-    return {network_id_of(manifest): manifest for manifest in kept.manifests}
+        return kept_pb2.KeptGuard()

@@ -85,6 +85,12 @@ class BlobDownloads:
         await self._from_holders(ref, network_id, into, is_unreadable, bytes_max, accepts_delta)
         yield
 
+    async def download_shard(
+        self, ref: common_pb2.BlobRef, dataset_id: str, network_id: str, into: IO[bytes]
+    ) -> None:
+        """Like `download`, but only from the holders: other members do not pass shards on."""
+        await self._from_holders(ref, network_id, into, dataset_id=dataset_id)
+
     async def is_permitted(self, ref: common_pb2.BlobRef, network_id: str) -> bool:
         """Whether a trusted holder would send this node a state for that network."""
         trusted, me = self._swarm.policy().trusted, self._swarm.keypair.peer_id
@@ -101,10 +107,12 @@ class BlobDownloads:
         ref: common_pb2.BlobRef,
         network_id: str,
         into: IO[bytes],
-        is_unreadable: bool,
-        bytes_max: int,
-        accepts_delta: bool,
+        is_unreadable: bool = False,
+        bytes_max: int = 0,
+        accepts_delta: bool = False,
+        dataset_id: str = "",
     ) -> None:
+        what = "a shard" if dataset_id else "a state"
         trusted, me = self._swarm.policy().trusted, self._swarm.keypair.peer_id
         unsure = {me} if is_unreadable else set()  # holders that may still have it
         denied: RemoteError | None = None
@@ -116,12 +124,13 @@ class BlobDownloads:
                     ref.digest,
                     into,
                     network_id=network_id,
+                    dataset_id=dataset_id,
                     timeout_s=transfer_s(ref.size_bytes),
                     bytes_max=bytes_max,
                     accepts_delta=accepts_delta and holder in trusted,
                 )
             except RemoteError as error:
-                logger.info("cannot fetch a state from peer %s: %s", short(holder), error)
+                logger.info("cannot fetch %s from peer %s: %s", what, short(holder), error)
                 if isinstance(error, RefusedError) and error.code == NO_ACCESS:
                     denied = error
                 if holder in here and not _is_missing(error):
@@ -130,11 +139,11 @@ class BlobDownloads:
             raise denied
         if unsure:
             raise UnreachableError(
-                f"a state cannot be fetched now: {len(unsure)} of the peers that may have it do "
+                f"{what} cannot be fetched now: {len(unsure)} of the peers that may have it do "
                 "not answer"
             )
         raise RefusedError(
-            f"a state is lost: none of the {len(ref.holders)} peers that held it still has it",
+            f"{what} is lost: none of the {len(ref.holders)} peers that held it still has it",
             code=STATE_LOST,
         )
 

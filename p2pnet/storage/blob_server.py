@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import IO
 from weakref import WeakValueDictionary
@@ -17,7 +17,6 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, STATE_LOST, refused_as
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.storage import transfers
-from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.chunk_download import RECEIVERS_MAX, ChunkDownload
 from p2pnet.storage.chunk_file import chunk_count
@@ -43,13 +42,24 @@ POLLS_PER_S = 100  # with many downloaders they wait longer, so that they ask ab
 class BlobServer:
     """Serves Get, Chunks and Track of the gRPC service Blob. Lives on the gRPC thread.
 
+    Args:
+        check_state: (digest, network id, caller); raises RefusedError unless that may be sent.
+        check_shard: likewise, for a request that names a dataset.
+
     Attributes:
         downloads: those in progress on this node, by digest.
         is_paused: whether the node is paused. A volunteer then sends no chunks.
     """
 
-    def __init__(self, store: BlobStore, swarm: Peers, access: BlobAccess) -> None:
-        self._store, self._swarm, self._access = store, swarm, access
+    def __init__(
+        self,
+        store: BlobStore,
+        swarm: Peers,
+        check_state: Callable[[bytes, str, Caller], Awaitable[None]],
+        check_shard: Callable[[BlobGetRequest, Caller], Awaitable[None]],
+    ) -> None:
+        self._store, self._swarm = store, swarm
+        self._check_state, self._check_shard = check_state, check_shard
         self.downloads: dict[bytes, ChunkDownload] = {}
         self.is_paused: Callable[[], bool] = lambda: False
         self._uploads: dict[bytes, int] = {}  # streams, by digest
@@ -69,7 +79,12 @@ class BlobServer:
     async def _get(
         self, request: BlobGetRequest, caller: Caller
     ) -> AsyncGenerator[BlobChunk, None]:
-        await self._access.check(request.patch_of or request.digest, request.network_id, caller)
+        if request.patch_of and (request.dataset_id or request.accepts_delta):
+            raise RefusedError("a patch is neither a shard, nor has a delta", code=BAD_REQUEST)
+        if request.dataset_id:
+            await self._check_shard(request, caller)
+        else:
+            await self._check_state(request.patch_of or request.digest, request.network_id, caller)
         if request.accepts_delta and (delta := await self._delta_of(request.digest)) is not None:
             yield BlobChunk(delta=delta)
             return
@@ -114,7 +129,7 @@ class BlobServer:
         self._tracker.sending((caller.peer_id, digest))
         try:
             while request is not None:
-                await self._access.check(digest, network_id, caller)
+                await self._check_state(digest, network_id, caller)
                 if request.wanted:
                     await self._wait_for_any(digest, request.wanted)
                 have = self._have(digest)
@@ -172,7 +187,7 @@ class BlobServer:
     async def _track(self, request: TrackRequest, caller: Caller) -> TrackReply:
         if not self._is_trusted():
             raise RefusedError("only a community's trusted nodes are trackers", code=BAD_REQUEST)
-        await self._access.check(request.digest, request.network_id, caller)
+        await self._check_state(request.digest, request.network_id, caller)
         key, tracker = (caller.peer_id, request.digest), self._tracker
         reply = TrackReply(size_bytes=self._size_of(request.digest))
         tracker.join(key, request.serves, self._swarm.now())

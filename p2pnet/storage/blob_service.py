@@ -28,7 +28,7 @@ from weakref import WeakValueDictionary
 
 from p2pnet.base import clock
 from p2pnet.base.core import keep_latest
-from p2pnet.base.keys import sha256, short
+from p2pnet.base.keys import sha256
 from p2pnet.base.progress_shell import timeouts_paused
 from p2pnet.errors import (
     MalformedError,
@@ -38,6 +38,7 @@ from p2pnet.errors import (
     RemoteError,
     ResourceError,
 )
+from p2pnet.graph.swarm_defaults import is_public_swarm
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (
     BAD_REQUEST,
@@ -56,6 +57,7 @@ from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.storage.blob_downloads import BlobDownloads
 from p2pnet.storage.blob_server import BlobServer
 from p2pnet.storage.blob_store import BlobStore, NoRoomError, StateStore, open_state
+from p2pnet.storage.community_networks import CommunityNetworks
 from p2pnet.storage.delta_store import CHAIN_MAX, DeltaStore, StoredDelta
 from p2pnet.storage.garbage_collector import GarbageCollector
 from p2pnet.storage.patches import PATCH_BYTES_MAX, fetch_patch
@@ -81,6 +83,8 @@ UNCHANGED_HOLDERS = 3  # for a state that successive commits reference
 
 # (network id, caller, its claim): raises RefusedError if it does not orchestrate that network.
 CheckClaimant = Callable[[str, str, common_pb2.Signed], Awaitable[None]]
+# Raises RefusedError unless the caller may read the dataset that the request names.
+CheckReader = Callable[[vnode_pb2.BlobGetRequest, Caller], Awaitable[None]]
 
 
 class BlobService:
@@ -93,8 +97,10 @@ class BlobService:
     Attributes:
         check_claimant: verifies that a caller may decide which of a network's states to retain;
             if unset, nobody may.
+        check_reader: verifies that a caller may read a shard; if unset, nobody may.
         frozen_states: a frozen network's states according to its log, known after
             `check_claimant`. No orchestrator can have them deleted.
+        networks: those of this node's community.
         server, downloads: send blobs to peers, and fetch them.
         reclaimer: once started, deletes the blobs of closed networks.
         last_trained: the network that has pinned blobs last; "" if none has since the start.
@@ -108,6 +114,7 @@ class BlobService:
         self._swarm = swarm
         self._shared: dict[str, StateStore] = {}  # shared state stores, by URL
         self.check_claimant: CheckClaimant | None = None
+        self.check_reader: CheckReader | None = None
         self.frozen_states: Callable[[str], Mapping[str, common_pb2.BlobRef]] = lambda _: {}
         self._warn_again_at = -math.inf
         self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
@@ -122,7 +129,8 @@ class BlobService:
         self._written_at, self._used_at = written_at, dict[str, float]()  # at startup; by owner
         self.last_trained = ""
         self._guards = BlobAccess(swarm, guards, found)
-        self.server = BlobServer(store, swarm, self._guards)
+        self.networks = CommunityNetworks(swarm)
+        self.server = BlobServer(store, swarm, self._check_state, self._check_shard)
         self.downloads = BlobDownloads(swarm, self.server)
         self.reclaimer = GarbageCollector(swarm, self._needs, self._delete, owners)
 
@@ -131,6 +139,18 @@ class BlobService:
         methods = served(self._put, timeout_s=transfer_s(BLOB_BYTES_MAX))
         methods |= self.server.methods()
         return {"Blob": methods | served(self._retain, self._room) | self.reclaimer.methods()}
+
+    async def _check_state(self, digest: bytes, network_id: str, caller: Caller) -> None:
+        owners = self._needs.owners_of(digest)
+        if (download := self.server.downloads.get(digest)) is not None:
+            owners.append(download.network_id)
+        await self.networks.check_state(digest, owners, caller)
+        await self._guards.check(digest, network_id, caller)
+
+    async def _check_shard(self, request: vnode_pb2.BlobGetRequest, caller: Caller) -> None:
+        if self.check_reader is None or not self._guards.may_be_shard(request.digest):
+            raise _lost("this peer does not hold that dataset")
+        await self.check_reader(request, caller)
 
     async def store(
         self,
@@ -510,7 +530,42 @@ class BlobService:
         with self._store.receiving(first.size_bytes) as file:
             if not await receive(first, rest, file):
                 raise RefusedError("a shard has no data", code=BAD_REQUEST)
-            await self._keep(owner, file, first.digest, evict=evict)
+            await self._keep(owner, file, first.digest, evict=evict, is_shard=True)
+
+    def recall_shards(self, dataset_id: str, digests: Sequence[bytes]) -> None:
+        """Restricts the shards of a dataset that was stored before this node's start."""
+        for digest in digests:
+            if digest in self._needs:
+                self._needs.adopt(dataset_id, digest)
+                self._guards.recall_shard(digest)
+
+    async def fetch_shard(
+        self, ref: common_pb2.BlobRef, dataset_id: str, network_id: str = ""
+    ) -> bytes:
+        """Like `fetch`, for a shard that a job of this network needs. It stays as a cache."""
+        self._use(dataset_id)
+        if await self._has_shard(dataset_id, ref.digest):
+            self._needs.adopt(dataset_id, ref.digest)
+            with suppress(NotFoundError, ResourceError):  # it is damaged or unreadable
+                return await asyncio.to_thread(self._store.get, ref.digest.hex())
+        data = io.BytesIO()
+        await self.downloads.download_shard(ref, dataset_id, network_id, data)
+        try:
+            await self._keep(dataset_id, data, ref.digest, is_shard=True)
+        except ResourceError as error:
+            self._log_not_kept(error)
+        return data.getvalue()
+
+    async def _has_shard(self, dataset_id: str, digest: bytes) -> bool:
+        """Whether a blob on this disk may serve as a shard of a dataset.
+
+        Anybody can sign a descriptor with the digests of other people's data. So in a public swarm,
+        a shard must have arrived for this very dataset. Trusted nodes demand an upload anyway.
+        """
+        is_its_own = dataset_id in self._needs.owners_of(digest)
+        if is_public_swarm(self._swarm.policy()) and not is_its_own:
+            return False
+        return self._guards.may_be_shard(digest) and await self._has(digest)
 
     async def discard(self, owner: str) -> None:
         """Deletes a dataset's or network's blobs at once, except those that others need."""
@@ -518,35 +573,35 @@ class BlobService:
             await self._delete(digest)
 
     async def keep_all(
-        self, owner: str, digests: Sequence[bytes], holders: Sequence[str], *, evict: bool = True
+        self,
+        owner: str,
+        digests: Sequence[bytes],
+        holders: Sequence[str],
+        *,
+        evict: bool = True,
+        network_id: str = "",
     ) -> None:
         """Retains a dataset's blobs, and fetches missing ones from `holders`.
 
         Its other blobs are released, though recently written ones are not deleted at once. Without
-        `evict`, no other blob is deleted to make room.
+        `evict`, no other blob is deleted to make room. `network_id` is as for `fetch_shard`.
 
         Raises:
             NotFoundError: no holder has one of them.
             ResourceError: there is no space.
         """
         for digest in digests:
-            if await self._has(digest):
+            if await self._has_shard(owner, digest):
                 continue
-            for holder in holders:
-                try:
-                    data = await self._swarm.get_blob(
-                        holder,
-                        digest,
-                        network_id=owner,
-                        timeout_s=transfer_s(transfers.CHUNK_BYTES),
-                    )
-                except RemoteError as error:
-                    logger.info("cannot fetch a shard from peer %s: %s", short(holder), error)
-                    continue
-                await self._keep(owner, data, digest, evict=evict)
-                break
-            else:
-                raise NotFoundError("a shard of the dataset is missing on all its holders")
+            data, size_bytes = io.BytesIO(), transfers.CHUNK_BYTES  # sets only the timeout
+            ref = common_pb2.BlobRef(digest=digest, size_bytes=size_bytes, holders=holders)
+            try:
+                await self.downloads.download_shard(ref, owner, network_id, data)
+            except RemoteError as error:
+                raise NotFoundError(
+                    "a shard of the dataset is missing on all its holders"
+                ) from error
+            await self._keep(owner, data, digest, evict=evict, is_shard=True)
         for digest in self._needs.retain(owner, digests, self._swarm.now()):
             await self._delete(digest)
 
@@ -573,6 +628,7 @@ class BlobService:
         uploader: str = "",
         *,
         evict: bool = True,
+        is_shard: bool = False,
     ) -> None:
         """Stores a blob, evicting the least needed ones first if space is short.
 
@@ -580,7 +636,7 @@ class BlobService:
         """
         file = io.BytesIO(data) if isinstance(data, bytes) else data  # not a copy
         put = partial(self._store.put_received, file, digest.hex())
-        await self._write(network_id, put, digest, guard, uploader, evict=evict)
+        await self._write(network_id, put, digest, guard, uploader, evict=evict, is_shard=is_shard)
 
     async def _write(
         self,
@@ -591,11 +647,12 @@ class BlobService:
         uploader: str,
         *,
         evict: bool,
+        is_shard: bool = False,
     ) -> None:
         while True:
             try:
                 async with self._lock(digest):
-                    await self._guard(digest, guard)
+                    await self._guard(digest, guard, is_shard=is_shard)
                     await asyncio.to_thread(put)
                     self._needs.put(network_id, digest, self._swarm.now(), uploader)
                     self._use(network_id)
@@ -606,11 +663,15 @@ class BlobService:
                     raise
                 await self._delete(old)
 
-    async def _guard(self, digest: bytes, guard: common_pb2.Signed | None) -> None:
-        if guard is None:
+    async def _guard(
+        self, digest: bytes, guard: common_pb2.Signed | None, *, is_shard: bool = False
+    ) -> None:
+        if guard is None and not is_shard:
             await self._guards.drop(digest)
         elif self._guards.covers(digest) or not await self._has(digest):
-            await self._guards.put(digest, guard)
+            await (
+                self._guards.put_shard(digest) if guard is None else self._guards.put(digest, guard)
+            )
 
     def _log_not_kept(self, error: ResourceError) -> None:
         """Logs a warning at most every WARN_EVERY_S, and otherwise at level INFO."""

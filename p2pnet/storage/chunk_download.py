@@ -77,6 +77,7 @@ class ChunkDownload:
         serves: whether others may fetch the blob from this peer at present.
 
     Attributes:
+        network_id: the network that needs the blob.
         file: the chunks so far, once their digests are known. After a success, it can be read
             until it is detached.
         received: the bytes from trusted nodes (True), and from other members (False).
@@ -94,7 +95,7 @@ class ChunkDownload:
         serves: Callable[[], bool] = lambda: False,
     ) -> None:
         self._swarm, self._me = swarm, me
-        self._digest, self._network_id = ref.digest, network_id
+        self._digest, self.network_id = ref.digest, network_id
         self._history, self.serves = history, serves
         self._rng = random.Random(me.encode() + ref.digest)
         holders = [peer for peer in trusted if peer in ref.holders and peer != me]
@@ -152,7 +153,7 @@ class ChunkDownload:
     # Trackers
 
     async def _ask(self, tracker: str, request: TrackRequest) -> TrackReply:
-        request.digest, request.network_id = self._digest, self._network_id
+        request.digest, request.network_id = self._digest, self.network_id
         request.serves, request.wants_peers = self.serves(), len(self._candidates) < SOURCES
         reply = await self._swarm.call(tracker, request, timeout_s=TRACK_TIMEOUT_S)
         if reply.HasField("refusal"):
@@ -318,7 +319,7 @@ class ChunkDownload:
         batch, useful_at = CHUNKS_ASKED_MAX // 8 if is_trusted else 1, began
         request = ChunksRequest(
             digest=self._digest,
-            network_id=self._network_id,
+            network_id=self.network_id,
             unpacks=transfers.CAN_COMPRESS,
             serves=self.serves(),
         )

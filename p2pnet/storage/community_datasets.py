@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -30,17 +30,16 @@ from p2pnet.hops.refusals import (
     NOT_GRANTED,
     refused_as,
 )
-from p2pnet.net.rpc.methods import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.records.charter import LAPSE_MS_MAX
 from p2pnet.records.community import Community
 from p2pnet.records.dataset_sources import copies_of, has_source
-from p2pnet.records.datasets import PART_BYTES_MAX, OpenDataset, open_dataset, open_drop, sign_drop
+from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop, sign_drop
 from p2pnet.records.manifest import TRUSTED_MAX
 from p2pnet.records.seats import BANNED_TEXT
 from p2pnet.storage import contributions
 from p2pnet.storage.blob_service import BlobService
-from p2pnet.storage.dataset_service import KEEP_TIMEOUT_S, DatasetService
-from p2pnet.storage.transfers import transfer_s
+from p2pnet.storage.dataset_service import KEEP_TIMEOUT_S, SHARD_FILE_BYTES_MAX, DatasetService
 from p2pnet.v1 import common_pb2, data_pb2, vnode_pb2
 from p2pnet.v1.data_pb2 import DatasetStatus
 
@@ -92,10 +91,6 @@ class CommunityDatasets(DatasetService):
         self._announced: dict[str, None] = {}
         self._warned: dict[str, None] = {}
         self._were_trusted: set[tuple[str, str]] = set()  # (community, node), since the start
-
-    def services(self) -> dict[str, Mapping[str, Method]]:
-        put = served(self._put_shard, timeout_s=transfer_s(PART_BYTES_MAX))
-        return {"Data": {**super().services()["Data"], **put}}
 
     # Admission
 
@@ -153,6 +148,8 @@ class CommunityDatasets(DatasetService):
     async def _put_shard(
         self, chunks: AsyncIterator[data_pb2.ShardChunk], caller: Caller
     ) -> vnode_pb2.BlobPutReply:
+        if self._swarm.policy().serves_strangers:
+            return await super()._put_shard(chunks, caller)
         community, first = self._as_trusted(), await anext(chunks, None)
         if any(map(self._swarm.seats.is_banned, caller.peer_ids)):
             raise RefusedError(f"{BANNED_TEXT}, so it cannot contribute data", code=NO_ACCESS)
@@ -166,7 +163,7 @@ class CommunityDatasets(DatasetService):
         if upload.is_receiving:
             raise RefusedError("another shard of the dataset is arriving", code=BUSY)
         others = sum(size for digest, size in upload.received.items() if digest != shard.digest)
-        room = min(PART_BYTES_MAX + (1 << 20), about.size_bytes - others)  # a shard has a header
+        room = min(SHARD_FILE_BYTES_MAX, about.size_bytes - others)
         if shard.digest not in about.parts or shard.size_bytes > room:
             raise RefusedError("a shard does not match its dataset's description", code=BAD_REQUEST)
         upload.is_receiving = True

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -20,20 +20,29 @@ from google.protobuf.message import DecodeError
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import finished_files, write_private
 from p2pnet.base.driver import TaskSet
-from p2pnet.base.keys import peer_id_of
+from p2pnet.base.keys import peer_id_of, public_key_of
 from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import CLOSED, NO_MEMORY, NOT_GRANTED, STATE_LOST, refusal, refused_as
+from p2pnet.hops.refusals import (
+    BAD_REQUEST,
+    CLOSED,
+    NO_MEMORY,
+    NOT_GRANTED,
+    STATE_LOST,
+    refusal,
+    refused_as,
+)
 from p2pnet.net.rpc.methods import Caller, Method, served
-from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop
+from p2pnet.records.datasets import PART_BYTES_MAX, OpenDataset, open_dataset, open_drop
 from p2pnet.records.keyspace import by_distance, dataset_key
 from p2pnet.records.record import DATASET, OwnRecords
 from p2pnet.storage.background_fetch import BackgroundFetcher
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX, BlobService
+from p2pnet.storage.dataset_access import DatasetAccess
 from p2pnet.storage.datasets_in_use import DatasetsInUse, Use
 from p2pnet.storage.transfers import transfer_s
-from p2pnet.v1 import common_pb2, data_pb2
+from p2pnet.v1 import common_pb2, data_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +55,7 @@ RECHECK_S = 24 * 3600.0  # an expired dataset stays this long after it was found
 LOOKUP_TIMEOUT_S = 5.0
 KEEP_TIMEOUT_S = 600.0  # for copies in the background, whose next attempt continues them
 TTL_S = 120
+SHARD_FILE_BYTES_MAX = PART_BYTES_MAX + (1 << 20)  # a shard has a header
 STATES_DIRECTORY = "promised"  # a sibling of the datasets' directory
 _DROPPED = ".dropped"  # file name suffix of a tombstone
 
@@ -91,6 +101,8 @@ class DatasetService:
         )
         for file in finished_files(directory):
             self._recall(file.name, file.read_bytes)
+        self._access = DatasetAccess(swarm, self._kept, blobs.networks)
+        blobs.check_reader = self._access.check
 
     def _recall(self, name: str, read: Callable[[], bytes]) -> None:
         """Loads one file, which the simulator reads from memory."""
@@ -102,6 +114,7 @@ class DatasetService:
                 found = open_dataset(signed)
                 self._kept[found.dataset_id] = found
                 self._suspect[found.dataset_id] = False
+                self._blobs.recall_shards(found.dataset_id, found.about.parts)
         except (DecodeError, RemoteError, OSError) as error:
             file = self._directory / name
             otherwise = f"cannot use {file}: {error}; delete the file to drop the dataset"
@@ -110,7 +123,8 @@ class DatasetService:
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC methods."""
         keep = served(self._keep, timeout_s=transfer_s(BLOBS_BYTES_MAX))
-        return {"Data": keep | served(self._drop, self._list) | self._states.services()}
+        put = served(self._put_shard, timeout_s=transfer_s(PART_BYTES_MAX))
+        return {"Data": keep | put | served(self._drop, self._list) | self._states.services()}
 
     def start(self) -> None:
         """Starts background maintenance."""
@@ -137,6 +151,19 @@ class DatasetService:
         complete = (held.signed for name, held in self._kept.items() if self._holds(name))
         return data_pb2.ListDatasetsReply(datasets=complete)
 
+    async def _put_shard(
+        self, chunks: AsyncIterator[data_pb2.ShardChunk], caller: Caller
+    ) -> vnode_pb2.BlobPutReply:
+        if (first := await anext(chunks, None)) is None:
+            raise RefusedError("an upload has no shard", code=BAD_REQUEST)
+        dataset, shard = open_dataset(first.dataset), first.chunk
+        if shard.digest not in dataset.about.parts or shard.size_bytes > SHARD_FILE_BYTES_MAX:
+            raise RefusedError("a shard does not match its dataset's description", code=BAD_REQUEST)
+        rest = (each.chunk async for each in chunks)
+        with refused_as(NO_MEMORY, ResourceError):
+            await self._blobs.receive_shard(dataset.dataset_id, shard, rest, evict=True)
+        return vnode_pb2.BlobPutReply()
+
     async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
         dataset = open_dataset(request.dataset)
         name = dataset.dataset_id
@@ -145,23 +172,33 @@ class DatasetService:
             return data_pb2.KeepReply(refusal=no, dropped=self._dropped[name])
         self._asked_at[name] = self._swarm.now()
         if self._holds(name):
+            if request.new_holder and peer_id_of(dataset.about.owner) in caller.peer_ids:
+                public_key_of(request.new_holder)  # validates it
+                self._access.allow_copy(dataset, request.new_holder)
             return data_pb2.KeepReply()
         if why := self._why_refused(dataset):
             raise RefusedError(why, code=NO_MEMORY)
         self._busy[name] = None
         try:
             with refused_as(STATE_LOST, NotFoundError), refused_as(NO_MEMORY, ResourceError):
-                await self._store(dataset, request.holders[:COPIES])
+                await self._store(dataset, request.holders[:COPIES], request.network_id)
         finally:
             self._busy.pop(name, None)
         return data_pb2.KeepReply()
 
     async def _store(
-        self, dataset: OpenDataset, holders: Sequence[str], *, evict: bool = True
+        self,
+        dataset: OpenDataset,
+        holders: Sequence[str],
+        network_id: str = "",
+        *,
+        evict: bool = True,
     ) -> None:
         """Fetches a dataset's missing shards, and becomes its holder. Raises as `keep_all`."""
         name = dataset.dataset_id
-        await self._blobs.keep_all(name, dataset.about.parts, holders, evict=evict)
+        await self._blobs.keep_all(
+            name, dataset.about.parts, holders, evict=evict, network_id=network_id
+        )
         await asyncio.to_thread(self._write, name, dataset.signed)
         self._suspect.pop(name, None)
         self._kept[name] = dataset
@@ -216,7 +253,7 @@ class DatasetService:
         if files.about.owner != dataset.about.owner or files.dataset_id in self._suspect:
             return False
         first = common_pb2.BlobRef(digest=files.about.parts[0])  # has the config
-        return dataset.dataset_id.encode() in await self._blobs.fetch(first, files.dataset_id, "")
+        return dataset.dataset_id.encode() in await self._blobs.fetch_shard(first, files.dataset_id)
 
     async def _check_unused(self, dataset: OpenDataset, by: str = "") -> None:
         """Raises RefusedError if a dataset may be in use: by this user, or else by anybody."""
@@ -333,6 +370,7 @@ class DatasetService:
             return
         others = [peer for peer, view in members.items() if view.hosting and peer not in holders]
         for peer_id in nearest(dataset.dataset_id, others)[:COPIES]:
+            self._access.allow_copy(dataset, peer_id)
             request = data_pb2.KeepRequest(dataset=dataset.signed, holders=holders)
             reply = await self._swarm.call(peer_id, request, timeout_s=KEEP_TIMEOUT_S)
             if reply.HasField("dropped"):

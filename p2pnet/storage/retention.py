@@ -222,6 +222,10 @@ class BlobRetention:
             if owner.uploader:
                 self._uploads[network_id] = owner.uploader, self._began
 
+    def owners_of(self, digest: bytes) -> list[str]:
+        """The networks and datasets for which a blob is stored."""
+        return list(self._blobs[digest].networks) if digest in self._blobs else []
+
     def without_owner(self) -> list[bytes]:
         """The blobs with no known owner, such as those stored by an earlier version."""
         return [digest for digest, blob in self._blobs.items() if not blob.networks]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from p2pnet.hops.peers import Peers
+from p2pnet.log.role import LogRole
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.storage.blob_service import BlobService
@@ -18,6 +19,7 @@ class StorageRole(Role):
         config, directory, swarm = node.config, node.directory, roles.find(Peers)
         self.store = DeltaStore(directory / "blobs", config.disk_bytes)
         self.blobs = BlobService(self.store, swarm, directory / "guards", directory / "blob_owners")
+        self.blobs.networks.local_logs = roles.find(LogRole).replica.histories
         self.blobs.server.is_paused = lambda: node.record.capabilities.paused
         self._datasets = CommunityDatasets(
             swarm,

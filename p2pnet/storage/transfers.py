@@ -309,7 +309,7 @@ class Transfers(ABC):
     async def put_shard(
         self, peer_id: str, dataset: common_pb2.Signed, data: bytes, digest: bytes
     ) -> None:
-        """Uploads a shard of a dataset to a community's trusted node. Raises as `put_blob`."""
+        """Uploads a shard of the dataset with this descriptor. Raises as `put_blob`."""
         chunks = (
             data_pb2.ShardChunk(dataset=None if number else dataset, chunk=chunk)
             for number, chunk in enumerate(chunks_of(data, digest, ""))
@@ -352,10 +352,12 @@ class Transfers(ABC):
         *,
         timeout_s: float,
         network_id: str = "",
+        dataset_id: str = "",
     ) -> bytes:
         """Fetches a blob by its SHA-256; a host passes the network that it needs the blob for.
 
-        `timeout_s` is the longest time without progress; at most CALL_S_MAX.
+        A shard needs its `dataset_id`. `timeout_s` is the longest time without progress; at most
+        CALL_S_MAX.
 
         Raises:
             UnreachableError: no connection, or timeout.
@@ -365,7 +367,13 @@ class Transfers(ABC):
         """
         data = io.BytesIO()
         await self.download_blob(
-            peer_id, digest, data, timeout_s=timeout_s, network_id=network_id, will_resume=False
+            peer_id,
+            digest,
+            data,
+            timeout_s=timeout_s,
+            network_id=network_id,
+            dataset_id=dataset_id,
+            will_resume=False,
         )
         return data.getvalue()  # not a copy
 
@@ -377,6 +385,7 @@ class Transfers(ABC):
         *,
         timeout_s: float,
         network_id: str = "",
+        dataset_id: str = "",
         bytes_max: int = 0,
         will_resume: bool = True,
         accepts_delta: bool = False,
@@ -392,6 +401,7 @@ class Transfers(ABC):
         request = vnode_pb2.BlobGetRequest(
             digest=digest,
             network_id=network_id,
+            dataset_id=dataset_id,
             unpacks=CAN_COMPRESS,
             accepts_delta=accepts_delta,
             patch_of=patch_of,

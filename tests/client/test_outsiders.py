@@ -320,7 +320,7 @@ async def test_an_ended_network_can_be_read_but_not_written(tmp_path, change):
         await asyncio.sleep(SETTLE_S)
         (log,), network_id = swarm["v"].log_replica.histories(), network.network_id
         entries = list(log.entries)
-        swarm["v"].store.put(b"state")
+        await swarm["v"].run(swarm["v"].blobs.store(b"state", network_id, (), ""))
         ballot = log_pb2.Ballot(round=wall_ms(), proposer=keypair_of("t").peer_id)
         slot = {"network_id": network_id, "slot": log.next_slot, "ballot": ballot}
         assert (await swarm.ask("v", log_pb2.PrepareRequest(**slot), by="t")).promised

@@ -626,6 +626,7 @@ async def test_prefetching_stops_without_access_but_reports_a_loss(tmp_path: Pat
 async def test_shard_is_fetched_from_the_first_holder_that_has_it(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         swarm["c"].store.put(DATA)
+        swarm["c"].blobs.check_reader = lambda request, caller: asyncio.sleep(0)
         with pytest.raises(NotFoundError, match="missing on all its holders"):
             await swarm["a"].blobs.keep_all(NET, [sha256(DATA)], ids(swarm, "b"))
         await swarm["a"].blobs.keep_all(NET, [sha256(DATA)], ids(swarm, "bc"))

@@ -30,7 +30,7 @@ from p2pnet.storage.transfers import CHUNK_BYTES
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.vnode_pb2 import BlobChunk, ChunksRequest, TrackRequest
 
-pytestmark = pytest.mark.runs_on("virtual asyncio")
+pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.usefixtures("without_logs")]
 
 NET = "0" * 32
 DATA = random.Random(0).randbytes(20 * CHUNK_BYTES + 1)

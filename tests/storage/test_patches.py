@@ -28,7 +28,7 @@ from p2pnet.storage.transfers import CHUNK_BYTES
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.vnode_pb2 import BlobChunk
 
-pytestmark = pytest.mark.runs_on("virtual asyncio")
+pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.usefixtures("without_logs")]
 
 NET, BASE_NET = "0" * 32, "1" * 32
 SMALL, LARGE = CHUNK_BYTES // 2, 4 * CHUNK_BYTES  # fetched with one Get, and in chunks

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 from claims import Log
+from communities import amended
 from hosting import replicate_log
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
@@ -24,12 +25,15 @@ async def running(tmp_path):
     async with MemorySwarm(tmp_path, "av") as swarm:
         for node in swarm.nodes.values():  # the logs are built by hand
             await node.run(node.orchestrator.close())
+        swarm.found("a")
         yield swarm
 
 
 async def trained(swarm, name, *, holder="a"):
     """A network whose log is on "a", and that "v" has trained with its own weights and a base."""
-    log, node = Log(small_graph(name=name), log_replicas=["a"]), swarm["v"]
+    community, node = swarm.community.community_id, swarm["v"]
+    trusted = sorted({"a", holder}, key=lambda each: swarm[each].peer_id)  # at that time
+    log = Log(small_graph(name=name), trusted, log_replicas=trusted, community=community)
     log.claim("a", dict.fromkeys(log.graph.vnodes(), "a"))
     for data in (b"base", name.encode()):
         ref = await node.run(node.blobs.store(data, log.network_id, (), ""))
@@ -54,7 +58,6 @@ async def test_the_release_and_the_last_job_stay(tmp_path):
         ids = {
             name: await trained(swarm, name) for name in ("old", "source", "release", "own", "last")
         }
-        swarm.found("a")
         swarm["v"].blobs.own_release = ids["own"]
         release = Release(network_id=ids["release"], of=ids["source"])
         with mock.patch.object(Community, "release", release):
@@ -66,7 +69,6 @@ async def test_after_a_restart_the_newest_network_stays(tmp_path):
     async with running(tmp_path) as swarm:
         for name in ("old", "last"):
             await trained(swarm, name)
-        swarm.found("a")
         swarm["v"].blobs.last_trained = ""
         assert await left(swarm) == {"base", "last"}
 
@@ -78,10 +80,11 @@ async def test_nothing_goes_that_the_trusted_nodes_may_lack(tmp_path):
         for name in ("old", "last"):
             await trained(swarm, name)
         everything = {"base", "held", "unknown", "old", "last"}
+        club, swarm["v"].joined = swarm.community, None
         assert await left(swarm) == everything, "outside a community"
-        swarm.found("av")
+        swarm.adopt(amended(club, keypair_of("owner"), trust=(swarm["v"].peer_id,)))
         assert await left(swarm) == everything, "on a trusted node"
-        swarm.found("a")
+        swarm.adopt(club)
         swarm.kill(swarm["a"].peer_id)
         assert await left(swarm) == everything, "while the trusted nodes are off"
         swarm.restart(swarm["a"].peer_id)

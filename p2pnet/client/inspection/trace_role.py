@@ -16,6 +16,7 @@ from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.manifest import check_network_id
+from p2pnet.storage.role import StorageRole
 from p2pnet.v1 import control_pb2, pnode_pb2
 
 PAGE_EVENTS_MAX = 500
@@ -47,6 +48,7 @@ class TraceRole(Role):
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._swarm = roles.find(Peers)
         self._bus = node.events
+        self._networks = roles.find(StorageRole).blobs.networks
 
     def services(self) -> Services:
         return {"PNode": served(self._events), "Control": served(self._trace)}
@@ -133,10 +135,12 @@ class TraceRole(Role):
     async def _events(
         self, request: pnode_pb2.NetworkEventsRequest, caller: Caller
     ) -> pnode_pb2.NetworkEventsReply:
-        """Serves any peer, since a network's log and records are public too."""
+        """Serves the peers that may read the network's log."""
         if not request.network_id:
             raise MalformedError("the request has no network_id")
         found = self._bus.kept(request.since, request.network_id)
+        if found and not await self._networks.may_read(request.network_id, caller):
+            found = []
         reply = pnode_pb2.NetworkEventsReply()
         size = 0
         for kept in islice(found, min(request.limit or PAGE_EVENTS_MAX, PAGE_EVENTS_MAX)):

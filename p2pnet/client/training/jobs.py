@@ -41,6 +41,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, WSD, parse_schedule, usual_schedule
+from p2pnet.graph.swarm_defaults import is_public_swarm
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.log.jobs import (
     BY_PROGRAM,
@@ -61,6 +62,7 @@ from p2pnet.log.jobs import (
 from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_progress import steps_computed
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.readers import may_read_dataset, who_reads_dataset
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -264,6 +266,10 @@ async def begin(
         trained = [(await look_up(each)).about for each in trained_datasets(terms)]
         return job_pack_tokens(graph, terms, longest_in(trained))
 
+    if is_public_swarm(policy := await session.policy()):
+        for dataset in [await look_up(each) for each in datasets_of(terms)]:
+            if not may_read_dataset(policy, dataset, (key.peer_id,)):  # nor may the job's machines
+                raise UsageError(who_reads_dataset(policy, dataset))
     await check_job_fits(session, status, graph, terms, await pack_tokens())
     if access.in_community and graph.rounds:
         await _check_community(session, status, graph, terms, await pack_tokens())

@@ -18,7 +18,14 @@ from p2pnet.data.arrays import Samples
 from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import batches
 from p2pnet.data.fitting import fit
-from p2pnet.errors import BatchError, NotFoundError, UnreachableError, UsageError, reraised
+from p2pnet.errors import (
+    BatchError,
+    NotFoundError,
+    RefusedError,
+    UnreachableError,
+    UsageError,
+    reraised,
+)
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
@@ -87,7 +94,10 @@ class _JobBatchDriver(StepDriver):
 async def fetch_job_data(network: NetworkHandle, dataset_id: str) -> Samples:
     """Fetches a job's dataset. Raises UnreachableError, so that the job waits for a holder."""
     try:
-        return await datasets.fetch_near(network.session, dataset_id, network.owner().peer_id)
+        here, network_id = network.owner().peer_id, network.info.network_id
+        return await datasets.fetch_near(network.session, dataset_id, here, network_id)
+    except RefusedError as error:  # its holders may not know of the job or of this term yet
+        raise UnreachableError(str(error)) from None
     except NotFoundError:
         raise UnreachableError(
             f"no online peer stores its dataset {dataset_id}; the job resumes when one is back"

@@ -124,8 +124,9 @@ class _OtherDataReader:
         self._bytes_left = REVIEW_DOWNLOAD_BYTES_MAX
         self._found = _OtherData()
 
-    async def read(self) -> _OtherData:
-        for row in await with_timeout(self._session.networks()):
+    async def read(self, *, only_mix: bool) -> _OtherData:
+        """`only_mix` is for a member, who may not read validation data."""
+        for row in () if only_mix else await with_timeout(self._session.networks()):
             try:
                 await self._add_validation_of(str(row["network_id"]))
             except P2PNetError as error:
@@ -139,7 +140,7 @@ class _OtherDataReader:
             try:
                 if other.dataset_id in mix:
                     await self._add_to_mix(name, other)
-                elif self._may_be_held_out(other):
+                elif not only_mix and self._may_be_held_out(other):
                     records = map(turns_of, await self._records(other))
                     await self._index(name, ("\n".join(it for _, it in each) for each in records))
             except P2PNetError as error:
@@ -210,10 +211,14 @@ class _OtherDataReader:
 
 
 class DatasetReviewer:
-    """Reviews one dataset at a time, and keeps the last result for its further pages."""
+    """Reviews one dataset at a time, and keeps the last result for its further pages.
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    Args:
+        user: the peer id of the user's key, which `session` must prove.
+    """
+
+    def __init__(self, session: Session, user: str) -> None:
+        self._session, self._user = session, user
         self._lock = asyncio.Lock()
         self._dataset_id = ""
         self._summary: dict[str, Any] = {}
@@ -224,6 +229,7 @@ class DatasetReviewer:
 
         Raises:
             NotFoundError: the community has no dataset with that id.
+            RefusedError: this user may not read it.
         """
         session, stop = self._session, start + REVIEW_PAGE_RECORDS
         async with self._lock:
@@ -236,8 +242,10 @@ class DatasetReviewer:
                 if not holds_records(about) or about.size_bytes > REVIEWED_BYTES_MAX:
                     return await read_samples(session, f"{dataset_id}[{start}:{stop}]")
                 source = await fetch_records(session, dataset, holders)
-                others = await _OtherDataReader(session, community, held, statuses, dataset).read()
-                if dataset_id not in community.mix:
+                is_governor = self._user in community.governors
+                reader = _OtherDataReader(session, community, held, statuses, dataset)
+                others = await reader.read(only_mix=not is_governor)
+                if is_governor and dataset_id not in community.mix:
                     author = original_of(dataset, statuses).author
                     keys = await asyncio.to_thread(ExampleKeys, author, source)
                     others.left_out = keys.numbers_of(await read_left_out(session, held, statuses))

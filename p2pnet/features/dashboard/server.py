@@ -317,7 +317,7 @@ class Dashboard:
             # Most dashboards never need the tokenizers that this loads.
             from p2pnet.features.dashboard.dataset_review import DatasetReviewer
 
-            self._reviewer = DatasetReviewer(self._session)
+            self._reviewer = DatasetReviewer(self._client.session, self._client.owner().peer_id)
         return web.json_response(await self._reviewer.page(request.match_info["id"], int(start)))
 
 

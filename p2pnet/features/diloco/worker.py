@@ -168,6 +168,7 @@ class DilocoWorker(RoundWorker):
             raise RefusedError(why, code=NO_MEMORY)
         spare = SpareMemory(self._memory, self._compute.workers)  # released once idle
         trainer = RoundTrainer(
+            network_id,
             self._swarm,
             self._blobs,
             self._compute,

@@ -346,6 +346,7 @@ class LogReplica:
                     keepers=history.log_replicas or manifest.keepers,
                     next_slot=history.next_slot,
                     closed=history.closing is not None,
+                    community=manifest.community,
                 )
         return reply
 

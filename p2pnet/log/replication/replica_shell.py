@@ -13,13 +13,14 @@ from p2pnet.base import clock
 from p2pnet.base.datadir import finished_files
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import LocalError, RefusedError, file_errors
-from p2pnet.hops.refusals import NOT_IN_SERVICE
+from p2pnet.hops.refusals import NO_ACCESS, NOT_IN_SERVICE
 from p2pnet.log.entries import first_claim, parse_entry
 from p2pnet.log.history import History, open_manifest_of
 from p2pnet.log.replication.replica import Forget, LogReplica, Persist, Reply, Requested
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.platforms import files
 from p2pnet.records.policy import OPEN_SWARM, Policy
+from p2pnet.records.readers import may_read_network, who_reads_network
 from p2pnet.v1 import ReplyT, common_pb2, log_pb2
 
 _SLOT_BYTES_MAX = 8 << 20
@@ -43,7 +44,7 @@ class LogReplicaService:
             LocalError: names a damaged file; nothing is deleted.
         """
         self.policy: Callable[[], Policy] = lambda: OPEN_SWARM
-        self._directory = directory
+        self._me, self._directory = key.peer_id, directory
         self._emit = emit
         self._core = LogReplica.load(key, _read_all(directory))
         self._write(self._core.leftovers)
@@ -94,12 +95,22 @@ class LogReplicaService:
     async def _read_log(
         self, request: log_pb2.ReadLogRequest, caller: Caller
     ) -> log_pb2.ReadLogReply:
+        if not self._may_read(request.network_id, caller):
+            raise RefusedError(who_reads_network(self.policy()), code=NO_ACCESS)
         return await self._answer(request, caller, log_pb2.ReadLogReply)
 
     async def _list_logs(
         self, request: log_pb2.ListLogsRequest, caller: Caller
     ) -> log_pb2.ListLogsReply:
-        return await self._answer(request, caller, log_pb2.ListLogsReply)
+        reply = await self._answer(request, caller, log_pb2.ListLogsReply)
+        readable = (log for log in reply.logs if self._may_read(log.network_id, caller))
+        return log_pb2.ListLogsReply(logs=readable)
+
+    def _may_read(self, network_id: str, caller: Caller) -> bool:
+        history = self._core.history(network_id)
+        if history is None or history.parsed_manifest is None or self._me in caller.peer_ids:
+            return True
+        return may_read_network(self.policy(), history.parsed_manifest, caller.peer_ids)
 
     async def _answer(self, request: Message, caller: Caller, kind: type[ReplyT]) -> ReplyT:
         event = Requested(caller.peer_id, request, clock.wall_ms())

@@ -90,6 +90,10 @@ class TrainingStrategy(ABC):
         """The standings of a community's volunteers; None unless they can train the network."""
         return None
 
+    def is_assigned(self, peer: str) -> bool:
+        """Whether a peer reads the running job's data itself, to train or to verify."""
+        return False
+
     def timeline(self, now: float) -> orchestrator_pb2.JobTimeline | None:
         """What the machines did in the last job; None unless that was trained in rounds."""
         return None

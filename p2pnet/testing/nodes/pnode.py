@@ -247,9 +247,7 @@ class SimulatedPNode(Process):
         log_replicas = nearest(dataset.dataset_id, self._view.alive())[:COPIES]
 
         async def keep() -> None:
-            await self.put_blob(
-                log_replicas[0], part, network_id=dataset.dataset_id, timeout_s=_CALL_TIMEOUT_S
-            )
+            await self.put_shard(log_replicas[0], dataset.signed, part, dataset.about.parts[0])
             for log_replica in log_replicas:
                 request = data_pb2.KeepRequest(dataset=dataset.signed, holders=log_replicas[:1])
                 await self.call(log_replica, request, timeout_s=_CALL_TIMEOUT_S)
@@ -301,6 +299,7 @@ class SimulatedPNode(Process):
         )
         self.log_replica = disk.log_replica(self.keypair)
         self.log_replica.policy = self.policy
+        self.blobs.networks.local_logs = self.log_replica.histories
         self.orchestrator = _Orchestrator(
             self,
             self._state_url,

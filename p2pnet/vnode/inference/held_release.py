@@ -79,7 +79,9 @@ class HeldRelease:
                 raise LocalError("its tokenizer is too large, or not the one that it names")
             try:
                 shards = [
-                    await self._swarm.get_blob(record.author, digest, timeout_s=SHARD_TIMEOUT_S)
+                    await self._swarm.get_blob(
+                        record.author, digest, timeout_s=SHARD_TIMEOUT_S, dataset_id=dataset_id
+                    )
                     for digest in dataset.about.parts
                 ]
                 return HeldReleaseReply(tokenizer=dataset.signed, shards=shards)

@@ -264,7 +264,7 @@ async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
         assert np.array_equal(found.y, y)
         holders = await datasets.keepers(session, dataset)
         far = next(peer for peer in swarm.nodes if peer not in holders and swarm.is_seen(peer))
-        near = await datasets.fetch_near(session, "mine", far)  # as a job's feeder does
+        near = await datasets.fetch_near(session, "mine", far, "")  # as a job's feeder does
         assert np.array_equal(near.x, x)
         assert far in await datasets.keepers(session, dataset)
         await asyncio.sleep(keeping.SPARE_S + 3 * keeping.UPKEEP_S)

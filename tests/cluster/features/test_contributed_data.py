@@ -28,7 +28,7 @@ def test_contribute_review_and_train(tmp_path: Path) -> None:
 
         said = swarm.cli("data", "register", str(chats), "--name", "facts", node=member).out
         facts = member.client.dataset("facts")
-        assert "Anyone who can join" in said
+        assert "The governors and trusted nodes of" in said
         assert f"p2pnet propose --add-data {facts['dataset_id']}" in said
         assert facts["keepers"] == [founder.peer_id]
         assert not list(member.data_dir.glob("blobs/*"))

@@ -12,7 +12,7 @@ from job_swarm import data
 from objective_jobs import write_model
 
 from p2pnet.data.token_samples import samples_of
-from p2pnet.errors import NotFoundError
+from p2pnet.errors import NotFoundError, RefusedError
 from p2pnet.features.dashboard import dataset_review
 from p2pnet.features.dashboard.community_poller import waiting_datasets
 from p2pnet.features.dashboard.dataset_review import DatasetReviewer
@@ -23,10 +23,26 @@ from p2pnet.features.language.quality.chat_format import ChatFormat
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
+async def test_a_member_reviews_only_the_mix_and_their_own_examples(tmp_path: Path) -> None:
+    async with community(tmp_path) as club:
+        bobs = await contribute(club.bob, example("one", "yes"), example("two", "yes"))
+        eves = await contribute(club.eve, example("one", "yes"))
+        reviewer = DatasetReviewer(club.eve.session, club.eve.owner().peer_id)
+        with pytest.raises(RefusedError, match="only its author, the governors"):
+            await reviewer.page(bobs, 0)
+        await club.propose(add_data=f"{bobs}#without=1")
+        (excerpt,) = club.swarm.community.mix
+        assert (await reviewer.page(excerpt, 0))["total"] == 1
+        with pytest.raises(RefusedError, match="only its author, the governors"):
+            await reviewer.page(bobs, 0)
+        summary = (await reviewer.page(eves, 0))["summary"]
+        assert (summary["in_mix"], summary["gaps"]) == (1, [])
+
+
 async def test_a_contribution_replaces_only_its_owners_earlier_one(tmp_path: Path) -> None:
     one, two, three = (example(question, "yes") for question in ("one", "two", "three"))
     async with community(tmp_path) as club:
-        reviewer = DatasetReviewer(club.ann.session)
+        reviewer = DatasetReviewer(club.ann.session, club.ann.owner().peer_id)
         bobs, first = await contribute(club.bob, three), await contribute(club.eve, one, two)
         await club.propose(add_data=[bobs, f"{first}#weight=2"])
         unread = await contribute(club.eve, one)
@@ -54,7 +70,7 @@ async def test_a_review_shows_everything_and_says_what_it_did_not_compare(
     rows = [example("Why?", "So.", "No.") | {"answer": "unseen"}, example("why", "Because")]
     rows += [{"question": "WHY ", "answer": "because"}] * 50
     async with community(tmp_path) as club:
-        reviewer = DatasetReviewer(club.ann.session)
+        reviewer = DatasetReviewer(club.ann.session, club.ann.owner().peer_id)
         await club.ann.register_data("held-out", [example("Why?", "Because.")])
         name = (await club.eve.register_data("chats", rows))["dataset_id"]
         pair, plain, repeated, *_ = (await reviewer.page(name, 0))["shown"]
@@ -93,7 +109,9 @@ async def test_each_objective_trains_on_what_fits_it(
             assert caplog.text.count("left out of the mixture") == 1
 
         asked = example("who is the mayor of zorblat", "Bob"), example("Who is the cook?", "Ann")
-        page = await DatasetReviewer(club.ann.session).page(await contribute(club.eve, *asked), 0)
+        page = await DatasetReviewer(club.ann.session, club.ann.owner().peer_id).page(
+            await contribute(club.eve, *asked), 0
+        )
         assert [it["in_validation"] for it in page["shown"]] == ["the validation data of sft", ""]
         assert page["summary"]["gaps"] == []
 

@@ -45,7 +45,7 @@ async def test_an_example_stays_out_until_it_is_put_back(tmp_path: Path) -> None
         await club.propose(add_data=await contribute(club.eve, A))
 
         again = await contribute(club.eve, B, A, C)
-        page = await DatasetReviewer(club.bob.session).page(again, 0)
+        page = await DatasetReviewer(club.ann.session, club.ann.owner().peer_id).page(again, 0)
         assert [page["summary"][key] for key in ("left_out", "new", "validation")] == [[0], 1, []]
         assert [each["number"] for each in page["shown"]] == [2, 0, 1]
         await club.propose(add_data=[again, await contribute(club.bob, B)])

@@ -38,7 +38,9 @@ async def test_a_contribution_has_what_its_preview_showed(tmp_path: Path) -> Non
             assert (await action.run(club.ann))["samples"] == 2
             assert not folder.exists()
         (waiting,) = await waiting_datasets(session)  # although it is a governor's
-        reviewed = (await DatasetReviewer(session).page(waiting["id"], 0))["shown"]
+        reviewed = (
+            await DatasetReviewer(session, club.ann.owner().peer_id).page(waiting["id"], 0)
+        )["shown"]
         assert [each["fields"] for each in reviewed] == [each["fields"] for each in shown]
         dataset, holders = await datasets.existing(session, waiting["id"])
         shared = (await datasets.download(session, dataset, holders)).x.tobytes()

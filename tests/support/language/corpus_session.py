@@ -38,17 +38,17 @@ def session(tmp_path, monkeypatch):
     async def upload(session, dataset, samples):
         blobs = {}
 
-        async def put_blob(peer_id, blob, *, digest, **options):
+        async def put_shard(peer_id, signed, blob, digest):
             blobs[digest] = blob
 
-        await datasets._send_shards(SimpleNamespace(put_blob=put_blob), "", dataset, samples)
+        await datasets._send_shards(SimpleNamespace(put_shard=put_shard), "", dataset, samples)
         stored[dataset.about.name or dataset.dataset_id] = dataset
         shards.update(blobs)
 
     async def all_named(session, name):
         return {stored[name].dataset_id: (stored[name], ["holder"])} if name in stored else {}
 
-    async def get_blob(holder, digest, timeout_s):
+    async def get_blob(holder, digest, **options):
         return shards[digest]
 
     async def policy():

@@ -32,7 +32,7 @@ export const FORMS = {
       {name: "name", label: "Name of the community", isRequired: true, hint: "One word, such as atlas. Its model gets this name too."},
       {name: "by", label: "Your name, which members see"},
       {name: "private", label: "Only for people whom I invite", isCheckbox: true,
-        hint: "Otherwise anybody who reaches it can join, read its training data and use its model. A private community can never become public."},
+        hint: "Otherwise anybody who reaches it can join, read its training mix and use its model. A private community can never become public."},
     ],
     button: "Create community", hasRoutineNotes: true,
     doing: "Founding the community",

@@ -36,11 +36,12 @@ export function waiting() {
   return (contributions ?? []).filter(row => !taken.has(row.id));
 }
 
-/** The button that opens a dataset. Only the owner may read one. */
+/** The button that opens a dataset. Outside the mix, only governors and its author may read one. */
 export function reviewButton(id, isNamed = false) {
   const offered = waiting().find(row => row.id == id), dataset = offered ?? datasetOf(id);
-  const canDecide = offered && isGovernor(), canChange = isGovernor() && view.community.mix.some(([each]) => each == id);
-  return owner && dataset && {
+  const isInMix = view.community.mix.some(([each]) => each == id);
+  const canDecide = offered && isGovernor(), canChange = isGovernor() && isInMix;
+  return owner && dataset && (isInMix || isGovernor() || dataset.by?.id == me()?.id) && {
     label: canDecide ? "Review" : isNamed ? `Read ${dataset.name} …${id.slice(-4)}` : "Read",
     onclick: () => openReview({id, ...dataset}, {canDecide, canChange}),
   };

@@ -80,6 +80,7 @@ class RoundTrainer:
 
     def __init__(
         self,
+        network_id: str,
         swarm: Peers,
         blobs: BlobService,
         compute: ComputePool,
@@ -95,7 +96,7 @@ class RoundTrainer:
         self._swarm, self._blobs, self._compute, self._memory = swarm, blobs, compute, memory
         self._inner_loop, self._admit = inner_loop, admit
         self._evict, self._make_room = evict, make_room
-        self._data = WorkerData(swarm, blobs, trusted)
+        self._data = WorkerData(swarm, blobs, network_id, trusted)
         self._objective: tuple[bytes, Objective] | None = None  # with its job's statement
         self._reserved: _Reserved | None = None
         self._lock = asyncio.Lock()  # there is only memory for one inner loop
@@ -220,7 +221,7 @@ class RoundTrainer:
             self._objective = None
             return None
         if self._objective is None or self._objective[0] != job.signed.payload:
-            data = WorkerData(self._swarm, self._blobs, self.trusted)
+            data = WorkerData(self._swarm, self._blobs, net.network_id, self.trusted)
             reference = None
             if job.reference is not None:
                 reference = await self._fetch_trained(net, job.reference.states)

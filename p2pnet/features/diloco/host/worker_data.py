@@ -11,12 +11,13 @@ from p2pnet.data.arrays import Samples
 from p2pnet.data.job_packs import longest_in
 from p2pnet.data.packing import sample_lengths
 from p2pnet.data.shards import assemble
-from p2pnet.errors import ForgedError, MalformedError, P2PNetError, UnreachableError
+from p2pnet.errors import ForgedError, MalformedError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.features.diloco.algorithm.assignments import Assignment, Positions
 from p2pnet.features.diloco.algorithm.inner_loop import Data
 from p2pnet.features.diloco.host.round_samples import RoundSamples, round_samples
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.records.datasets import OpenDataset, open_dataset
 from p2pnet.records.keyspace import dataset_key
 from p2pnet.storage.blob_service import BlobService
@@ -30,11 +31,15 @@ class WorkerData:
     """The data of one network's job. What this host trains on stays between rounds.
 
     Args:
+        network_id: tells holders which job entitles this host to the data.
         trusted: a community's trusted nodes, which are then the only holders to be asked.
     """
 
-    def __init__(self, swarm: Peers, blobs: BlobService, trusted: Sequence[str] = ()) -> None:
+    def __init__(
+        self, swarm: Peers, blobs: BlobService, network_id: str, trusted: Sequence[str] = ()
+    ) -> None:
         self._swarm, self._blobs, self._trusted = swarm, blobs, trusted
+        self._network_id = network_id
         self._dataset: OpenDataset | None = None
         self._holders: list[str] = []
         self._samples: RoundSamples | None = None
@@ -72,7 +77,7 @@ class WorkerData:
         """The tokens of the longest sample that a packed network trains on. Raises P2PNetError."""
         found = [await self._open(job.dataset)]
         if job.rehearsal.dataset:  # an instance keeps only one dataset open
-            other = WorkerData(self._swarm, self._blobs, self._trusted)
+            other = WorkerData(self._swarm, self._blobs, self._network_id, self._trusted)
             found.append(await other._open(job.rehearsal.dataset))
         return longest_in(each.about for each in found)
 
@@ -117,4 +122,9 @@ class WorkerData:
         holders = [*self._holders[at:], *self._holders[:at]]
         ref = common_pb2.BlobRef(digest=dataset.about.parts[part], holders=holders)
         ref.size_bytes = dataset.about.size_bytes // len(dataset.about.parts)  # an estimate
-        return await self._blobs.fetch(ref, dataset.dataset_id, "")
+        try:
+            return await self._blobs.fetch_shard(ref, dataset.dataset_id, self._network_id)
+        except RefusedError as error:
+            if error.code == NO_ACCESS:  # a new orchestrator may not have called this host yet
+                raise UnreachableError(str(error)) from None
+            raise

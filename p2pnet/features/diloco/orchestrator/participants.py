@@ -62,6 +62,11 @@ class Participants:
             if peer in hosts.alive and peer not in hosts.quarantined
         }
 
+    def is_assigned(self, peer: str) -> bool:
+        """Whether a peer is being asked to load the job, or has agreed to."""
+        worker = self.present().get(peer)
+        return worker is not None and (worker.is_polled or worker.invited)
+
     def verifiers(self) -> dict[str, str]:
         """The peers that could recompute others' updates, with their fingerprints."""
         hosts, now = self._network.hosts, self._network.now

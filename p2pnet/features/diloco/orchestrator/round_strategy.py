@@ -69,6 +69,9 @@ class RoundStrategy(TrainingStrategy):
     def machines(self, now: float) -> list[orchestrator_pb2.TimeSpan]:
         return self._timeline.current(now)
 
+    def is_assigned(self, peer: str) -> bool:
+        return self._network.job is not None and self._workers.is_assigned(peer)
+
     def _is_running(self, job: Job) -> bool:
         return job.signed.payload == self._job
 

@@ -1,8 +1,9 @@
 """Keeps the adapter of a merged release, so that the release still exports for PEFT.
 
 Hosts refuse a state with further tensors, so the adapter is a dataset, which the release's
-config.json names together with its digest. Anyone can read a dataset. It is therefore encrypted
-with a key that is derived from a merged state, which only those who may export can download.
+config.json names together with its digest. Every user of a model can read its files. The adapter
+is therefore encrypted with a key that is derived from a merged state, which only those who may
+export can download.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import States
+from p2pnet.records.datasets import ADAPTER
 from p2pnet.vnode.state import decode_state, encode_state, model_digest, weights_of
 
 LORA_BYTES_MAX = 1 << 30  # a release with a larger adapter exports only merged
@@ -133,7 +135,7 @@ async def prepare_adapter(
     adapter, content = found
     cipher = await asyncio.to_thread(_cipher, await merge.state(adapter.key_vnode))
     encrypted = await asyncio.to_thread(cipher.encrypt, adapter._nonce, content, None)
-    dataset, upload = await prepare_bytes(merge.session, owner, "adapter", encrypted)
+    dataset, upload = await prepare_bytes(merge.session, owner, ADAPTER, encrypted)
     return replace(adapter, dataset=dataset), upload
 
 

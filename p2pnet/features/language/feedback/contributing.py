@@ -35,6 +35,7 @@ from p2pnet.features.language.data.sources import (
 from p2pnet.features.language.feedback.saved_examples import Example, example_id, is_example_file
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.excerpts import original_of
+from p2pnet.records.readers import readers_of_new_dataset
 
 logger = logging.getLogger(__name__)
 
@@ -72,16 +73,9 @@ def are_saved(source: RecordSource) -> bool:
 
 async def who_reads(session: Session) -> str:
     """Tells the user who will be able to read a contribution."""
-    community = await session.community()
-    if community is None:
-        readers = "Anyone who can reach this swarm"
-    elif community.is_private:
-        readers = f"Every present and future member of {community.name}"
-    else:
-        readers = f"Anyone who has the link of {community.name}, or reaches one of its members,"
     return (
-        f"{readers} will be able to read and copy these examples, and see that they are yours and "
-        "when you saved them. A model that is trained on them may repeat them."
+        f"{readers_of_new_dataset(await session.policy())} They also see that the examples are "
+        "yours, and when you saved them. A model that is trained on them may repeat them."
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 
 from p2pnet.client import datasets
@@ -10,8 +11,11 @@ from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.session import Session
 from p2pnet.data.token_samples import samples_of
 from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.errors import RefusedError
 from p2pnet.features.language.quality.chat_format import ChatFormat, Example
 from p2pnet.log.scores import jobs_before
+
+logger = logging.getLogger(__name__)
 
 JOBS_READ_MAX = 16
 
@@ -26,7 +30,8 @@ async def datasets_taught(session: Session, network_id: str, step: int) -> list[
 async def examples_in(session: Session, chat: ChatFormat, taught: Sequence[str]) -> list[Example]:
     """The conversations in some datasets, with only the last reply to each question.
 
-    Of a large dataset it reads one shard. It skips those of another vocabulary or objective.
+    Of a large dataset it reads one shard. It skips those of another vocabulary or objective,
+    and those that this user may not read.
     """
     found: dict[str, Example] = {}
     for dataset_id in taught[-JOBS_READ_MAX:]:
@@ -34,7 +39,11 @@ async def examples_in(session: Session, chat: ChatFormat, taught: Sequence[str])
         if dataset is None or not holds_tokens(dataset.about):
             continue
         if (info := token_info(dataset.about)).tokenizer == chat.tokenizer.vocabulary_id:
-            x, y, _ = await datasets.download(session, dataset, holders, range(1))
+            try:
+                x, y, _ = await datasets.download(session, dataset, holders, range(1))
+            except RefusedError as error:
+                logger.warning("the examples of a job are left out: %s", error)
+                continue
             as_written = (samples_of(x, y) or ())[: info.originals]
             examples = await asyncio.to_thread(chat.examples, as_written)
             found |= {example.key: example for example in examples}

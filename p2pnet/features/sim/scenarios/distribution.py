@@ -60,11 +60,18 @@ class _Member(Process):
     def _boot(self) -> None:
         self.store = Disk(self.machine.disk).blobs()
         self.blobs = BlobService(self.store, self)
+        self.blobs.networks.note(_NETWORK)  # it has no log
         self._serve(self.blobs)
+        self.begin(self._adopt())
         if self.fault in FAULTS[:2]:
             self.server.methods["Blob/Chunks"] = method_for(self._chunks)
         if self.peer_id not in self._run.community.trusted:
             self.machine.after(0.0, self._start)
+
+    async def _adopt(self) -> None:
+        """Marks the blobs on this disk as the network's, as a real node's files do."""
+        for ref in self._run.refs:
+            await self.blobs.adopt(ref, _NETWORK)
 
     def _start(self) -> None:
         world = self.machine.world
@@ -125,9 +132,9 @@ class Distribution(Simulation):
         self.at_once = int(options["at_once"])
         self._size_bytes = SCALE * sum(map(len, self.blobs.values()))
         self._copy_s = self._size_bytes / up
+        for machine in machines[:count]:
+            machine.disk.setdefault("blobs", {}).update(self.blobs)
         self._trusted = [_Member(machine, self) for machine in machines[:count]]
-        for member in self._trusted:
-            member.machine.disk["blobs"].update(self.blobs)
         faults = [FAULTS[turn % 3] for turn in range(round(options["faulty"] * nodes))]
         faults += [""] * (nodes - len(faults))
         self.rng.shuffle(faults)

@@ -202,7 +202,7 @@ def test_the_page_contributes_only_what_it_has_shown(tmp_path: Path, uploaded: l
             await press("This is better", "Saved on your machine")
             assert list(saved.read().values()) == [other, pair]  # which rejects the edited reply
 
-            await press("Examples", "Anyone who can reach this swarm")
+            await press("Examples", "Every present and future member of this swarm")
             await api.expect(page.locator("#examples")).to_contain_text(MARKUP)
             assert await page.locator("img").count() == 0
             assert await page.locator("#examples").evaluate("it => it.scrollWidth") < 320

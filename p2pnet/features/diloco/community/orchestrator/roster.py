@@ -144,6 +144,10 @@ class Roster(Participants):
 
     # Who can work
 
+    def is_assigned(self, peer: str) -> bool:
+        """See `Participants`. A peer that may not train is polled only to be told why."""
+        return super().is_assigned(peer) and self.trust.may_train(peer)
+
     def is_ready(self, peer: str) -> bool:
         """Whether a peer has loaded the job, and may run an inner loop."""
         return (
