@@ -17,7 +17,6 @@ from p2pnet.errors import UsageError
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.storage.dataset_service import UPKEEP_S
 from p2pnet.storage.volunteer_cache import EVICT_EVERY_S, VolunteerCache
-from p2pnet.v1.common_pb2 import BlobRef
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -71,8 +70,8 @@ async def test_volunteers_and_absent_trusted_nodes_delete_copies(tmp_path: Path)
 
         async def cache_all() -> None:
             for each in (bobs, copy, second_copy, other):
-                shard = BlobRef(digest=each.about.parts[0], holders=[swarm["a"].peer_id])
-                await volunteer.blobs.fetch(shard, each.dataset_id, "")
+                shard = swarm["a"].store.get(each.about.parts[0].hex())  # as if from a job
+                await volunteer.blobs.store(shard, each.dataset_id, (), "")
             VolunteerCache(volunteer, volunteer.blobs).start()
 
         await volunteer.run(cache_all())
