@@ -209,6 +209,21 @@ def test_a_governor_with_an_earlier_runs_token_is_told_what_to_do(page: browsers
     browsers.expect(page.get_by_text("The node has restarted")).to_contain_text("p2pnet dashboard")
 
 
+def test_only_a_public_communitys_governor_can_make_it_private(page: browsers.Page) -> None:
+    view = community("plain")
+    replies = GOVERNOR | {"governing/invitations": {"invitations": [], "bans": []}}
+    button = page.get_by_role("button", name="Make private").locator("visible=true")
+    for is_private in (True, False):
+        view["community"]["private"] = is_private
+        show(page, view, replies)
+        page.get_by_role("link", name="Machines").click()
+        page.get_by_role("button", name="Invite").wait_for()
+        browsers.expect(button).to_have_count(int(not is_private))
+    button.click()
+    with page.expect_request("**/governing/actions/make-private"):
+        page.get_by_role("dialog").get_by_role("button", name="Make private").click()
+
+
 @pytest.mark.parametrize("is_private", [False, True])
 def test_only_a_link_that_admits_is_offered(page: browsers.Page, is_private: bool) -> None:
     view = community(TEXT)

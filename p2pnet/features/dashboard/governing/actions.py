@@ -386,6 +386,18 @@ class Invite(Action):
         return pick(row, "invitation scope share proposal") | {"join": join}
 
 
+class MakePrivate(Action):
+    """Makes a public community private, with seats for its present members."""
+
+    signs = True
+
+    def command(self) -> list[str]:
+        return ["propose", "--private"]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return _outcome(await client.propose(private=True))
+
+
 class Revoke(Action):
     """Ends an invitation and its seats."""
 
@@ -448,6 +460,7 @@ ACTIONS: dict[str, type[Action]] = {
     "sign": Sign,
     "object": Object,
     "invite": Invite,
+    "make-private": MakePrivate,
     "revoke": Revoke,
     "ban": Ban,
     "appoint": Appoint,

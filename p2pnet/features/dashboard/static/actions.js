@@ -45,7 +45,7 @@ function displacedBy({kind, values}) {
   const open = part("community", "decisions")?.proposals ?? [];
   if (kind == "sign") return open.find(({decision}) => decision == values.proposal)?.displaces ?? [];
   if (kind == "accept" || kind == "remove") return open.filter(each => !each.accumulates_for.includes(owner.key)).map(each => each.title);
-  return kind == "release" || kind == "appoint" ? open.map(each => each.title) : [];
+  return ["release", "appoint", "make-private"].includes(kind) ? open.map(each => each.title) : [];
 }
 
 // The form

@@ -2,7 +2,7 @@
 
 import {$, copyOf, date, drawNote, hue, isGone, me, name, ownNetworks, part, percent, plural, reconcile, setButtons, setCode, setText, view} from "./common.js";
 import {isBusy} from "./actions.js";
-import {drawMachines, inviteButton} from "./machines.js";
+import {drawMachines, inviteButton, privateButton} from "./machines.js";
 import {drawModels, needsModel} from "./models.js";
 import {isGovernor, owner} from "./owner.js";
 import {awaitsMe, candidates, compareButton, decisions, downloadButton, drawProposals, drawReleases, score, titleOf} from "./releases.js";
@@ -50,8 +50,8 @@ function warning({found, trusted}) {
 }
 
 /** What this user would do next, as a sentence and buttons. */
-function nextStep({members}) {
-  const {proposals, has_new_data} = decisions(), [offer] = waiting(), [job] = jobs();
+function nextStep(community) {
+  const {members} = community, {proposals, has_new_data} = decisions(), [offer] = waiting(), [job] = jobs();
   const trained = candidates().find(network => network.id == part("community", "state")?.last_job?.network_id);
   if (!owner) return ["To correct replies and to use all buttons, open this page with `p2pnet dashboard`."];
   if (!proposals || proposals.some(awaitsMe) || isBusy() || needsModel()) return [];  // those are at the top already
@@ -61,6 +61,7 @@ function nextStep({members}) {
     if (trained) return [`${trained.name} is trained. See what has changed before you release it.`, compareButton(trained)];
     if (has_new_data && trainButton() && part("community", "state")) return ["There is accepted data that no release has learned yet.", trainButton()];
     if (members == 1) return [`This is the only machine online. ${canChat() ? "Try the model, and invite" : "Invite"} your group.`, canChat() && chatButton, inviteButton()];
+    if (!community.private) return ["This community is public: anybody can join it, read its training data and use its model.", canChat() && chatButton, privateButton(community)];
   }
   return canChat() ? ["Ask the model, and correct its wrong replies: the next release can learn from them.", chatButton] : [];
 }

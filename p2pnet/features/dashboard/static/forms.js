@@ -164,6 +164,14 @@ export const FORMS = {
       + `Send it only to people you know, since they will have ${percent(share)} of the machines that check each other's work. ${SCOPES[scope] ?? ""}`
       + (proposal ? " All their work is checked until enough governors have signed the proposal to allow registered machines." : ""),
   }),
+  "make-private": subject => ({
+    title: `Make ${subject} private`,
+    about: "Its present members keep working, also those that are off now. New machines need a governor's invitation, and others get no data, weights or answers. This cannot be undone.",
+    button: "Make private",
+    doing: `Making ${subject} private`,
+    done: decision(() => `${subject} is private now.`),
+    details: () => "Its members are listed under Machines, where you can ban those that you do not know.",
+  }),
   revoke: subject => ({
     title: `Revoke ${subject}`,
     about: `Its link stops working, and the machines that joined by it ${view.community?.private ? "are shut out" : "count as uninvited"}. This cannot be undone.`,

@@ -19,6 +19,7 @@ const refreshOnChange = keepCurrent(async () => {
 });
 
 export const inviteButton = () => isGovernor() && {label: "Invite", style: "primary", onclick: () => openAction("invite", "", {machines: 1})};
+export const privateButton = ({name, private: isPrivate}) => isGovernor() && !isPrivate && {label: "Make private", onclick: () => openAction("make-private", name, {})};
 
 export function drawMachines() {
   const {community} = view;
@@ -52,7 +53,7 @@ function drawList({trusted, governors_machines, threshold, members}) {
 }
 
 function drawInvitations(community) {
-  setButtons($("invite-buttons"), [inviteButton()]);
+  setButtons($("invite-buttons"), [inviteButton(), privateButton(community)]);
   setRows($("invitations"), known.invitations.filter(row => row.state != "revoked").map(row => ({
     key: row.id, name: row.name == row.id ? "Unnamed invitation" : row.name, tooltip: row.id, badges: [row.registered && "registered"],
     details: [`Used by ${row.machines.length} of ${plural(row.seats, "machine")}; ${row.state == "open" ? `open until ${date(row.expires_at_ms)}` : row.state}.`],
