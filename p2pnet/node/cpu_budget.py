@@ -9,10 +9,13 @@ effect, they get no more than that anyway, and do not rest.
 
 from __future__ import annotations
 
+import math
+
 LOW_SHARE = 0.1  # of all CPUs, which the node keeps under any load, as with LOW_NICENESS
 # Programs that compete with the node use less than they want, so they are offered more each time.
 HEADROOM = 1.5
 LOAD_EVERY_S = 0.5  # the kernel counts CPU time in steps of 10 ms
+LOAD_DECAY_S = 5.0  # a load seems lower whenever a worker runs, so the estimate falls only slowly
 REST_MAX_S = 5.0  # also limits the credit, which workers need that report at the same moment
 
 
@@ -26,7 +29,7 @@ class CpuBudget:
 
     def __init__(self, cpus: int, others_s: float, now: float) -> None:
         self._cpus = cpus
-        self._allowed_cpus = float(cpus)
+        self._busy_cpus, self._allowed_cpus = 0.0, float(cpus)
         self._others_s, self._observed_at = others_s, now
         self._debt_s, self._spent_at = 0.0, now
 
@@ -36,8 +39,11 @@ class CpuBudget:
 
     def observe(self, others_s: float, now: float) -> None:
         """Adapts the rate to the load since the last call."""
-        busy_cpus = max(0.0, others_s - self._others_s) / (now - self._observed_at)
-        self._allowed_cpus = max(LOW_SHARE * self._cpus, self._cpus - HEADROOM * busy_cpus)
+        passed_s = now - self._observed_at
+        measured = max(0.0, others_s - self._others_s) / passed_s
+        excess = max(0.0, self._busy_cpus - measured)
+        self._busy_cpus = measured + excess * math.exp(-passed_s / LOAD_DECAY_S)
+        self._allowed_cpus = max(LOW_SHARE * self._cpus, self._cpus - HEADROOM * self._busy_cpus)
         self._others_s, self._observed_at = others_s, now
 
     def spend(self, used_s: float, now: float) -> float:

@@ -48,6 +48,16 @@ def test_node_takes_what_other_programs_leave(
     assert used_cpus(cpus, workers, wanted) == pytest.approx((ours, theirs), rel=0.1)
 
 
+def test_estimate_survives_a_layer_but_not_the_end_of_the_load() -> None:
+    budget = CpuBudget(1, 0.0, 0.0)
+    budget.observe(0.9, 1.0)
+    budget.spend(0.1, 1.0)
+    budget.observe(1.2, 1.6)  # a worker has run meanwhile, and taken half of the core
+    assert budget.spend(0.3, 1.6) == pytest.approx(2.4)
+    budget.observe(1.2, 20.0)
+    assert budget.spend(1.0, 20.0) == 0
+
+
 def test_node_does_not_rest_where_its_nice_value_has_had_effect() -> None:
     budget = CpuBudget(1, 0.0, 0.0)
     budget.observe(0.9, 1.0)
