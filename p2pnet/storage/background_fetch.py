@@ -107,7 +107,7 @@ class BackgroundFetcher:
             try:
                 for ref in request.states:
                     async with self._downlink:
-                        await self._blobs.hold(ref, network_id)
+                        await self._blobs.hold_for_caller(ref, network_id)
             except P2PNetError as error:  # even if all holders are offline: they may return
                 logger.info("states of network %s are not here yet: %s", network_id, error)
                 await asyncio.sleep(backoff.failed())

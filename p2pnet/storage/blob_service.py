@@ -77,6 +77,7 @@ logger = logging.getLogger(__name__)
 
 BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
 WARN_EVERY_S = 600.0
+_NO_NETWORK = "0" * 32  # an id that no manifest has
 SHARED_MAX = 64
 USES_KEPT_MAX = 4096  # whose last use is remembered
 UNCHANGED_HOLDERS = 3  # for a state that successive commits reference
@@ -297,6 +298,17 @@ class BlobService:
             raise _lost(f"a blob has over {bytes_max} bytes, the limit")
         await self._find(ref, network_id, guard, uploader, bytes_max=bytes_max, is_public=is_public)
 
+    async def hold_for_caller(
+        self, ref: common_pb2.BlobRef, network_id: str, uploader: str = ""
+    ) -> None:
+        """Like `hold` without a guard, because another peer has asked for that.
+
+        That peer could then fetch the state from here. So this node must not use its own right to
+        a restricted one: in a swarm, it does not tell the holders which network the state is for.
+        """
+        asked_for = network_id if self._swarm.policy().trusted else _NO_NETWORK
+        await self._find(ref, network_id, None, uploader, asked_for=asked_for)
+
     async def _find(
         self,
         ref: common_pb2.BlobRef,
@@ -308,10 +320,12 @@ class BlobService:
         is_public: bool = False,
         bytes_max: int = 0,
         base_of: tuple[bytes, ...] = (),
+        asked_for: str = "",
     ) -> bytes:
         """Verifies a state on this disk, or else merges or downloads it, and stores it.
 
-        `base_of` has the digests of the chain of states whose merges wait for this one.
+        `base_of` has the digests of the chain of states whose merges wait for this one. `asked_for`
+        is the network id that holders are told, if it is another.
         """
         digest, is_unreadable = ref.digest.hex(), False
         can_merge = self._deltas is not None and self._deltas.apply is not None and not bytes_max
@@ -326,7 +340,7 @@ class BlobService:
         async def download(into: IO[bytes], accepts_delta: bool = False) -> bytes:
             async with self.downloads.download(
                 ref,
-                network_id,
+                asked_for or network_id,
                 into,
                 is_public=is_public or guard is None,
                 is_unreadable=is_unreadable,
@@ -742,7 +756,10 @@ class BlobService:
             raise _lost("this state is not here: send it")
         holders = asked.holders[:HOLDERS_MAX]
         ref = common_pb2.BlobRef(digest=asked.digest, size_bytes=asked.size_bytes, holders=holders)
-        await self.hold(ref, asked.network_id, _guard_in(asked), uploader)
+        if (guard := _guard_in(asked)) is None:
+            await self.hold_for_caller(ref, asked.network_id, uploader)
+        else:
+            await self.hold(ref, asked.network_id, guard, uploader)
         if not await self._has(asked.digest):
             raise RefusedError("this disk has no room for the state", code=NO_MEMORY)
         return vnode_pb2.BlobPutReply()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from p2pnet.client import submission
 from p2pnet.errors import P2PNetError, RefusedError, SpecError
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.hops.tensors import encode
-from p2pnet.v1 import vnode_pb2
+from p2pnet.v1 import data_pb2, vnode_pb2
 from p2pnet.vnode.state import model_digest
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.medium]
@@ -93,6 +94,22 @@ async def test_stranger_cannot_read_a_layer_by_choosing_its_input(tmp_path: Path
         part = vnode_pb2.PartRequest(network_id=network_id, epoch=1, part="fc1", tensors=[head])
         assert (await swarm.ask_hop("a", to_last_layer, payload))[0].refusal.code == NOT_GRANTED
         assert (await swarm.ask_hop("a", part, payload))[0].refusal.code == NO_ACCESS
+
+
+async def test_stranger_cannot_have_a_permitted_node_store_a_state_openly(tmp_path: Path) -> None:
+    async with public_swarm(tmp_path, "aeh") as swarm:
+        ann, eve = user_of(swarm, "a"), user_of(swarm, "e")
+        swarm["h"].advertised_bytes = 0
+        mine = await ann.submit(SMALL, orchestrator=swarm["h"].peer_id)
+        states = (await train(ann.session, mine.info, STEPS)).done.states
+        ref, orchestrator = states["fc1"], swarm["h"]
+        await orchestrator.run(orchestrator.blobs.discard(mine.info.network_id))
+        network_id = mine.info.network_id
+        assert not await eve.session.has_blob(orchestrator.peer_id, ref, network_id=network_id)
+        await swarm.ask("h", data_pb2.KeepStatesRequest(network_id=network_id, states=[ref]))
+        await asyncio.sleep(5)
+        with pytest.raises(RefusedError, match="only the owner of small may have its weights"):
+            await eve.session.fetch(ref, "")
 
 
 @pytest.mark.parametrize("is_public", [False, True])
