@@ -80,6 +80,18 @@ async def test_owner_gets_an_earlier_commit_if_the_last_was_made_without_their_n
             await network.weights(3 * STEPS)
 
 
+async def test_owner_exports_at_once_from_a_lone_node_that_is_paused(tmp_path: Path) -> None:
+    async with FedSwarm(tmp_path, "a") as swarm:
+        ann, node = user_of(swarm, "a"), swarm["a"]
+        await train(ann.session, (await ann.submit(SMALL)).info, STEPS)
+        node._hosting = False
+        await go_home(swarm)
+        async with asyncio.timeout(AT_ONCE_S):
+            network = await ann.network("small")
+            assert "all online nodes are paused" in (await network.status()).detail
+            assert model_digest(await network.weights()) == plain(STEPS)[0]
+
+
 async def test_reverted_commit_is_not_exported(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "abcd") as swarm:
         network = await trained_elsewhere(swarm, user_of(swarm, "a"))

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from corruptions import faulty_runner
 from node_users import public_swarm, user_of
-from small_network import SMALL, SNAPSHOT_EVERY, plain, train
+from small_network import SMALL, SNAPSHOT_EVERY, batch, plain, train
 
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import UsageError
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.medium]
@@ -55,6 +56,21 @@ async def test_lone_stranger_does_not_go_on_without_the_owners_node(tmp_path: Pa
         status = await ann.session.status(network.info)
         assert (status.state, status.step) == ("waiting", STEPS)
         assert "needs two replicas" in status.detail
+
+
+async def test_state_of_the_last_replica_is_not_committed_uncompared(tmp_path: Path) -> None:
+    async with public_swarm(tmp_path, "ae") as swarm:
+        ann = user_of(swarm, "a")
+        network = await ann.submit(SMALL, orchestrator=swarm["e"].peer_id)
+        run = TrainingRun(ann.session, network.info)
+        for step in range(1, SNAPSHOT_EVERY + 2):
+            x, y = batch(step)
+            await run.step({"x": x}, y)
+        await asyncio.sleep(1)
+        swarm.kill(swarm["a"].peer_id)
+        await run.close()  # which asks for a snapshot of the last step
+        await asyncio.sleep(60)
+        assert (await ann.session.status(network.info)).committed_step == SNAPSHOT_EVERY
 
 
 async def test_network_that_only_a_stranger_fits_needs_check_off(tmp_path: Path) -> None:
