@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from p2pnet.platforms import system
@@ -53,6 +54,8 @@ def test_an_own_connection_is_recognized_until_it_is_closed(host: str, dialled: 
         pytest.skip("this machine has no IPv6, or no dual-stack sockets")
     with accepted:
         with caller:
+            if sys.platform == "win32" and not any(each.pid for each in psutil.net_connections()):
+                pytest.skip("Wine does not tell which process has a connection")
             assert is_own(accepted)
         assert not is_own(accepted)  # Linux gives a closed socket the user id of root
 

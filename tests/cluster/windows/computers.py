@@ -80,10 +80,11 @@ class Linux:
         server = self._start("-m", "p2pnet", *words, "--json")
         return server, server.next_event("ready", SLOW_S)
 
-    def fetch(self, url: str, body: Any = None) -> str:
+    def fetch(self, url: str, body: Any = None, key: str = "") -> str:
         """Makes an HTTP request from this computer."""
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        headers = {"Content-Type": "application/json", "Authorization": f"Bearer {key}"}
+        request = urllib.request.Request(url, data, headers)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with self._internet.entered(self._host), opener.open(request, timeout=SLOW_S) as reply:
             return str(reply.read().decode())

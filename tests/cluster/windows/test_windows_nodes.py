@@ -168,10 +168,11 @@ def test_chat_and_the_api_answer_with_the_tokens_of_linux(atlas: Community) -> N
     assert answers(atlas.zoe) == expected
 
     api, ready = atlas.zoe.serve("api")
+    key = ready["chat"].partition("#owner=")[2]  # this test is no program of the Windows user
     messages = [{"role": "user", "content": QUESTION}]
     asked = {"model": "atlas", "messages": messages, "max_tokens": 40, "temperature": 0}
     with atlas.ann.frozen(), atlas.bob.frozen():  # so that only Windows can compute it
-        reply = json.loads(atlas.zoe.fetch(f"{ready['base_url']}/chat/completions", asked))
+        reply = json.loads(atlas.zoe.fetch(f"{ready['base_url']}/chat/completions", asked, key))
     assert reply["choices"][0]["message"]["content"] == expected[0]
     assert press_ctrl_c(api) == 0
 
