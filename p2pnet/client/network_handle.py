@@ -8,10 +8,10 @@ from typing import Protocol
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.networks import belongs_to
+from p2pnet.client.release_checks import graph_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import UnreachableError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import from_json
 from p2pnet.records.manifest import community_of
 from p2pnet.v1 import orchestrator_pb2
 
@@ -76,5 +76,5 @@ class NetworkHandle:
 
     async def graph(self) -> CompiledGraph:
         if self._graph is None:
-            self._graph = from_json(self.info.held_graph or (await self.status()).graph)
+            self._graph = await with_timeout(graph_of(self.session, self.info))
         return self._graph

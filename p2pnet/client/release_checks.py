@@ -124,9 +124,23 @@ async def check_states(session: Session, network: NetworkInfo, states: States) -
         check_digest(network, await digest_of(session, network, states))
 
 
+async def graph_of(session: Session, network: NetworkInfo) -> CompiledGraph:
+    """Returns a network's graph. A model for chats needs no orchestrator, which may be paused."""
+    if network.held_graph:
+        return from_json(network.held_graph)
+    if network.release is not None or network.may_be_held:
+        members = await session.live_member_records()
+        paused = [each.peer_id for each in members if not each.capabilities.hosting]
+        if network.orchestrator in paused:
+            log = await history_of(session, network)
+            if log.genesis is not None and log.closing is None:
+                return from_json(log.genesis.graph)
+    return from_json((await session.status(network)).graph)
+
+
 async def frozen_graph(session: Session, release: NetworkInfo) -> CompiledGraph:
     """Returns the graph of a release; raises ForgedError if it is not frozen."""
-    graph = from_json(release.held_graph or (await session.status(release)).graph)
+    graph = await graph_of(session, release)
     if graph.trainable:
         raise ForgedError(
             f"the release {release.name} can be trained, so its weights may change: do not use it, "

@@ -19,6 +19,7 @@ from p2pnet.api.async_client import AsyncClient
 from p2pnet.errors import ResourceError
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.server import Api
+from p2pnet.vnode.hosting.draining import Draining
 from p2pnet.vnode.hosting.reservations import Use
 from p2pnet.vnode.inference.release_follower import RELEASE_EVERY_S
 
@@ -58,6 +59,16 @@ async def test_imported_model_answers_before_the_first_release(tmp_path: Path, h
         await asyncio.sleep(2 * NOTICE_S)
         assert await reply(await user.chat_model("tiny")) == wanted
         assert [row["id"] for row in await Api(user, Access())._models()] == ["tiny"]
+
+
+@pytest.mark.parametrize("name", ["a", "x"])
+async def test_first_chat_works_while_the_founder_is_paused(tmp_path: Path, name: str) -> None:
+    async with imported(tmp_path, "ax", trusted="a") as (swarm, base):
+        founder, wanted = swarm["a"], await reply(base)
+        founder._hosting = False
+        draining = Draining(founder, founder.host, founder.orchestrator, tuple, lambda: None)
+        await founder.run(draining.pause(0.0))
+        assert await reply(await user_of(swarm, name).chat_model("tiny")) == wanted
 
 
 async def test_readers_tell_and_change_the_choice_of_all_programs(tmp_path: Path) -> None:
