@@ -147,7 +147,7 @@ def chat(
             try:
                 if follows and message is None:
                     network = _latest_release(client, name, network, local=bool(local))
-                if terminal and (where := network.who_answers()) != told:
+                if message is None and (where := network.who_answers()) != told:
                     click.echo(f"({where})", err=True)
                     told = where
                 history = _recent(network, history)
