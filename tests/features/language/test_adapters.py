@@ -190,7 +190,7 @@ async def test_base_weights_are_not_uploaded_again(trained: Sequence[str], tmp_p
         return states
 
     async with MemorySwarm(tmp_path / "swarm", "abc") as swarm:
-        session = MemorySession(swarm)
+        session = MemorySession(swarm, "owner")
         states = States(graph, checkpoint, plan)
         network = await submission.submit(session, graph, owner, states, swarm["a"].peer_id)
         if trained:
