@@ -48,8 +48,8 @@ services:
     volumes: ["first:/data"]
     depends_on:
       s3: {condition: service_healthy}
-    healthcheck:  # writes down where the others find it
-      test: p2pnet members | awk 'NR > 1 {print $$NF "/p2p/" $$1}' > /data/swarm.txt && test -s /data/swarm.txt
+    healthcheck:  # writes down the swarm's link for the others
+      test: p2pnet invite | grep p2pnet:// > /data/swarm.txt
       interval: 5s
       timeout: 20s
       retries: 12

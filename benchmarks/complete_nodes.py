@@ -43,7 +43,7 @@ def p2pnet_nodes(count: int, directory: Path, idle_s: float) -> NodeFootprint:
             return nodes[-1]
 
         ready = json.loads(start().line())
-        bootstrap.write_text(ready["addrs"][0] + "\n")
+        bootstrap.write_text(ready["link"] + "\n")
         start().line()
         time.sleep(idle_s)
         idle_bytes = max(node.resident_bytes() for node in nodes)

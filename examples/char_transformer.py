@@ -2,7 +2,7 @@
 
     python examples/char_transformer.py                # starts two nodes on this machine
     python examples/char_transformer.py --data-dir DIR # uses the node that runs there
-    python examples/char_transformer.py --bootstrap FILE|MULTIADDR
+    python examples/char_transformer.py --bootstrap FILE|LINK
 
 The text is Python's language reference, which every installation has. Prints the training loss, the
 bits per character on held-out text, and a sample.
@@ -28,7 +28,7 @@ import p2pnet
 from p2pnet.data.corpora import open_text, samples
 
 parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-parser.add_argument("--bootstrap", default=(), help="a list of peers, or one multiaddr")
+parser.add_argument("--bootstrap", default=(), help="a list of peers, or a swarm's link")
 parser.add_argument("--data-dir", help="the data directory of a running node")
 parser.add_argument("--nodes", type=int, default=2, help="local nodes to start otherwise")
 parser.add_argument("--name", default="char-transformer", help="must be unused")
@@ -123,7 +123,7 @@ def local_swarm(nodes: int) -> Iterator[str]:
                 if not line:
                     sys.exit(f"a node did not start:\n{log.read_text()}")
                 with peers.open("a") as file:
-                    file.writelines(f"{addr}\n" for addr in json.loads(line)["addrs"])
+                    print(json.loads(line)["link"], file=file)
             yield f"{directory}/0"
         finally:
             for process in processes:  # no need to drain them: the whole swarm ends

@@ -1,7 +1,7 @@
 """Trains a torch model on real handwritten digits in a swarm that is already running.
 
     python examples/train_digits.py                             # through the node on this machine
-    python examples/train_digits.py --bootstrap FILE|MULTIADDR  # without a local node
+    python examples/train_digits.py --bootstrap FILE|LINK       # without a local node
 
 Prints the test accuracy and where each VNode lives.
 """
@@ -15,7 +15,7 @@ import p2pnet
 from p2pnet.data.datasets import open_data
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--bootstrap", default=(), help="a list of peers, or one multiaddr")
+parser.add_argument("--bootstrap", default=(), help="a list of peers, or a swarm's link")
 parser.add_argument("--data-dir", help="the local node's directory; default: ~/.p2pnet")
 parser.add_argument(
     "--name", default="digits-example", help="the network's name, which must be unused"

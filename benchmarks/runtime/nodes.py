@@ -54,8 +54,8 @@ class Swarm:
         options = ["--json", "--until-eof", "--listen", self.listen, "--device", "cpu"]
         options += ["--dedicated"]
         options += ["--data-dir", str(self.data_dir(number))]
-        for addr in self._bootstrap:
-            options += ["--bootstrap", addr]
+        for link in self._bootstrap:
+            options += ["--bootstrap", link]
         return options
 
     def started(self, number: int, ready: dict[str, Any]) -> None:
@@ -64,7 +64,7 @@ class Swarm:
     def _start(self, number: int) -> Process:
         node = self._processes.start(self.at(number, *self.command(number)), ROOT)
         ready = json.loads(node.line())
-        self._bootstrap = self._bootstrap or ready["addrs"][:1]
+        self._bootstrap = self._bootstrap or [ready["link"]]
         self.started(number, ready)
         return node
 

@@ -2,6 +2,7 @@
 
 identity       the node's Ed25519 key, mode 0600
 owner          the key that signs submitted networks, mode 0600
+swarm          the secret of the link of its private swarm, mode 0600
 tls/           the gRPC certificate and its key
 lock           held while a node runs
 control.path   the path of the control socket
@@ -46,6 +47,7 @@ import json
 import os
 import tempfile
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -275,7 +277,7 @@ def is_newer(old: bytes, new: bytes = b"") -> bool:
     return old[:_VERSION_AT] == new[:_VERSION_AT] and old[_VERSION_AT:] > new[_VERSION_AT:]
 
 
-def write_whole(path: Path, data: bytes) -> None:
+def write_whole(path: Path, data: bytes, mode: int = 0o666) -> None:
     """Replaces a file atomically and durably.
 
     Raises:
@@ -287,7 +289,7 @@ def write_whole(path: Path, data: bytes) -> None:
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
             if is_newer(file.read(_VERSION_AT + 1), data[: _VERSION_AT + 1]):
                 raise ResourceError(str(NewerError(str(path))))
-        with temporary.open("wb") as file:
+        with open(temporary, "wb", opener=partial(os.open, mode=mode)) as file:
             file.write(data)
             file.flush()
             files.sync_file(file.fileno())

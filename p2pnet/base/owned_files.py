@@ -23,7 +23,7 @@ _OURS = re.compile(
     r"|peers(\.json)?|ports|records|hosts|today|traffic|charter|blob_owners"
     rf"|charter\.{_ID}|\.charter\.{_ID}\.\w+"
     r"|dataset_statuses|release(_log)?|standings|\.(dataset_statuses|release(_log)?|standings)\.\w+"
-    r"|invitations(\.damaged)?|seat|\.(invitations|seat)\.\d+"
+    r"|invitations(\.damaged)?|seat|swarm|\.(invitations|seat|swarm)\.\d+"
     r"|join\.json|\.join\.json\.\d+|\.?left_community(\.deleting)?(\.\d+)?"
     r"|events\.jsonl(\.1)?|capabilities\.(json|part)"
     r"|\.(peers|ports|records|hosts|today|traffic|blob_owners)\.\w+"

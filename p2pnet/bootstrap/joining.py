@@ -159,6 +159,7 @@ INTRODUCTIONS_S = 90.0  # for looking up introductions and trying them
 NEAR_MAX = 256  # the most peers on the local network that are tried
 ENOUGH_MET = 4  # with this many connected members, former members are not tried
 RETURN_S = 5.0  # the delay before a member that has left is first tried
+CAUSES_SHOWN = 3  # of the failed attempts to join
 REFRESH_EVERY_S = 5.0
 REFRESH_PEERS = 20  # the size of a bucket in the DHT's routing table
 
@@ -201,6 +202,7 @@ class Joining:
         self._near: dict[str, PeerInfo] = {}
         self._reported_neighbour = ""
         self._last_errors: dict[str, str] = {}
+        self._causes: dict[str, str] = {}  # why the first attempts failed, by what was tried
         self._wake = trio.Event()
         self.progress = Progress()
         self.tried = trio.Event()
@@ -305,7 +307,7 @@ class Joining:
         reach: Callable[[str], Awaitable[object]],
         timeout_s: float = TRY_TIMEOUT_S,
     ) -> None:
-        reached = False
+        reached, cause = False, f"{name} gave no answer within {timeout_s:g} s"
         try:
             with trio.move_on_after(timeout_s):
                 await reach(name)
@@ -313,6 +315,9 @@ class Joining:
                 self._note_reached(name)
         except (RemoteError, CancelledByUs) as error:
             logger.info("could not join through %s: %s", name, error)
+            cause = str(error)
+        if not reached and len(self._causes) < CAUSES_SHOWN:
+            self._causes[name] = cause
         tries.ended(name, self.now(), reached=reached, alone=not self._has_live_connections(1))
         self._wake.set()
 
@@ -379,11 +384,14 @@ class Joining:
             return
         self.tried.set()
         if self.progress.wanted and not self.client:
-            logger.warning(
-                "none of the %d bootstrap peers and former members has accepted a connection yet; "
-                "this node keeps trying",
-                self.progress.wanted,
-            )
+            logger.warning("%s; this node keeps trying", self.why_alone())
+
+    def why_alone(self) -> str:
+        """Says that no member was reached, with the causes."""
+        causes = "; ".join(self._causes.values()) or "no peer has answered"
+        if self.progress.reached:
+            causes = "the bootstrap peers know no member"
+        return f"cannot reach the swarm: {causes}"
 
     def _is_live(self, peer_id: str) -> bool:
         member = self.gossip.member(peer_id)

@@ -1,13 +1,15 @@
-"""A community's link: its charter's id, and addresses through which to join it. Sans-I/O.
+"""Links: a community's or a private swarm's id, and addresses through which to join it. Sans-I/O.
 
     p2pnet://ID/dnsaddr/NAME/ip4/192.0.2.7/tcp/4001/p2p/PEER_ID/needs-0.2-or-newer/CHECKSUM
 
-The id authenticates the charter, so the addresses are only hints. The checksum catches truncation
-and typos, not forgery. The format's version is written out, because older programs print the
-argument that they refuse. A link has no character that a shell interprets.
+A community's id authenticates its charter, so the addresses are only hints. The checksum catches
+truncation and typos, not forgery. The format's version is written out, because older programs print
+the argument that they refuse. A link has no character that a shell interprets.
 
 The link of an invitation with seats ends in /invitation/SECRET/needs-0.4-or-newer/CHECKSUM. Every
 link of a private community has /private after its addresses, and needs the same version.
+
+A private swarm's link ends in /swarm/SECRET/needs-0.7-or-newer/CHECKSUM.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ _VERSION = "0.2"
 _INVITATION_VERSION = "0.4"
 _INVITATION = "/invitation/"
 _PRIVATE = "/private"
+_SWARM_VERSION = "0.7"
+_SWARM = "/swarm/"
 _SECRET = re.compile(f"[0-9a-f]{{{2 * INVITATION_SECRET_BYTES}}}")
 _LINK_CHARS_MAX = 8192
 _LINK = re.compile(
@@ -47,7 +51,7 @@ _DASHES = re.compile("[\u2010-\u2015\u2212]")  # which word processors put for h
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A parsed link; `str` writes it without its secret, and so is safe to store and to show.
+    """A community's link; `str` writes it without its secret, and so is safe to store and to show.
 
     Attributes:
         hints: /dnsaddr/NAME, or TCP multiaddrs with /p2p/.
@@ -70,9 +74,7 @@ class Link:
     def _written(self, invitation: str) -> str:
         admission = (_PRIVATE if self.is_private else "") + invitation
         version = _INVITATION_VERSION if admission else _VERSION
-        hints = "".join(self.hints)
-        body = f"{SCHEME}//{self.community_id}{hints}{admission}/needs-{version}-or-newer"
-        return f"{body}/{_checksum(body)}"
+        return _write(self.community_id, self.hints, admission, version)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -87,7 +89,34 @@ class Link:
     @property
     def scope(self) -> str:
         """The widest of `SCOPES` that one of its `addrs` has."""
-        return min(map(_scope_of, self.addrs), key=SCOPES.index, default=LOOPBACK)
+        return widest_scope(self.addrs)
+
+
+@dataclass(frozen=True, slots=True)
+class SwarmLink:
+    """A private swarm's link; see `p2pnet.records.swarm_key`.
+
+    Attributes:
+        hints: TCP multiaddrs with /p2p/.
+    """
+
+    swarm_id: str
+    hints: tuple[str, ...]
+    secret: str = field(repr=False)
+
+    def written(self) -> str:
+        """Writes the link, which includes its secret."""
+        return _write(self.swarm_id, self.hints, _SWARM + self.secret, _SWARM_VERSION)
+
+    @property
+    def peer_ids(self) -> list[str]:
+        """The peers whose addresses it has."""
+        return [parse(addr).peer_id for addr in self.hints]
+
+
+def _write(link_id: str, hints: Sequence[str], admission: str, version: str) -> str:
+    body = f"{SCHEME}//{link_id}{''.join(hints)}{admission}/needs-{version}-or-newer"
+    return f"{body}/{_checksum(body)}"
 
 
 def is_link(text: str) -> bool:
@@ -95,20 +124,44 @@ def is_link(text: str) -> bool:
     return unwrapped(text[:_LINK_CHARS_MAX]).lower().startswith(SCHEME)
 
 
+def is_swarm_link(text: str) -> bool:
+    """Whether the text is a valid link of a private swarm."""
+    try:
+        return isinstance(parse_any_link(text), SwarmLink)
+    except MalformedError:
+        return False
+
+
 def parse_link(text: str) -> Link:
-    """Parses a link; raises MalformedError."""
+    """Parses a community's link; raises MalformedError."""
+    link = parse_any_link(text)
+    if isinstance(link, SwarmLink):
+        raise MalformedError(
+            "this is the link of a swarm, not of a community: join that in a terminal, with "
+            "`p2pnet join LINK`"
+        )
+    return link
+
+
+def parse_any_link(text: str) -> Link | SwarmLink:
+    """Parses a community's or a swarm's link; raises MalformedError."""
     if not is_link(text):
         raise MalformedError(
-            f"a community's link begins with {SCHEME}//, and `p2pnet invite` on a member prints "
-            "one; the address of a peer belongs after --bootstrap"
+            f"a link begins with {SCHEME}//, and `p2pnet invite` on a member prints one; the "
+            "address of a peer belongs after --bootstrap"
         )
     rest = _DASHES.sub("-", unwrapped(text[:_LINK_CHARS_MAX]))[len(SCHEME) :]
     found = _LINK.fullmatch(SCHEME + rest.partition("](")[0])  # Markdown: [LINK](LINK)
     if found is None or _checksum(found["body"]) != found["checksum"]:
         raise MalformedError("this link is truncated or mistyped: copy all of it once more")
+    written, secret = found["hints"] or "", ""
+    if found["version"] == _SWARM_VERSION:
+        written, _, secret = written.rpartition(_SWARM)
+        if not _SECRET.fullmatch(secret) or DNSADDR in written:
+            raise MalformedError("this link is invalid: ask a member for another")
+        return SwarmLink(found["id"], _parse_hints(written), secret)
     if found["version"] not in (_VERSION, _INVITATION_VERSION):
         raise MalformedError(f"this link needs p2pnet {found['version']} or newer: update this one")
-    written, secret = found["hints"] or "", ""
     is_newer = found["version"] == _INVITATION_VERSION
     if is_newer and not written.endswith(_PRIVATE):
         written, _, secret = written.rpartition(_INVITATION)
@@ -116,15 +169,19 @@ def parse_link(text: str) -> Link:
             raise MalformedError("this link has an invalid invitation: ask a governor for another")
     if is_closed := is_newer and written.endswith(_PRIVATE):
         written = written.removesuffix(_PRIVATE)
+    return Link(found["id"], _parse_hints(written), secret, is_private=is_closed)
+
+
+def _parse_hints(written: str) -> tuple[str, ...]:
     hints = tuple(_HINT.findall(written))
     if "".join(hints) != written or len(hints) > HINTS_MAX or not all(map(_is_hint, hints)):
         raise MalformedError("this link has invalid addresses: ask a member for a new one")
-    return Link(found["id"], hints, secret, is_private=is_closed)
+    return hints
 
 
 def redacted(text: str) -> str:
-    """Hides invitations' secrets in a text that may have links, even damaged ones."""
-    return re.sub(rf"{_INVITATION}[0-9a-f ]+", f"{_INVITATION}...", text)
+    """Hides the secrets in a text that may have links, even damaged ones."""
+    return re.sub(rf"({_INVITATION}|{_SWARM})[0-9a-f ]{{8,}}", r"\1...", text)
 
 
 def dnsaddr_of(name: str) -> str:
@@ -154,6 +211,11 @@ def _checksum(body: str) -> str:
 def _scope_of(addr: str) -> str:
     host = parse(addr).host
     return LOOPBACK if is_loopback(host) else PRIVATE if is_private(host) else PUBLIC
+
+
+def widest_scope(addrs: Iterable[str]) -> str:
+    """The widest of `SCOPES` that one of these multiaddrs has."""
+    return min(map(_scope_of, addrs), key=SCOPES.index, default=LOOPBACK)
 
 
 def choose_addrs(members: Sequence[Advert], trusted: Collection[str], me: str) -> tuple[str, ...]:

@@ -14,6 +14,8 @@ from p2pnet.base.keys import KeyPair, short
 from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import open_network
 from p2pnet.net.multiaddr import parse
+from p2pnet.records.swarm_key import LinkHolders
+from p2pnet.v1.swarm_pb2 import SwarmKey
 
 IDENTIFY_TIMEOUT_S = 5.0
 _LARGE_BYTES = 12 << 10  # more than a jumbo frame
@@ -46,22 +48,27 @@ class BlackHole:
 
 
 async def probe(
-    addr: str, keypair: KeyPair | None = None, credentials: Sequence[bytes] = ()
+    addr: str,
+    keypair: KeyPair | None = None,
+    credentials: Sequence[bytes] = (),
+    swarm_key: SwarmKey | None = None,
 ) -> BlackHole | None:
     """Connects to a multiaddr with /p2p/; None if large packets pass or the test is inconclusive.
 
     Args:
         keypair, credentials: an identity that a closed swarm admits; by default a new one.
+        swarm_key: that of a private swarm.
 
     Raises:
         RemoteError: the connection failed.
     """
     keypair = keypair or KeyPair.from_seed(os.urandom(32))
+    holders = None if swarm_key is None else LinkHolders(keypair.peer_id, swarm_key)
 
     async def echoed(*sizes_bytes: int) -> int:
         """Counts the pings that are echoed. Uses a new connection, as a lost ping blocks it."""
         async with open_network(
-            keypair, listen=(), credentials=credentials, is_probe=True
+            keypair, listen=(), credentials=credentials, membership=holders, reports_refusals=False
         ) as network:
             peer_id = await network.identify(addr, timeout_s=IDENTIFY_TIMEOUT_S)
             for count, size_bytes in enumerate(sizes_bytes):

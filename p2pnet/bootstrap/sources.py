@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Literal
 from p2pnet import wiring
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.base.text import decode_text, unwrapped
-from p2pnet.bootstrap.link import DNSADDR, Link, is_link, parse_link, redacted
+from p2pnet.bootstrap.link import DNSADDR, Link, SwarmLink, is_link, parse_any_link, redacted
 from p2pnet.errors import MalformedError, UnreachableError, UsageError, reraised
 from p2pnet.net.multiaddr import encode, parse
 from p2pnet.platforms import system
@@ -69,6 +69,8 @@ class Bootstrap:
     """The flags of pasted join commands other than --bootstrap; they have no effect."""
     links: tuple[Link, ...] = ()
     """The communities' links among the sources; their hints are in `addrs` and `remote`."""
+    swarm_links: tuple[SwarmLink, ...] = ()
+    """Likewise for private swarms."""
 
     def link(self) -> Link | None:
         """The first invitation, or else link; raises UsageError if their communities differ."""
@@ -78,6 +80,14 @@ class Bootstrap:
                 f"these links are of different communities, {ids[0]} and {ids[1]}: give only one"
             )
         return max(self.links, key=lambda link: bool(link.secret), default=None)
+
+    def swarm_link(self) -> SwarmLink | None:
+        """The first link of a private swarm; raises UsageError if their secrets differ."""
+        if len({link.secret for link in self.swarm_links}) > 1:
+            raise UsageError(
+                "these links are of different swarms, or one has replaced the other: give only one"
+            )
+        return next(iter(self.swarm_links), None)
 
 
 def parse_list(text: str, name: str) -> Bootstrap:
@@ -136,7 +146,9 @@ def split_command(source: str) -> tuple[list[str], tuple[str, ...]]:
             elif re.fullmatch(r"--[a-z-]{1,32}", flag):
                 flags.append(flag)
     if not sources or not all(sources):
-        raise MalformedError("this command has no --bootstrap with a value: copy it once more")
+        raise MalformedError(
+            "this command has no link, and no --bootstrap with a value: copy it again"
+        )
     return list(map(_as_meant, sources)), tuple(flags)
 
 
@@ -158,7 +170,7 @@ def durable(sources: Sequence[str], found: Bootstrap) -> list[str]:
     for source in (part for each in sources for part in split_command(each)[0]):
         path = os.path.abspath(os.path.expanduser(source))
         if is_link(source):
-            result += parse_link(source).hints
+            result += parse_any_link(source).hints
         elif source.startswith(_NO_FILE):
             result.append(source)
         elif path.startswith(("/dev/fd/", "/dev/stdin", "/proc/")) or _is_pipe(path):
@@ -175,7 +187,9 @@ def _is_pipe(path: str) -> bool:
 def _parse(source: str) -> Bootstrap:
     """Parses a source that is neither a path nor a command; raises MalformedError, UsageError."""
     if is_link(source):
-        link = parse_link(source)
+        link = parse_any_link(source)
+        if isinstance(link, SwarmLink):
+            return Bootstrap(link.hints, swarm_links=(link,))
         return Bootstrap(link.addrs, remote=link.names, links=(link,))
     if source.startswith(HIVEMIND_PREFIX):
         swarm = parse_hivemind_source(source)
@@ -201,6 +215,7 @@ def _merged(parts: Sequence[Bootstrap]) -> Bootstrap:
         tuple(dict.fromkeys(source for part in parts for source in part.remote)),
         tuple(dict.fromkeys(flag for part in parts for flag in part.flags)),
         tuple(dict.fromkeys(link for part in parts for link in part.links)),
+        tuple(dict.fromkeys(link for part in parts for link in part.swarm_links)),
     )
 
 

@@ -363,8 +363,8 @@ def client_options(command: Callable[..., Any]) -> Callable[..., Any]:
     @data_dir_option
     @option(
         "--bootstrap", multiple=True, metavar="SOURCE",
-        help="Connect through this link, multiaddr, or file or URL with multiaddrs, instead of the "
-        "local node; repeatable.",
+        help="Connect through this link, a public swarm's multiaddr, or a file or URL with them, "
+        "instead of the local node; repeatable.",
     )  # fmt: skip
     @option(
         "--kad-protocol", envvar="P2PNET_KAD_PROTOCOL", show_envvar=True, metavar="ID",

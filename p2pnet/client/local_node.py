@@ -18,7 +18,7 @@ from pathlib import Path
 
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.waits import waiting
-from p2pnet.bootstrap.link import Link
+from p2pnet.bootstrap.link import Link, SwarmLink
 from p2pnet.bootstrap.sources import BOOTSTRAP_LOOKUP, HivemindSource, read_all
 from p2pnet.errors import LocalError, RemoteError, UnreachableError, UsageError, root_of
 
@@ -36,7 +36,7 @@ def control_socket(
 
     Raises:
         UsageError: no node runs in `data_dir`, or the bootstrap list is empty.
-        UnreachableError: no p2pnet node is found in the given hivemind swarms, or by a link.
+        UnreachableError: no member is reached through `bootstrap`; the message has the cause.
     """
     if not bootstrap:
         yield DataDir(data_dir).socket()
@@ -55,7 +55,7 @@ def control_socket(
             logger.warning("%s has no effect inside of --bootstrap", flag)
     with (
         tempfile.TemporaryDirectory(prefix="p2pnet-client-") as directory,
-        _temporary_node(Path(directory), addrs, link, kad_protocol) as socket,
+        _temporary_node(Path(directory), addrs, link or peers.swarm_link(), kad_protocol) as socket,
     ):
         yield socket
 
@@ -92,14 +92,18 @@ def _introduced(
 
 @contextmanager
 def _temporary_node(
-    data_dir: Path, addrs: tuple[str, ...], link: Link | None, kad_protocol: str | None
+    data_dir: Path, addrs: tuple[str, ...], link: Link | SwarmLink | None, kad_protocol: str | None
 ) -> Iterator[Path]:
     import trio
 
     from p2pnet.dht.wire import KAD_PROTOCOL
     from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
     from p2pnet.node.pnode import run_node
+    from p2pnet.node.private_swarm import write_key
+    from p2pnet.v1.swarm_pb2 import SwarmKey
 
+    if isinstance(link, SwarmLink):
+        write_key(data_dir, SwarmKey(swarm_id=link.swarm_id, secret=link.secret))
     started: Future[NodeInfo] = Future()
     token: Future[trio.lowlevel.TrioToken] = Future()
     stop = trio.Event()
@@ -115,7 +119,8 @@ def _temporary_node(
             listen=(),
             bootstrap=addrs,
             kad_protocol=kad_protocol or KAD_PROTOCOL,
-            community=link,
+            community=link if isinstance(link, Link) else None,
+            public=link is None,
         )
         await run_node(config, Ready(), stop)
 
@@ -132,8 +137,8 @@ def _temporary_node(
         with waiting("a temporary node to join the swarm"):
             wait([started], START_TIMEOUT_S)
         error = started.exception() if started.done() else f"not ready in {START_TIMEOUT_S:g} s"
-        if link is not None and isinstance(error, UsageError | UnreachableError):
-            raise error  # it says what is wrong with the link
+        if isinstance(error, UsageError | UnreachableError):
+            raise error  # it says what is wrong with the link or the addresses
         if error is not None:
             raise LocalError(f"the client could not start: {error}")
         yield started.result().socket

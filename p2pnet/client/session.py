@@ -43,6 +43,7 @@ from p2pnet.net.rpc.channel import Stream, method_of
 from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.records.community import Community
+from p2pnet.records.invitations import invitation_key
 from p2pnet.records.policy import Policy, open_policy
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import BlobStore, open_state, store_exists
@@ -124,6 +125,7 @@ class Session(Transfers):
         """`keys` and `tickets` identify the user to peers, for networks' access checks."""
         self._control = control_channel(socket)
         self._has_node_answered = False
+        self._keys = keys
         self._dialer = TcpDialer(KeyPair.from_seed(os.urandom(32)), also=keys, tickets=tickets)
         self._hops = Hops(self._dialer)
         self._contacts: dict[str, PeerContact] = {}
@@ -218,6 +220,8 @@ class Session(Transfers):
             reply = await self.ask_node(control_pb2.PeerRequest(peer_id=peer_id))
             if not reply.HasField("advert"):
                 raise UnreachableError(f"the local node does not know peer {short(peer_id)}")
+            if reply.swarm_secret:  # the peer may never have shaken hands with the local node
+                self._dialer.also = (invitation_key(reply.swarm_secret), *self._keys)
             record = gossip_pb2.Advert.FromString(reply.advert.payload)
             self._contacts[peer_id] = PeerContact(
                 peer_id,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import peer_id_of
 from p2pnet.gossip.dissemination import News, Sender, Shared
 from p2pnet.gossip.gossip_events import Effect, PeerRefused, Reply
@@ -17,13 +16,6 @@ from p2pnet.gossip.statements import (
     raw_of,
 )
 
-NOTIFIED_MAX = 1024
-# Version 0.1.0 logs this after "cannot talk to peer PEER_ID: ".
-UPDATE_NOTICE = (
-    "its community needs a newer p2pnet, 0.2 or later: update this one, then run `p2pnet join "
-    "LINK`. Until then this node routes and relays, but sees none of the community's networks"
-)
-
 
 class Receiver(Sender):
     """Verifies and applies received statements. Those about this node go to `LocalMember`.
@@ -35,7 +27,6 @@ class Receiver(Sender):
         super().__init__(shared)
         self._versions = shared.builder.versions
         self._news, self._local = news, local
-        self._notified: dict[str, int] = {}  # the incarnation in which each outdated peer was told
 
     def verified(self, message: Message) -> tuple[list[MemberRecord], list[OpenAccusation]]:
         """Verifies a message's statements, skipping member records that are already known.
@@ -125,35 +116,19 @@ class Receiver(Sender):
             self._coordinates.coordinate_received(peer_id, message.coordinate)
         rest = message.kind == Kinds.KIND_SYNC_REST
         older, effects = self.apply(member_records, accusations, now, news=not rest)
-        if self._take_notice(peer_id, message):
-            reply = write_message(Kinds.KIND_REFUSED, self._versions, detail=UPDATE_NOTICE)
-        elif message.kind == Kinds.KIND_SYNC:
+        if message.kind == Kinds.KIND_SYNC:
             reply = self._builder.sync_reply(peer_id, message.summary, older)
         else:
             here = self._coordinates.here if message.kind == Kinds.KIND_PROBE else None
             reply = self._builder.probe(Kinds.KIND_PROBE_ACK, peer_id, here, older)
         return [*effects, Reply(reply)]
 
-    def _take_notice(self, peer_id: str, message: Message) -> bool:
-        """Whether to tell a peer now that it is too old for our community; true once per run of it.
-
-        A refusal is the only text of ours that version 0.1.0 logs. A refused probe still counts as
-        answered, but one with accusations needs its real reply, which may refute them.
-        """
-        ours, theirs = self._table.roster.get(self._table.me), self._table.roster.get(peer_id)
-        if message.kind != Kinds.KIND_PROBE or message.accusations or not ours or not theirs:
-            return False
-        if not ours.record.capabilities.community:
-            return False
-        offers, incarnation = theirs.record.capabilities, theirs.record.incarnation
-        if offers.packs or offers.community or self._notified.get(peer_id) == incarnation:
-            return False
-        keep_latest(self._notified, peer_id, incarnation, NOTIFIED_MAX)
-        return True
-
     def _refuse(self, peer_id: str, theirs: Versions) -> list[Effect]:
-        advice = "upgrade the older of the two"
-        detail = f"this peer speaks gossip version {self._versions}, you speak {theirs}: {advice}"
-        ours = f"it speaks gossip version {theirs}, we speak {self._versions}: {advice}"
+        """Both sides' users read the same sentence, since either may have the older p2pnet."""
+        older, newer = sorted((self._versions, theirs), key=lambda versions: versions.max)
+        detail = (
+            f"one of the two machines speaks protocol version {older}, and the other {newer}: "
+            "update p2pnet on the one with the lower `p2pnet --version`"
+        )
         reply = write_message(Kinds.KIND_REFUSED, self._versions, detail=detail)
-        return [PeerRefused(peer_id, ours), Reply(reply)]
+        return [PeerRefused(peer_id, detail), Reply(reply)]

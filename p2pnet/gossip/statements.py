@@ -14,6 +14,7 @@ from functools import lru_cache
 
 from p2pnet.base import keys
 from p2pnet.base.keys import MessageT, parse_message
+from p2pnet.base.versions import PROTOCOL_VERSION
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.gossip.vivaldi import Coordinate, read_coordinate, write_coordinate
 from p2pnet.v1 import common_pb2, gossip_pb2
@@ -187,8 +188,8 @@ _SIGNATURE_BYTES = 120  # around a payload: key, signature, tags and lengths
 class Versions:
     """The range of protocol versions that a peer speaks, both ends included."""
 
-    min: int = 1
-    max: int = 1
+    min: int = PROTOCOL_VERSION
+    max: int = PROTOCOL_VERSION
 
     def overlaps(self, other: Versions) -> bool:
         """Whether there is a version that both speak."""
@@ -233,6 +234,11 @@ class MemberRecord:
     @property
     def signed(self) -> common_pb2.Signed:
         return common_pb2.Signed.FromString(self.raw)
+
+    @property
+    def versions(self) -> Versions:
+        """The protocol versions that the peer speaks."""
+        return read_versions(gossip_pb2.Advert.FromString(self.signed.payload).versions)
 
     @property
     def grpc_targets(self) -> tuple[str, ...]:

@@ -22,10 +22,12 @@ ALLOWLIST_BYTES_MAX = 8 << 20  # 100,000 members with comments
 
 
 class MembershipCheck(Protocol):
-    """A step of the handshake in which both sides show that they belong to a private community."""
+    """A step of the handshake in which both sides show that they belong to a private swarm or
+    community.
+    """
 
     def own_membership(self) -> bytes:
-        """What this node shows; empty outside a private community. Raises UnreachableError."""
+        """What this node shows; empty if anybody may connect. Raises UnreachableError."""
 
     async def check_membership(self, peer_id: str, shown: bytes) -> str:
         """Why a peer may not connect, or "". Raises UnreachableError if that is not known yet."""
@@ -35,7 +37,7 @@ class MembershipCheck(Protocol):
 
 
 def admit_all(peer_id: str) -> bool:
-    """Admits every peer: an open swarm."""
+    """Admits every peer: a public swarm."""
     return True
 
 

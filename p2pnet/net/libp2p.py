@@ -28,7 +28,16 @@ from p2pnet.net.allowlist import Admits, MembershipCheck, Refuses, admit_all
 from p2pnet.net.connections import Connection, Identity
 from p2pnet.net.muxed_connection import MuxedConnection, SecureChannel
 from p2pnet.net.network import duplicate_identity_warning
-from p2pnet.net.streams import Pipe, StreamReader, agreed, proposal, propose, refusal, settle
+from p2pnet.net.streams import (
+    Pipe,
+    StreamReader,
+    agreed,
+    proposal,
+    propose,
+    read_refusal,
+    refusal,
+    settle,
+)
 from p2pnet.net.swarm import Swarm
 from p2pnet.net.traffic import LIBP2P
 from p2pnet.net.varint import frame
@@ -85,6 +94,7 @@ with _deferred_inits(DEFERRED):
     from libp2p.io.trio import TrioTCPStream
     from libp2p.network.connection.raw_connection import RawConnection
     from libp2p.peer.id import ID
+    from libp2p.security.noise.exceptions import PeerIDMismatchesPubkey
     from libp2p.security.noise.messages import NoiseExtensions, NoiseHandshakePayload
     from libp2p.security.noise.patterns import PatternXX
     from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
@@ -98,6 +108,7 @@ _PROTOCOLS_MAX = 1024
 _PROTOCOL_CHARS_MAX = 16 << 10  # over all protocols of a peer
 _REFUSAL_S = 1.0
 _LOGGED_MAX = 100  # remembered peers whose refusal was logged
+STALE_PEER_ID = "the node there has another peer id: ask its owner for its current link or address"
 _AGENT = "p2pnet"
 _YAMUX = "/yamux/1.0.0"
 _IDENTIFY = "/ipfs/id/1.0.0"
@@ -187,7 +198,7 @@ class _Upgrader:
     refuses: Refuses | None
     credentials: Sequence[bytes]
     membership: MembershipCheck | None
-    is_probe: bool
+    reports_refusals: bool
 
     def __post_init__(self) -> None:
         self._keys = create_new_key_pair(self.keypair.seed)
@@ -206,7 +217,10 @@ class _Upgrader:
             own.membership = self.membership.own_membership()
         noise = _Noise(self._keys, self._static, own.SerializeToString())
         if peer_id is not None:
-            secure = await noise.handshake_outbound(raw, ID.from_base58(peer_id))
+            try:
+                secure = await noise.handshake_outbound(raw, ID.from_base58(peer_id))
+            except PeerIDMismatchesPubkey:
+                raise UnreachableError(STALE_PEER_ID) from None
         else:
             stream.ahead = (await _accept_protocol(stream, NOISE)).unparsed()
             secure = await noise.handshake_inbound(raw)
@@ -218,19 +232,24 @@ class _Upgrader:
         if why := await self._refusal(remote, noise):
             with trio.move_on_after(_REFUSAL_S):
                 await channel.write(refusal(why))
-                await tcp.receive_some()  # closing with unread data could discard our reply
-            raise RefusedError(f"peer {short(remote)} was refused: {why}")
+                # Closing with unread data could discard our reply.
+                if (theirs := await read_refusal(channel)) and initiator:
+                    self._note_refused(remote, theirs)
+            raise RefusedError(f"this node refuses it, as {why}")
         if not self.admits(remote):
             raise RefusedError(f"peer {short(remote)} is not a member of this closed swarm")
         try:
             reader = await (propose if initiator else _accept_protocol)(channel, _YAMUX)
         except RefusedError as error:
-            if not self.is_probe:
-                self._warn_once(remote, f"peer {short(remote)} refuses this node: {error}")
-                if self.membership is not None:
-                    self.membership.refused_by(remote, str(error))
+            self._note_refused(remote, str(error))
             raise
         return MuxedConnection(channel, remote, initiator=initiator, ahead=reader.unparsed())
+
+    def _note_refused(self, remote: str, why: str) -> None:
+        if self.reports_refusals:
+            self._warn_once(remote, f"peer {short(remote)} refuses this node: {why}")
+            if self.membership is not None:
+                self.membership.refused_by(remote, why)
 
     async def _refusal(self, remote: str, noise: _Noise) -> str:
         """Why a peer may not connect, given what it has shown in the handshake; "" if it may."""
@@ -425,7 +444,7 @@ async def open_network(
     refuses: Refuses | None = None,
     credentials: Sequence[bytes] = (),
     membership: MembershipCheck | None = None,
-    is_probe: bool = False,
+    reports_refusals: bool = True,
 ) -> AsyncIterator[Libp2pNetwork]:
     """Opens connections to peers while the block runs, and closes them at its end.
 
@@ -443,7 +462,8 @@ async def open_network(
         refuses: returns why a peer with the given credentials may not connect.
         credentials: the credentials that this node presents.
         membership: a further check of each peer, which may take a few seconds.
-        is_probe: this only tests a path, so a refusal says nothing about the user's node.
+        reports_refusals: whether to warn of peers that refuse us. A short-lived caller reports
+            the error of its own attempt instead.
 
     Raises:
         ResourceError: cannot listen: the port is taken, or the address is not this machine's.
@@ -453,7 +473,7 @@ async def open_network(
     logging.getLogger("libp2p").setLevel(logging.CRITICAL)
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
-        upgrade = _Upgrader(keypair, admits, refuses, credentials, membership, is_probe)
+        upgrade = _Upgrader(keypair, admits, refuses, credentials, membership, reports_refusals)
         network = Libp2pNetwork(
             keypair.peer_id, upgrade, nursery, connections_max, inbound_connections_max, silence_s
         )

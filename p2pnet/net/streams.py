@@ -284,6 +284,17 @@ def refusal(why: str) -> bytes:
     return _framed(_REFUSED + why[:_WHY_CHARS_MAX])
 
 
+async def read_refusal(stream: Pipe) -> str:
+    """Reads a peer's first line. Returns its reason if that is a `refusal`, and otherwise ""."""
+    try:
+        _check_refusal(await StreamReader(stream).line() or "")
+    except RefusedError as error:
+        return str(error)
+    except (MalformedError, UnreachableError):
+        pass
+    return ""
+
+
 def _check_refusal(line: str) -> None:
     """Raises RefusedError if the line is a `refusal`."""
     if line.startswith(_REFUSED):

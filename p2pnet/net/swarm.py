@@ -333,7 +333,7 @@ class Swarm:
             connection = Connection(tcp, await self._upgrade(tcp, peer_id), where)
             self._nursery.start_soon(self._run_connection, connection)
             await connection.settled.wait()
-        except UnreachableError:
+        except (UnreachableError, RefusedError):
             raise
         except Exception as error:
             raise UnreachableError(f"the handshake failed: {error!r}") from error

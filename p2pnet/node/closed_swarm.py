@@ -1,10 +1,11 @@
 """Admission control: which peers may connect to this node.
 
-An open swarm admits any peer. A closed swarm admits the peers on an allowlist, and those with a
-credential from one of its authorities (`p2pnet.records.credentials`). Peers present credentials in
-the handshake. A program that authenticates with a member's key counts as that member.
+A closed swarm admits the peers on an allowlist, and those with a credential from one of its
+authorities (`p2pnet.records.credentials`). Peers present credentials in the handshake. A program
+that authenticates with a member's key counts as that member.
 
-A private community restricts this further: see `p2pnet.node.community.privacy`.
+Other nodes admit the holders of their swarm's link (`p2pnet.records.swarm_key`), unless it is
+public. A private community has its own rule: see `p2pnet.node.community.privacy`.
 """
 
 from __future__ import annotations
@@ -34,23 +35,23 @@ _DAY_MS = 86_400_000
 NOTICE_MS = 14 * _DAY_MS  # before this node's credential expires
 
 
-class CommunityAdmission(MembershipCheck, Protocol):
-    """Decides which peers a community's member talks to."""
+class Admission(MembershipCheck, Protocol):
+    """Decides which peers the member of a private swarm or of a community talks to."""
 
     def admits(self, peer_id: str) -> bool: ...
 
 
 @dataclass(eq=False)
 class ClosedSwarm:
-    """Decides whether a peer may connect. Without lists and authorities, any peer may. Thread-safe.
+    """Decides whether a peer may connect. It must pass all checks that are set. Thread-safe.
 
     Args:
         me: this node's peer id.
 
     Attributes:
         revoked: returns the peers that an authority is known to have revoked.
-        community: set once the node is a member of one.
-        awaits_community: the node has a private community's link, and admits nobody until then.
+        admission: the check of its private swarm, or once it is a member, of its community.
+        awaits_community: the node has a community's link, and admits nobody until then.
     """
 
     me: str
@@ -58,7 +59,7 @@ class ClosedSwarm:
     authorities: Sequence[str]
     revoked: Callable[[str], frozenset[str]] = lambda authority: frozenset()
     now_ms: Callable[[], int] = wall_ms
-    community: CommunityAdmission | None = None
+    admission: Admission | None = None
     awaits_community: bool = False
 
     def __post_init__(self) -> None:
@@ -76,24 +77,24 @@ class ClosedSwarm:
             return True
         if self._why_not(peer_id):
             return False
-        return self.community.admits(peer_id) if self.community else not self.awaits_community
+        return self.admission.admits(peer_id) if self.admission else not self.awaits_community
 
     def own_membership(self) -> bytes:
         """See `MembershipCheck`."""
-        if self.community is not None:
-            return self.community.own_membership()
+        if self.admission is not None:
+            return self.admission.own_membership()
         if self.awaits_community:  # showing nothing, it would be told that it is not invited
             raise UnreachableError("this node is still starting")
         return b""
 
     async def check_membership(self, peer_id: str, shown: bytes) -> str:
         """See `MembershipCheck`."""
-        return await self.community.check_membership(peer_id, shown) if self.community else ""
+        return await self.admission.check_membership(peer_id, shown) if self.admission else ""
 
     def refused_by(self, peer_id: str, why: str) -> None:
         """See `MembershipCheck`."""
-        if self.community is not None:
-            self.community.refused_by(peer_id, why)
+        if self.admission is not None:
+            self.admission.refused_by(peer_id, why)
 
     def check_own(self, credentials: Sequence[bytes]) -> None:
         """Warns at startup if other nodes will refuse this one.

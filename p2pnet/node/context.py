@@ -32,8 +32,10 @@ from p2pnet.node.local_record import LocalRecord
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.peers import NodePeers
 from p2pnet.node.policy_source import MakeSource
+from p2pnet.node.private_swarm import PrivateSwarm
 from p2pnet.node.torch_check import why_cannot_compute
 from p2pnet.records.policy import OpenSwarm, Policy
+from p2pnet.records.swarm_key import LinkHolders
 
 if TYPE_CHECKING:
     from p2pnet.net.rpc.bandwidth_limit import Bandwidth
@@ -55,6 +57,7 @@ class NodeContext:
         cleanup: blocking callbacks that run after gRPC has stopped, such as joining a thread.
         policy_source: replaced when the node's user founds a community, so do not keep it.
         link: the link with which the node joined its community, if any.
+        private_swarm: None unless the link of a private swarm decides who may connect.
         urls: the base URL of each HTTP server in this process, by the name of its role.
     """
 
@@ -69,6 +72,7 @@ class NodeContext:
         bridge: Bridge,
         events: EventBus,
         make_source: MakeSource,
+        holders: LinkHolders | None,
     ) -> None:
         self.config, self.stop, self.keypair = config, stop, keypair
         self.network, self.bridge, self.events = network, bridge, events
@@ -104,12 +108,13 @@ class NodeContext:
         self.record = LocalRecord(network, gossip, capabilities)
         self.policy_source = make_source(dht, events, rng)
         self.link = config.community
+        self.private_swarm = None if holders is None else PrivateSwarm(holders, data.path, network)
         self.why_refused = ""  # by its private community
         dht.policy, dht.addrs_of = self.policy, self._addrs_of
         dht.offers, dht.community_of = self._offers, self._community_of
         dht.has_credentials = bool(config.credentials)
         dht.first_peers = _named_peers(config.bootstrap)
-        self.discovery = Discovery(config, data.path, keypair, network, gossip, dht, rng)
+        self.discovery = Discovery(config, data.path, keypair, network, gossip, dht, rng, holders)
 
         # On the gRPC thread
         self.bandwidth = _bandwidth(config, keypair.peer_id)
@@ -118,6 +123,7 @@ class NodeContext:
             causality=events.causality,
             bandwidth=self.bandwidth,
             credentials=config.credentials,
+            also=() if holders is None else (holders.keypair,),
         )
         self.peers = NodePeers(keypair.peer_id, self.dialer)
         self.gate = CommunityGate(keypair.peer_id, self.policy, self.peers.credentials_of)

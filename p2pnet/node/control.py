@@ -17,7 +17,8 @@ from typing import Any
 import trio
 
 from p2pnet.base import clock
-from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, RemoteError
+from p2pnet.bootstrap.link import SwarmLink, parse_any_link
+from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, RemoteError, UsageError
 from p2pnet.gossip.gossip_events import State
 from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.network import PeerInfo
@@ -63,6 +64,7 @@ class Control:
             **self._served_on_trio(
                 self._members, self._find_network, self._where_is, self._peer, self._find_peer,
                 self._get_records, self._find_providers, self._dht_stats, self._check_reach,
+                self._swarm_link,
             ),
         }  # fmt: skip
         return {"Control": methods}
@@ -130,6 +132,8 @@ class Control:
         member_record = self.node.gossip.member_record_of(request.peer_id)
         if member_record is None:
             return pb.PeerReply()
+        swarm = self.node.private_swarm
+        secret = "" if swarm is None else swarm.holders.key.secret
         forwarder = None if self.connectivity is None else self.connectivity.forwarder
         advert = gossip_pb2.Advert.FromString(member_record.signed.payload)
         if request.peer_id == self.node.keypair.peer_id:
@@ -137,10 +141,28 @@ class Control:
         elif forwarder is not None and (target := await forwarder.target_for(request.peer_id)):
             advert.grpc_targets.insert(0, target)
         else:
-            return pb.PeerReply(advert=member_record.signed)
+            return pb.PeerReply(advert=member_record.signed, swarm_secret=secret)
         # unsigned: it is only for this node's user
         unsigned = common_pb2.Signed(payload=advert.SerializeToString())
-        return pb.PeerReply(advert=unsigned)
+        return pb.PeerReply(advert=unsigned, swarm_secret=secret)
+
+    async def _swarm_link(self, request: pb.SwarmLinkRequest, caller: Caller) -> pb.SwarmLinkReply:
+        if (swarm := self.node.private_swarm) is None:
+            if request.WhichOneof("change"):
+                raise UsageError(
+                    "the running node is in no swarm that has a link: to change over, first stop "
+                    "it with `p2pnet leave`"
+                )
+            return pb.SwarmLinkReply()
+        if request.replace:
+            swarm.replace()
+        elif request.link and isinstance(link := parse_any_link(request.link), SwarmLink):
+            swarm.follow(link)
+            self.node.discovery.joining.start_from(link.hints)
+        for peer_id in self.node.network.connected():
+            if not swarm.holders.admits(peer_id):
+                await self.node.network.drop(peer_id)
+        return pb.SwarmLinkReply(link=swarm.link().written())
 
     async def _find_network(
         self, request: pb.FindNetworkRequest, caller: Caller

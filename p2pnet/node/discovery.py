@@ -27,6 +27,7 @@ from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.persistence import SavedState
 from p2pnet.records.record import OpenRecord
+from p2pnet.records.swarm_key import LinkHolders
 
 if TYPE_CHECKING:
     from p2pnet.net.mdns import MdnsDiscovery
@@ -57,7 +58,9 @@ class Discovery:
         gossip: Gossip,
         dht: NodeDht,
         rng: random.Random,
+        holders: LinkHolders | None,
     ) -> None:
+        self._holders = holders
         self._config, self._keypair, self._rng = config, keypair, rng
         self._network, self._gossip, self._dht = network, gossip, dht
         shared = config.kad_protocol != KAD_PROTOCOL
@@ -111,10 +114,10 @@ class Discovery:
         async for peer_id in self._neighbours:
             joined(peer_id)
 
-    def addrs_changed(self) -> None:
-        """Restarts local discovery after this machine's addresses have changed."""
+    def restart_lan(self) -> None:
+        """Restarts local discovery after this machine's addresses or its link have changed."""
         if self._lan is not None:
-            self._lan.addrs_changed()
+            self._lan.restart()
 
     def leave_lan(self) -> None:
         """Stops local discovery for good, in both directions."""
@@ -125,10 +128,7 @@ class Discovery:
         with trio.move_on_after(SETTLE_S_MAX):
             await self.joining.tried.wait()
         if self._config.client and not any(member.state.live for member in self._gossip.members()):
-            raise UnreachableError(
-                f"none of the {self.joining.progress.wanted} bootstrap peers can be reached: check "
-                "their addresses and this machine's connection"
-            )
+            raise UnreachableError(self.joining.why_alone())
 
     async def query(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Runs a DHT operation for the user, with retries. Times out before the user's call."""
@@ -176,13 +176,14 @@ class Discovery:
         await self.joining.tried.wait()
         config = self._config
         keypair = self._keypair if config.members or config.authorities else None
+        key = None if self._holders is None else self._holders.key
         for addr in config.bootstrap[:PROBES_MAX]:
             if self.joining.progress.reached or parse(addr).peer_id == self._network.peer_id:
                 continue
             try:
                 from p2pnet.bootstrap.probe import probe
 
-                if hole := await probe(addr, keypair, config.credentials):
+                if hole := await probe(addr, keypair, config.credentials, key):
                     logger.warning("%s: %s", hole.problem, hole.advice)
                     return
             except RemoteError as error:
@@ -191,8 +192,8 @@ class Discovery:
     async def _find_neighbour(self, nursery: trio.Nursery, *, alone: bool) -> str:
         from p2pnet.net.mdns import MdnsDiscovery
 
-        def found(peer: PeerInfo) -> None:
-            if self._config.joins_lan:
+        def found(peer: PeerInfo, swarm_id: str) -> None:
+            if self._joins_neighbour(peer.peer_id, swarm_id):
                 self.joining.neighbour_found(peer)
 
         async def run(lan: MdnsDiscovery) -> None:
@@ -200,9 +201,22 @@ class Discovery:
                 await lan.run()
 
         listening = self._network.listening
-        self._lan = MdnsDiscovery(self._network.peer_id, lambda: reachable_addrs(listening), found)
+        self._lan = MdnsDiscovery(
+            self._network.peer_id, lambda: reachable_addrs(listening), self._swarm_id, found
+        )
         nursery.start_soon(run, self._lan)
-        if self._config.joins_lan and self._lan.has_any and alone:
+        if self._holders is None and self._config.joins_lan and self._lan.has_any and alone:
             with trio.move_on_after(NEIGHBOURS_S):
                 return await self._neighbours.receive()
         return ""
+
+    def _swarm_id(self) -> str:
+        return "" if self._holders is None else self._holders.key.swarm_id
+
+    def _joins_neighbour(self, peer_id: str, swarm_id: str) -> bool:
+        """Whether to dial a node on the local network. One with our own identity gets a warning."""
+        if peer_id == self._network.peer_id:
+            return True
+        if self._holders is None:
+            return self._config.joins_lan and not swarm_id
+        return swarm_id == self._swarm_id() or peer_id in self._holders.key.known_members

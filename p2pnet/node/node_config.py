@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.base.units import AUTO_DEVICE, Hours
-from p2pnet.bootstrap.link import Link
+from p2pnet.bootstrap.link import Link, SwarmLink
 from p2pnet.bootstrap.sources import HivemindSource
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.net.allowlist import Allowlist
@@ -56,11 +56,11 @@ class NodeConfig:
     service: str = ""
     """The id or file of the only service whose networks it accepts; "" for any network."""
     public: bool = False
-    """Whether anybody may connect to its swarm."""
+    """Whether anybody may connect to its swarm. By default they need its link."""
     members: tuple[Allowlist, ...] = ()
     authorities: tuple[str, ...] = ()
-    """Only peers in `members`, or with a credential from one of `authorities`, may connect. If both
-    are empty, any peer may."""
+    """Only peers in `members`, or with a credential from one of `authorities`, may connect. They
+    take the place of a link."""
     credentials: tuple[bytes, ...] = ()
     """The credentials with which authorities vouch for this host."""
     tickets: Callable[[], Sequence[bytes]] = tuple
@@ -68,7 +68,7 @@ class NodeConfig:
     lan: bool = False
     """Whether peers on the local network can discover this node (mDNS)."""
     joins_lan: bool = False
-    """Whether it also joins the peers that it discovers there."""
+    """Whether it also joins the peers that it discovers there, if its swarm has no link."""
     maps_ports: bool = False
     """Whether it may request port mappings from its router when it cannot be dialled."""
     relay_bytes_per_s: float = 0.0
@@ -118,9 +118,16 @@ class NodeConfig:
         return self.dedicated or self.hours is not None
 
     @property
+    def has_swarm_link(self) -> bool:
+        """Whether the link of a private swarm decides who may connect."""
+        return not (self.public or self.community or self.members or self.authorities)
+
+    @property
     def join_flags(self) -> list[str]:
         """The flags of `join` that others need for this node's swarm, besides an address."""
-        flags = ["--credential", "FILE"] if self.authorities else []
+        flags = [word for authority in self.authorities for word in ("--members", authority)]
+        if self.authorities:
+            flags += ["--credential", "FILE"]
         is_default = self.kad_protocol == KAD_PROTOCOL
         return flags if is_default else [*flags, "--kad-protocol", self.kad_protocol]
 
@@ -148,6 +155,10 @@ class NodeInfo:
     urls: Mapping[str, str] = field(default_factory=dict)
     """The base URLs of "api" and "dashboard", if the node serves them."""
     policy: Policy = OPEN_SWARM
+    swarm_link: SwarmLink | None = None
+    """The link of its private swarm, if it is in one."""
+    known_members: Sequence[str] = ()
+    """The names of that swarm's members from before links, which need none."""
 
 
 class NodeListener:
@@ -164,6 +175,9 @@ class NodeListener:
 
     def community_founded(self, link: Link) -> None:
         """The node's user is founding a community. Raising ResourceError prevents that."""
+
+    def swarm_link_changed(self, link: SwarmLink) -> None:
+        """The link of the node's private swarm has been replaced."""
 
     def seat_changed(self, state: str, text: str) -> None:
         """`text` says whether the node has a seat of its invitation. Called after `ready`."""

@@ -11,6 +11,7 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -43,6 +44,14 @@ RESTORED_AT_ONCE = 512
 _CHOSEN_FROM_MAX = 4096
 
 logger = logging.getLogger(__name__)
+
+
+def known_members(directory: Path) -> list[MemberRecord]:
+    """The members that a data dir remembers. A starting node reports a damaged file itself."""
+    with suppress(LocalError):
+        if data := read_whole(directory / "peers", known.PEERS_FILE_BYTES_MAX):
+            return [member.member_record for member in known.parse(data)[0]]
+    return []
 
 
 class Ports:

@@ -22,11 +22,13 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import trio
 
 from p2pnet.base.datadir import DataDir
+from p2pnet.base.keys import short
 from p2pnet.base.units import CPU
 from p2pnet.errors import P2PNetError
 from p2pnet.net import identity
@@ -53,14 +55,17 @@ from p2pnet.node.nat.direct_routes import DirectRoutes
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.node.persistence import Ports
 from p2pnet.node.policy_source import load_source
+from p2pnet.node.private_swarm import PrivateSwarm, load_or_create_key
 from p2pnet.node.roles import Drainer, Roles, Services
 from p2pnet.node.timings import DRAIN_TIMEOUT_S
 from p2pnet.node.torch_check import why_cannot_compute
+from p2pnet.records.swarm_key import LinkHolders
 
 logger = logging.getLogger(__name__)
 
 MAINTENANCE_EVERY_S = 1.0
 ADDRS_EVERY = 3  # rounds of maintenance, since listing the interfaces takes a millisecond
+AGREE_WAIT_S = 3.0
 GOODBYE_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 5.0
 SHUTDOWN_GRACE_S = 0.5
@@ -87,7 +92,10 @@ async def run_node(
         stack.callback(data.close)
         keypair = identity.load_or_create(data.path / "identity")
         closed = ClosedSwarm(keypair.peer_id, config.members, config.authorities)
-        closed.awaits_community = link is not None and link.is_private and not config.client
+        holders = None
+        if config.has_swarm_link:
+            closed.admission = holders = LinkHolders(keypair.peer_id, load_or_create_key(data.path))
+        closed.awaits_community = link is not None and not config.client
         closed.check_own(config.credentials)
         resources = await detect_resources(config)
         ports = Ports(data.path / "ports")
@@ -100,6 +108,7 @@ async def run_node(
                 refuses=closed.refuses,
                 credentials=config.credentials,
                 membership=closed,
+                reports_refusals=not config.client,
             )
         )
         bridge = await stack.enter_async_context(open_bridge())
@@ -107,7 +116,7 @@ async def run_node(
         events = EventBus(events_file, on_event=listener.event)
         stack.callback(events.close)
         context = NodeContext(
-            config, stop, data, keypair, resources, network, bridge, events, make_source
+            config, stop, data, keypair, resources, network, bridge, events, make_source, holders
         )
         stack.enter_context(context.cleanup)
         node = PNode(context, listener, closed, stack)
@@ -159,6 +168,8 @@ class PNode:
             node, roles, self._contribution, self._health, self._today, self._traffic
         )
         self._community = CommunityShell(node, roles, listener, closed, self._serve)
+        if node.private_swarm is not None:
+            node.private_swarm.changed = partial(self._link_changed, node.private_swarm)
         self._serve(self._probe.services())
         self._serve(self._community.services())
         self._serve(self._control.services())
@@ -209,7 +220,10 @@ class PNode:
             await node.bridge.to_asyncio(self._roles.start, timeout_s=NODE_START_S)
             self._start_member_tasks(nursery)
         starts_new, neighbour = await node.discovery.start(nursery)
+        await self._start_private_swarm(nursery)
         await self._community.find_charter()
+        if not member:
+            await node.discovery.settle()  # a client that has reached nobody says why
         nursery.start_soon(self._community.run)
         info = NodeInfo(
             node.keypair.peer_id,
@@ -222,6 +236,8 @@ class PNode:
             service=node.policy_source.describe(),
             urls=node.urls,
             policy=node.policy(),
+            swarm_link=None if node.private_swarm is None else node.private_swarm.link(),
+            known_members=self._known_members(),
         )
         self._listener.ready(info)
         nursery.start_soon(self._community.follow_invitations)
@@ -256,6 +272,27 @@ class PNode:
                 if (bandwidth := self._node.bandwidth) is not None:
                     methods = {name: bandwidth.served(method) for name, method in methods.items()}
                 self._peer_server.add(service, methods)
+
+    async def _start_private_swarm(self, nursery: trio.Nursery) -> None:
+        """Gives the members from before links a moment to agree on the one that it will print."""
+        if (swarm := self._node.private_swarm) is None:
+            return
+        if swarm.holders.key.known_members:
+            with trio.move_on_after(AGREE_WAIT_S):
+                await self._node.discovery.joining.tried.wait()
+                await swarm.agree()
+        nursery.start_soon(swarm.run)
+
+    def _link_changed(self, swarm: PrivateSwarm) -> None:
+        self._node.dialer.also = (swarm.holders.keypair,)
+        self._node.discovery.restart_lan()
+        self._listener.swarm_link_changed(swarm.link())
+
+    def _known_members(self) -> list[str]:
+        swarm = self._node.private_swarm
+        known = () if swarm is None else swarm.holders.key.known_members
+        records = map(self._node.gossip.member_record_of, known)
+        return [each.capabilities.name or short(each.peer_id) for each in records if each]
 
     def _start_member_tasks(self, nursery: trio.Nursery) -> None:
         """Starts the tasks that a client does not need."""
@@ -293,7 +330,7 @@ class PNode:
                 tickets = current
                 node.bridge.thread.start_soon(self._show_tickets, current)
             for peer_id in node.network.connected():
-                if not self._closed.admits(peer_id):  # it has been removed from the closed swarm
+                if not self._closed.admits(peer_id):  # it was removed, or its link replaced
                     await node.network.drop(peer_id)
             await self._traffic.update()
             if (why := self._traffic.why_paused()) != why_paused and self._connectivity is not None:
@@ -312,7 +349,7 @@ class PNode:
         node.record.addrs_changed()
         if self._connectivity is not None:
             self._connectivity.addrs_changed()
-        node.discovery.addrs_changed()
+        node.discovery.restart_lan()
         if not set(before) <= set(addrs):
             node.bridge.thread.start_soon(self._reconnect)
 

@@ -34,6 +34,7 @@ class LocalNode:
     log: IO[str]
     peer_id: str = ""
     addrs: tuple[str, ...] = ()
+    link: str | None = None
 
     @property
     def alive(self) -> bool:
@@ -71,7 +72,7 @@ class LocalSwarm:
         first = self.start(None)
         self.wait_ready(first)
         bootstrap = self.directory / "bootstrap_peers.txt"
-        bootstrap.write_text(f"{first.addrs[0]}  # node 0\n")
+        bootstrap.write_text(f"{first.link}  # node 0\n")
         for node in [self.start(bootstrap) for _ in range(count - 1)]:
             self.wait_ready(node)
 
@@ -132,6 +133,7 @@ class LocalSwarm:
             raise LocalError(f"node {node.number} did not start:\n{self.log_of(node)}")
         event = json.loads(line)
         node.peer_id, node.addrs = event["peer_id"], tuple(event["addrs"])
+        node.link = event["link"]
 
     def log_of(self, node: LocalNode) -> str:
         """Returns the last lines of a node's log."""

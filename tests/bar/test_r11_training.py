@@ -152,7 +152,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
                 *("--listen", f"/ip4/{HOME}/tcp/{announced.port}", "--announce", announced.addr),
                 *("--grpc-port", str(calls.port), "--no-lan", "--no-port-mapping"),
             )
-            swarm.bootstrap.write_text(f"{libp2p[0].addr}/p2p/{swarm.nodes[0].peer_id}\n")
+            swarm.bootstrap.write_text(swarm.nodes[0].link)
         swarm.wait_until_all_see_all()
         # Without the local transport and other addresses, tensors cannot bypass the proxies.
         targets = {target for row in swarm.nodes[0].client.members() for target in row["grpc"]}

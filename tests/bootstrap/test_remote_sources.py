@@ -158,7 +158,7 @@ def test_dnsaddr_is_resolved_recursively_and_by_peer_id() -> None:
         ("/dnsaddr/", "not a valid value"),
         ("/dnsaddr/b.test/tcp/1", "only /p2p/PEER_ID may follow"),
         ("http://me:secret@127.0.0.1:1/list", "nor a password"),
-        ("p2pnet join --bootstrap", "has no --bootstrap with a value"),
+        ("p2pnet join --bootstrap", "no --bootstrap with a value"),
         (f"p2pnet join --bootstrap '{A}", "unclosed quote"),
     ],
 )

@@ -247,7 +247,7 @@ def run_chaos(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = Tr
         orchestrators: whether the orchestrator is killed too; if so, it is the first.
     """
     grow(swarm)
-    everybody = [node.addr for node in swarm.nodes]
+    everybody = [node.link for node in swarm.nodes]
     with p2pnet.Client(everybody, data_dir=swarm.directory / "feeder") as client:
         network = client.submit(
             {**DIGITS, "name": "chaos", "cut_every": SNAPSHOT_EVERY}, hosts_min=NODES
@@ -310,7 +310,7 @@ def run_chaos(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = Tr
 def grow(swarm: Swarm) -> None:
     """NODES nodes; the first BOOTSTRAPS are in everybody's list."""
     swarm.grow(BOOTSTRAPS)
-    swarm.bootstrap.write_text("".join(f"{node.addr}\n" for node in swarm.nodes))
+    swarm.bootstrap.write_text("".join(f"{node.link}\n" for node in swarm.nodes))
     swarm.grow(NODES - BOOTSTRAPS)
 
 

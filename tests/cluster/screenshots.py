@@ -56,7 +56,7 @@ def dashboard(page: Page, swarm: Swarm) -> None:
     """A network training on five hosts."""
     memory = ("--memory", "4MiB")  # so that it needs several hosts
     node = swarm.join("--dashboard", "127.0.0.1:0", "--name", "server", *memory)
-    swarm.bootstrap.write_text(node.addr + "\n")
+    swarm.bootstrap.write_text(node.link + "\n")
     for name in ("desktop", "laptop", "old-pc", "workstation"):
         swarm.grow(1, "--name", name, *memory)
     network = swarm.nodes[1].client.submit(DIGITS)

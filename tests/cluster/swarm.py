@@ -272,8 +272,13 @@ class Node:
 
     @property
     def addr(self) -> str:
-        """Its bootstrap multiaddr."""
+        """Its multiaddr."""
         return str(self.ready["addrs"][0])
+
+    @property
+    def link(self) -> str:
+        """What other nodes and clients bootstrap from."""
+        return str(self.ready["link"])
 
     @property
     def client(self) -> p2pnet.Client:
@@ -431,7 +436,7 @@ class Swarm:
         new: list[Node] = []
         if not self.nodes:
             new.append(self.join(*options))
-            self.bootstrap.write_text(f"# the first peer\n{new[0].addr}\n")
+            self.bootstrap.write_text(f"# the first peer\n{new[0].link}\n")
         starting = [
             self.launch(self.directory / f"n{len(self.nodes) + i}", *options)
             for i in range(count - len(new))

@@ -150,7 +150,7 @@ HUGE = {
         read_message,
         lambda: written(
             gossip_pb2.GossipMessage(
-                versions=common_pb2.VersionRange(min=1, max=1),
+                versions=common_pb2.VersionRange(min=2, max=2),
                 adverts=[common_pb2.Signed()] * MANY,
             )
         ),

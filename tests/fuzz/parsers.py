@@ -662,7 +662,7 @@ class Gossiper:
 
 CERTIFICATE = make_certificate()
 CHALLENGE = session_pb2.ChallengeReply(
-    nonce=bytes(32), versions=common_pb2.VersionRange(min=1, max=1)
+    nonce=bytes(32), versions=common_pb2.VersionRange(min=2, max=2)
 )
 PROOF = session_pb2.SessionProof(
     nonce=bytes(32), certificate_digest=bytes(32), versions=CHALLENGE.versions

@@ -15,7 +15,6 @@ from p2pnet.base.core import Tick
 from p2pnet.errors import ForgedError, MalformedError, RemoteError
 from p2pnet.gossip.gossip_events import (
     Answered,
-    Description,
     Effect,
     GossipConfig,
     MemberChanged,
@@ -35,7 +34,6 @@ from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import Kind, Kinds, Message, read_message, write_message
 from p2pnet.gossip.statements import (
-    Capabilities,
     MemberRecord,
     OpenAccusation,
     Versions,
@@ -75,12 +73,10 @@ def accusation(accuser: int, subject: int, incarnation: int = 100) -> OpenAccusa
     )
 
 
-def message(
-    *statements: MemberRecord | OpenAccusation, kind: Kind = Kinds.KIND_NEWS, low: int = 1
-) -> bytes:
+def message(*statements: MemberRecord | OpenAccusation, kind: Kind = Kinds.KIND_NEWS) -> bytes:
     return write_message(
         kind,
-        Versions(low, low),
+        Versions(),
         member_records=[s.raw for s in statements if isinstance(s, MemberRecord)],
         accusations=[s.raw for s in statements if isinstance(s, OpenAccusation)],
     )
@@ -404,29 +400,6 @@ def test_version_mismatch_is_reported_to_both_sides() -> None:
     reported = other.handle(Answered(send.rpc_id, raw), NOW)
     assert reported == [PeerRefused(keypair(1).peer_id, answer.detail)]
     assert state(node, 2) is None
-
-
-@pytest.mark.parametrize(
-    ("community", "offers", "is_told"),
-    [("c", Capabilities(), True), ("c", Capabilities(packs=True), False), ("", None, False)],
-)
-def test_a_communitys_member_tells_an_older_peer_to_update_once_per_run(
-    community: str, offers: Capabilities | None, is_told: bool
-) -> None:
-    node = core(description=Description(capabilities=Capabilities(community=community)))
-
-    def probe(*statements: OpenAccusation) -> Message:
-        request = Request(keypair(2).peer_id, message(*statements, kind=KIND_PROBE))
-        return reply(list(node.handle(request, NOW)))
-
-    assert probe().kind == Kinds.KIND_PROBE_ACK  # a client, or a peer that is still unknown
-    for incarnation in (100, 200):
-        assert not reply(deliver(node, member_record(2, incarnation, capabilities=offers))).detail
-        assert probe(accusation(2, 1)).kind == Kinds.KIND_PROBE_ACK
-        first = probe()
-        assert (first.kind == Kinds.KIND_REFUSED) == is_told
-        assert ("community needs a newer p2pnet" in first.detail) == is_told
-        assert probe().kind == Kinds.KIND_PROBE_ACK
 
 
 def test_reply_of_the_wrong_kind_is_misbehaviour() -> None:

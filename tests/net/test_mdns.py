@@ -63,6 +63,12 @@ def test_record_with_no_peer_or_several_is_refused() -> None:
             from_text(text)
 
 
+def test_a_private_swarms_id_is_announced_beside_the_addresses() -> None:
+    text = to_text(PEER, ADDRS, "a" * 32)
+    assert (from_text(text), mdns.swarm_in(text)) == (PeerInfo(PEER, ADDRS), "a" * 32)
+    assert mdns.swarm_in(to_text(PEER, ADDRS)) == ""
+
+
 def test_peer_with_a_new_name_per_response_hides_no_other_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -73,7 +79,7 @@ def test_peer_with_a_new_name_per_response_hides_no_other_peer(
         "zeroconf.ServiceInfo", lambda kind, name: SimpleNamespace(**vars(known), text=texts[name])
     )
     found: list[PeerInfo] = []
-    listener = mdns._Listener(found.append)
+    listener = mdns._Listener(lambda peer, swarm_id: found.append(peer))
     for number in range(300):
         texts[name := f"{number}.{SERVICE_TYPE}"] = to_text(PEER, ADDRS)
         listener.add_service(None, SERVICE_TYPE, name)  # type: ignore[arg-type]

@@ -60,7 +60,7 @@ async def test_user_reaches_its_own_node_without_a_relay() -> None:
     member_record = build_member_record(KEY, incarnation=1, sequence=1, grpc_targets=(relayed, own))
     gossip = SimpleNamespace(member_record_of=lambda peer_id: member_record)
     record = SimpleNamespace(own_targets=lambda: [own])
-    node = SimpleNamespace(gossip=gossip, keypair=KEY, record=record)
+    node = SimpleNamespace(gossip=gossip, keypair=KEY, record=record, private_swarm=None)
     control: Any = SimpleNamespace(node=node, connectivity=None)
     reply = await Control._peer(control, PeerRequest(peer_id=KEY.peer_id), control)
     assert Advert.FromString(reply.advert.payload).grpc_targets == [own]

@@ -97,7 +97,7 @@ def test_an_idle_node_stays_small_until_a_role_is_needed(
 ) -> None:
     with (
         running(tmp_path / "a", *no_peers) as first,
-        running(tmp_path / "b", "--bootstrap", first.ready["addrs"][0], "--name", "attic") as node,
+        running(tmp_path / "b", "--bootstrap", first.ready["link"], "--name", "attic") as node,
         Client(data_dir=tmp_path / "b") as client,
     ):
         assert sorted(row["name"] for row in client.members()) == ["", "attic"]
@@ -134,7 +134,7 @@ def test_an_idle_node_stays_small_with_status_rows_in_a_terminal(
             next_line_with("This machine is PNode")
         finally:
             os.close(slave)  # so that reading fails if the node dies
-        bootstrap = next_line_with("--bootstrap").split()[-1]
+        bootstrap = next_line_with("p2pnet://").split()[-1]
         next_line_with("no other peers yet")
         with running(tmp_path / "b", "--bootstrap", bootstrap, "--name", "attic"):
             next_line_with("1 other: attic")

@@ -55,7 +55,7 @@ class _Run:
     async def to_end(self) -> None:
         first, *others = self.nodes
         await first.join(*FIRST_FLAGS)
-        bootstrap = ("--bootstrap", first.ready["addrs"][0])
+        bootstrap = ("--bootstrap", first.ready["link"])
         await self._all(*(node.join(*FIRST_FLAGS, *bootstrap) for node in others))
         async with _in_background(self._sample()):
             await self._workload.perform(self._workload.prepare)

@@ -26,7 +26,7 @@ from p2pnet.dht import snapshot
 from p2pnet.dht import wire as kad
 from p2pnet.dht.store import Hint, Tombstone
 from p2pnet.gossip import snapshot as known
-from p2pnet.gossip.statements import build_member_record, open_member_record
+from p2pnet.gossip.statements import Versions, build_member_record, open_member_record
 from p2pnet.hops.frames import first_frame
 from p2pnet.hops.tensors import INT8_CODEC, RAW, encode
 from p2pnet.log.replication.replica import LogReplica
@@ -96,7 +96,7 @@ def files() -> dict[str, bytes]:
     """The files of a data directory, by their kind."""
     log = training_log()
     member_record = build_member_record(
-        HOST, incarnation=1, sequence=2, addrs=("/ip4/127.0.0.1/tcp/4001",)
+        HOST, incarnation=1, sequence=2, addrs=("/ip4/127.0.0.1/tcp/4001",), versions=Versions(1, 1)
     )
     key = vnode_key(network_id_of(manifest()), "fc1")
     record = open_record(allocation(), key, WALL_MS)
@@ -131,7 +131,9 @@ def examples() -> dict[str, bytes | str]:
         "manifest": manifest(),
         "allocation": allocation(),
         "log entry": log_entry(),
-        "advert": build_member_record(HOST, incarnation=1, sequence=2).signed,
+        "advert": build_member_record(
+            HOST, incarnation=1, sequence=2, versions=Versions(1, 1)
+        ).signed,
         "session proof": session_pb2.OpenRequest(
             proof=HOST.sign(
                 keys.SESSION, session_pb2.SessionProof(nonce=b"\1" * 32).SerializeToString()

@@ -60,7 +60,7 @@ class _Sources:
 class ConfigurableCommand(SectionedCommand):
     """A command whose options may also come from the configuration file or from the last run.
 
-    Its argument `link` is short for --community.
+    Its argument `link` is short for --community, or if it is a swarm's, for --bootstrap.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -69,7 +69,12 @@ class ConfigurableCommand(SectionedCommand):
         wants_help = given.get("help_all") or (help_option and given.get(str(help_option.name)))
         if ctx.resilient_parsing or wants_help:
             return super().parse_args(ctx, args)
-        if isinstance(link := given.get("link"), str):
+        from p2pnet.bootstrap.link import is_swarm_link
+
+        if isinstance(link := given.get("link"), str) and is_swarm_link(link):
+            given["bootstrap"] = [link, *_several(given, "bootstrap")]
+            args = ["--bootstrap", link, *args]
+        elif isinstance(link, str):
             if given.setdefault("community", link) != link:
                 raise click.UsageError("LINK is short for --community: give only one of them", ctx)
             args = ["--community", link, *args]
@@ -262,7 +267,7 @@ def last_run_of(context: click.Context) -> saved_flags.Flags:
 
 
 def chooses_community(context: click.Context) -> bool:
-    """Whether the command line itself has a community's link, or forgets the last one."""
+    """Whether the command line itself has a link, or forgets the last community."""
     from p2pnet.bootstrap.link import is_link
 
     given = context.meta[_SOURCES].given

@@ -59,6 +59,7 @@ def _benchmark() -> list[Finding]:
 def _examine(common: CommonOptions) -> list[Finding]:
     from p2pnet.client.inspection import doctor as examine
     from p2pnet.client.inspection.describe import member_json
+    from p2pnet.node.private_swarm import read_key
     from p2pnet.v1.control_pb2 import CheckReachReply, CheckReachRequest
 
     found: list[examine.Finding] = []
@@ -84,7 +85,8 @@ def _examine(common: CommonOptions) -> list[Finding]:
     try:
         if common.bootstrap or sources is None:
             sources = list(common.bootstrap or _sources_of_join(common.data_dir))
-        found += examine.of_bootstrap(sources, alive)
+        key = None if common.bootstrap else read_key(common.data_dir)
+        found += examine.of_bootstrap(sources, alive, key)
     except P2PNetError as error:
         found.append(examine.Finding("config", str(error), "`p2pnet join` refuses it", fatal=True))
     return found

@@ -11,14 +11,15 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from p2pnet.base.datadir import DataDir, read_whole
+from p2pnet.base.datadir import DataDir
 from p2pnet.base.owned_files import find_owned_files
 from p2pnet.bootstrap.link import Link
-from p2pnet.errors import LocalError, MalformedError, UsageError, file_errors
-from p2pnet.gossip import snapshot
+from p2pnet.errors import MalformedError, UsageError, file_errors
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
 from p2pnet.node.node_config import NodeConfig
+from p2pnet.node.persistence import known_members
+from p2pnet.node.private_swarm import delete_key
 
 logger = logging.getLogger(__name__)
 
@@ -28,12 +29,16 @@ _CONTACTS = ("peers", "records", "ports")  # former members redial the old ports
 
 def check_nothing_exposed(directory: Path, link: Link) -> None:
     """Raises UsageError if a data dir has what the community's members must not read."""
-    if _has_stored(directory) and not _is_in_swarm_of(link, directory, _known_members(directory)):
-        raise UsageError(
-            f"{directory} has networks or data of another swarm, which the community's members "
-            "could download: join with a new --data-dir, or first delete everything in this "
-            "one with `p2pnet purge`"
-        )
+    if has_stored(directory) and not _is_in_swarm_of(link, directory, known_members(directory)):
+        raise stored_data_error(directory, "the community's members")
+
+
+def stored_data_error(directory: Path, readers: str) -> UsageError:
+    """The error for a node that would take what it has stored into another swarm."""
+    return UsageError(
+        f"{directory} has networks or data of another swarm, which {readers} could download: "
+        "join with a new --data-dir, or first delete everything in this one with `p2pnet purge`"
+    )
 
 
 def leave_former_swarm(config: NodeConfig) -> None:
@@ -45,21 +50,13 @@ def leave_former_swarm(config: NodeConfig) -> None:
     """
     with closing(DataDir(config.data_dir)) as data:
         data.open()
-        members, link = _known_members(data.path), config.community
-        if link is not None and _is_in_swarm_of(link, data.path, members):
-            return
+        members, link = known_members(data.path), config.community
         if link is not None:
             check_nothing_exposed(data.path, link)
-        if members or link is None:
-            _forget_contacts(data.path)
+        if link is None or (members and not _is_in_swarm_of(link, data.path, members)):
+            forget_contacts(data.path)
             logger.warning("%s", _farewell(config))
-
-
-def _known_members(directory: Path) -> list[MemberRecord]:
-    with suppress(LocalError):  # the node reports a damaged file, and ignores it too
-        if data := read_whole(directory / "peers", snapshot.PEERS_FILE_BYTES_MAX):
-            return [known.member_record for known in snapshot.parse(data)[0]]
-    return []
+        delete_key(data.path)
 
 
 def _is_in_swarm_of(link: Link, directory: Path, members: Sequence[MemberRecord]) -> bool:
@@ -71,12 +68,14 @@ def _is_in_swarm_of(link: Link, directory: Path, members: Sequence[MemberRecord]
     )
 
 
-def _has_stored(directory: Path) -> bool:
+def has_stored(directory: Path) -> bool:
+    """Whether a data dir has logs, weights or data."""
     files = find_owned_files(directory)
     return any(file.is_relative_to(directory / store) for file in files for store in _STORES)
 
 
-def _forget_contacts(directory: Path) -> None:
+def forget_contacts(directory: Path) -> None:
+    """Deletes what connects a node to its former swarm. Raises ResourceError."""
     for name in _CONTACTS:
         with file_errors(f"cannot delete {directory / name}"):
             (directory / name).unlink(missing_ok=True)

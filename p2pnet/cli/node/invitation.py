@@ -1,4 +1,4 @@
-"""Passes the invitation in `join`'s link on to the node, which may be running already."""
+"""Passes the secret in `join`'s link on to the node, which may be running already."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from contextlib import closing
 from pathlib import Path
 
 from p2pnet.base.datadir import SHARED_DIRECTORY_ADVICE, DataDir, DataDirInUseError
-from p2pnet.bootstrap.link import Link
+from p2pnet.bootstrap.link import Link, SwarmLink
 from p2pnet.cli.options import query
 from p2pnet.errors import UsageError
 from p2pnet.net import identity
 from p2pnet.node.community.seat_claim import save_claim
+from p2pnet.v1.control_pb2 import SwarmLinkRequest
 
 
 def accept_invitation(data_dir: Path, link: Link, *, may_be_running: bool) -> bool:
@@ -30,6 +31,18 @@ def accept_invitation(data_dir: Path, link: Link, *, may_be_running: bool) -> bo
             is_running = True
         save_claim(data.path, link, identity.load_or_create(data.path / "identity").peer_id)
     return is_running
+
+
+def tell_running_node(data_dir: Path, link: SwarmLink) -> None:
+    """Has the node in a data dir change to its swarm's new link.
+
+    Raises:
+        UsageError: the link is of another swarm, or was replaced.
+        ResourceError: the node does not answer.
+    """
+    _check_node_answers(data_dir)
+    with query(data_dir) as client:
+        client.run(client.session.ask_node(SwarmLinkRequest(link=link.written())))
 
 
 def _check_node_answers(data_dir: Path) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pnet.base.datadir import DataDirInUseError
 from p2pnet.base.units import format_size, parse_device, parse_hours, parse_rate, parse_size
 from p2pnet.cli import still_working
 from p2pnet.cli.log import begin_log, log_options
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
     from p2pnet.net.allowlist import Allowlist
     from p2pnet.node.node_config import NodeConfig
 
+logger = logging.getLogger(__name__)
+
 MEMORY_BYTES_MIN = 64 << 10
 RATE_MIN = 1e6 / 8  # bytes per second
 _SIZE, _RATE = Parsed("size", parse_size), Parsed("rate", parse_rate)
@@ -58,8 +61,9 @@ The node also leaves at SIGTERM, at `p2pnet leave`, and when its terminal closes
 `nohup`). A second Ctrl-C stops it at once. In a terminal it shows live status rows; with --json, in
 a pipe, or with TERM=dumb or CI set, it prints only lines.
 
-A bootstrap SOURCE is a multiaddr, a LINK, /dnsaddr/NAME, a list in a file or at an HTTP(S) URL, or
-a quoted join command. hivemind:MULTIADDR[#NAME] finds peers through a hivemind swarm. The default
+A bootstrap SOURCE is a LINK, a multiaddr, /dnsaddr/NAME, a list in a file or at an HTTP(S) URL, or
+a quoted join command. A new node that gets no link takes the addresses for a public swarm's, as
+with --public. hivemind:MULTIADDR[#NAME] finds peers through a hivemind swarm. The default
 is $P2PNET_BOOTSTRAP (comma-separated), else bootstrap_peers.txt of the clone or the package. Peers
 from the last run are always tried too.
 
@@ -76,16 +80,19 @@ p2pnet join --listen /ip4/0.0.0.0/tcp/4001 --grpc-port 4002 \\
 
 \b
 JSON, one object per line:
-{"event": "ready", "peer_id", "name", "addrs", "grpc", "data_dir", "new_network", "device",
- "service", "community", "api", "dashboard", "metrics", "remembered"}
+{"event": "ready", "peer_id", "name", "link", "addrs", "grpc", "data_dir", "new_network", "device",
+ "public", "service", "community", "api", "dashboard", "metrics", "remembered"}
 {"event": "community", "link", ...}: it has its charter; the other keys are as in `community show`
 {"event": "seat", "state", "text"}: whether it has a seat of its invitation ("seated"), or why not
 {"event": "joined", "peer_id"}: it joined this peer on the local network
-{"event": "moved", "addrs"}: the machine's addresses changed
-{"event": "relayed", "relays", "invitation"}: it is reachable only through these relays
+{"event": "link", "link"}: the swarm's link was replaced
+{"event": "moved", "addrs", "link"}: the machine's addresses changed
+{"event": "relayed", "relays", "invitation", "link"}: it is reachable only through these relays
 {"event": "paused", "reason"}, {"event": "resumed"}
 {"event": "left"}
 
+`link` is what others join by: a private swarm's link, which has its secret, a public swarm's
+address, or a public community's link; null in a private community, which needs an invitation.
 `new_network` is true if it started a new swarm. `service` and the URLs `api`, `dashboard` and
 `metrics` are null without their flags. `remembered` has the flags taken from the last run.
 `invitation` has public multiaddrs through which others can join. `community` is {"charter", "name"}
@@ -109,6 +116,15 @@ def _parse_link(text: str) -> Link:
         return parse_link(text)
 
 
+def _check_link(context: click.Context, param: click.Parameter, text: str | None) -> None:
+    """Checks the argument before the flag that it is short for, so that the error names no flag."""
+    if text is not None:
+        from p2pnet.bootstrap.link import parse_any_link
+
+        with reraised(MalformedError, as_=UsageError):
+            parse_any_link(text)
+
+
 _SECTIONS = {
     "What to join": (
         "--community --bootstrap --public --service --members --credential --kad-protocol"
@@ -127,10 +143,7 @@ _SECTIONS = {
 @click.command(
     cls=ConfigurableCommand, sections=_SECTIONS, epilog=_DETAILS, example="join LINK --memory 4GiB"
 )
-@click.argument(
-    "link", required=False, expose_value=False, is_eager=True,
-    callback=lambda _, __, text: text is None or _parse_link(text),  # its error names no flag
-)  # fmt: skip
+@click.argument("link", required=False, expose_value=False, is_eager=True, callback=_check_link)
 @config_option
 @option(
     "--community", type=Parsed("link", _parse_link), metavar="LINK", advanced=True,
@@ -139,11 +152,11 @@ _SECTIONS = {
 )  # fmt: skip
 @option(
     "--bootstrap", multiple=True, metavar="SOURCE",
-    help="A peer's multiaddr, or a file or URL with a list of them. Default: bootstrap_peers.txt.",
+    help="A link, a public swarm's multiaddr, or a file or URL with a list of them.",
 )  # fmt: skip
 @option(
     "--public", is_flag=True,
-    help="Let anybody join this swarm by an address, without a link.",
+    help="Let strangers join by an address, host the swarm's networks, and so see their weights.",
 )  # fmt: skip
 @option(
     "--name", type=Parsed("name", _parse_name), default="",
@@ -229,7 +242,8 @@ _SECTIONS = {
     "--members", metavar="FILE|AUTHORITY", multiple=True, advanced=True,
     help="Run a closed swarm: connect only to the peers listed in this file (one peer id per line; "
     "# starts a comment), or to peers with a credential from this authority. Repeatable. Give all "
-    "nodes the same values; changes to the file apply within seconds. Default: any peer.",
+    "nodes the same values; changes to the file apply within seconds. Default: the holders of "
+    "the swarm's link.",
 )  # fmt: skip
 @option(
     "--credential", "credentials", type=AnyPath(dir_okay=False, path_type=Path), multiple=True,
@@ -244,8 +258,9 @@ _SECTIONS = {
 )  # fmt: skip
 @option(
     "--no-lan", is_flag=True, advanced=True,
-    help="Neither discover peers on the local network nor be discoverable there. With --bootstrap "
-    "or $P2PNET_BOOTSTRAP, a node is discoverable but does not join peers that it discovers.",
+    help="Neither discover peers on the local network nor be discoverable there. A node joins only "
+    "members of its own private swarm there; a public node without bootstrap peers, other public "
+    "ones.",
 )  # fmt: skip
 @option(
     "--no-port-mapping", is_flag=True, advanced=True,
@@ -296,8 +311,8 @@ def join(
 ) -> None:
     """Add this machine to a community or swarm, until Ctrl-C.
 
-    With a community's LINK, it works only for that. Without it or bootstrap peers, it joins a swarm
-    on the local network or starts one. A later plain `p2pnet join` runs it as before.
+    With a LINK, it works only for that community or swarm. Without it or bootstrap peers, it starts
+    a private swarm, and prints its link. A later plain `p2pnet join` runs it as before.
     """
     if saved_flags.has_left(data_dir):
         from p2pnet.cli.node.membership import finish_leaving
@@ -318,6 +333,7 @@ def join(
 
         from p2pnet.cli.node.join_flags import JoinFlags, is_authority
         from p2pnet.cli.node.join_output import JoinOutput
+        from p2pnet.cli.node.swarm_choice import choose_swarm
         from p2pnet.dht.wire import KAD_PROTOCOL
         from p2pnet.net.interfaces import wildcard_addrs
         from p2pnet.node.node_config import NodeConfig
@@ -338,6 +354,8 @@ def join(
         from p2pnet.cli.node.flag_checks import check_member
 
         check_member(config, flags.link)
+        if flags.asks_for_public:
+            logger.warning("--public has no effect: the charter decides who joins a community")
     authorities = tuple(filter(is_authority, members))
     config = replace(
         config,
@@ -370,11 +388,23 @@ def join(
         from p2pnet.cli.node.former_swarm import leave_former_swarm
 
         leave_former_swarm(config)
+    try:
+        flags.set_public(flags.link is None and choose_swarm(config, flags))
+    except DataDirInUseError:
+        if flags.swarm_link is None or flags.needs_restart:
+            raise
+        from p2pnet.cli.node.invitation import tell_running_node
+
+        tell_running_node(data_dir, flags.swarm_link)
+        row = {"event": "link", "link": flags.swarm_link.written()}
+        print_result(row, as_json, "The running node now uses this link.")
+        return
+    config = replace(config, public=flags.is_public)
     new_output = partial(JoinOutput, flags=flags, as_json=as_json, log_event=log_event)
     try:
         trio.run(_run, config, flags, new_output, as_json, until_eof)
     except BaseExceptionGroup as group:
-        logging.getLogger(__name__).debug("the node stopped", exc_info=group)
+        logger.debug("the node stopped", exc_info=group)
         raise root_of(group) from None
     print_last('{"event": "left"}' if as_json else "Left.")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from p2pnet.base.keys import is_peer_id
 from p2pnet.base.text import counted
 from p2pnet.bootstrap import sources
-from p2pnet.bootstrap.link import Link, parse_link
+from p2pnet.bootstrap.link import Link, SwarmLink, is_swarm_link, parse_link
 from p2pnet.cli.node import saved_flags
 from p2pnet.cli.node.config_file import DEFAULT, ENVIRONMENT, FLAG, REMEMBERED, Setting
 from p2pnet.errors import MalformedError, ResourceError, UsageError
@@ -38,6 +38,8 @@ class JoinFlags:
         sources: the bootstrap sources; empty for the default list.
         recalled: the flags taken from the last run.
         link: the link of the community to join, from --community or, once read, from a source.
+        swarm_link: once the sources are read, that of the private swarm to join.
+        was_public, is_public: whether the node was in a public swarm in its last run, and is now.
     """
 
     def __init__(
@@ -53,10 +55,15 @@ class JoinFlags:
         self._last_run = last_run
         self.link = link
         self._has_left = saved_flags.has_left(self._data_dir)
-        self._former_community = ""
+        self.swarm_link: SwarmLink | None = None
+        saved: saved_flags.Flags = {}
         with suppress(ResourceError):  # `--forget all` replaces unreadable flags
-            self._former_community = _community_in(saved_flags.read(self._data_dir))
-        if self.changes_community and self._settings["bootstrap"].source == REMEMBERED:
+            saved = saved_flags.read(self._data_dir)
+        self._former_community = _community_in(saved)
+        self.was_public, self.is_public = "public" in saved, False
+        leaves_public = self.was_public and not self._settings["public"].value
+        changes_swarm = self.changes_community or leaves_public
+        if changes_swarm and self._settings["bootstrap"].source == REMEMBERED:
             self._settings["bootstrap"], bootstrap = Setting("bootstrap", (), DEFAULT), ()
         self._bootstrap = sources.given(bootstrap)
         self.sources = [*self._bootstrap, *([str(link)] if link else [])]
@@ -74,10 +81,22 @@ class JoinFlags:
         return self.link.community_id != self._former_community
 
     @property
+    def asks_for_public(self) -> bool:
+        """Whether --public is set, and not just remembered."""
+        return bool(self._settings["public"].value) and "public" not in self.recalled
+
+    @property
     def needs_restart(self) -> bool:
-        """Whether the command line asks for more than a running node can adopt: an invitation."""
+        """Whether the command line asks for more than a running node can adopt: a link."""
         given = {key for key, each in self._settings.items() if each.source == FLAG}
-        return self.changes_community or not given <= {"community", "data-dir", "json"}
+        with_link = "community" if self.swarm_link is None else "bootstrap"
+        return self.changes_community or not given <= {with_link, "data-dir", "json"}
+
+    def set_public(self, is_public: bool) -> None:
+        """Notes which kind of swarm the flags have turned out to name."""
+        self.is_public = is_public
+        if not is_public:
+            self.recalled.pop("public", None)
 
     def durable_sources(self) -> list[str]:
         """Returns `sources` in a form that can be reread later. Call `read_peers` first."""
@@ -102,6 +121,14 @@ class JoinFlags:
         found = peers.link()
         if self.link is None or not self.link.secret:  # `sources` has the link without its secret
             self.link = found
+        if self.link is None:
+            self.swarm_link = peers.swarm_link()
+        elif any(map(is_swarm_link, self._bootstrap)):  # one in a list only provides addresses
+            raise UsageError(
+                f"this node is a member of the community {self.link.community_id}, but the link "
+                "is of a swarm: add --forget community to change over, or start a second node "
+                "with its own --data-dir"
+            )
         for flag in peers.flags:
             setting = self._settings.get(flag.removeprefix("--"))
             if setting is not None and setting.source == DEFAULT:
@@ -148,6 +175,7 @@ class JoinFlags:
         """Changes the settings for a restart as a member, which then calls `remember`."""
         self._former_community = self.link.community_id if self.link else ""
         self.link, self.recalled, self._clone_list = link, {}, None
+        self.swarm_link = None
         self._settings["bootstrap"] = Setting("bootstrap", (), DEFAULT)
         self._settings["name"] = Setting("name", name, FLAG)
 
@@ -159,6 +187,7 @@ class JoinFlags:
         }
         # wherever it came from, so that an edited file cannot open a member to anybody's networks
         flags["community"] = link and str(link)
+        flags["public"] = self.is_public and link is None  # also if bare addresses implied it
         saved_flags.write(self._data_dir, {key: value for key, value in flags.items() if value})
 
     def _durable(self, setting: Setting, service_id: str) -> object:

@@ -15,9 +15,9 @@ from typing import Any, TextIO
 
 from p2pnet import wiring
 from p2pnet.base.keys import short
-from p2pnet.base.text import printable
+from p2pnet.base.text import counted, printable
 from p2pnet.base.units import AUTO_DEVICE, CPU
-from p2pnet.bootstrap.link import ADDRS_CHOSEN, Link
+from p2pnet.bootstrap.link import ADDRS_CHOSEN, Link, SwarmLink
 from p2pnet.cli import still_working
 from p2pnet.cli.node.join_flags import JoinFlags
 from p2pnet.cli.options import Debug
@@ -33,6 +33,7 @@ from p2pnet.records.policy import Policy
 logger = logging.getLogger(__name__)
 
 REPORT_END_S = 2.0
+NAMES_SHOWN = 20
 
 COMMUNITY_INTRODUCTION: wiring.Hook[Callable[[Path], tuple[dict[str, Any], list[str]]]] = (
     wiring.Hook("introduction")
@@ -81,6 +82,7 @@ class JoinOutput(NodeListener):
         self._log_event = log_event
         self._invitation: Sequence[str] = ()
         self._service_link: Link | None = None  # of a community that --service has joined
+        self._swarm_link: SwarmLink | None = None
         self.closed = threading.Event()
         self._reporting = threading.Thread(target=self._report, name="p2pnet-report", daemon=True)
         self._held: list[Callable[[], None]] | None = []  # None once the node is ready
@@ -90,6 +92,7 @@ class JoinOutput(NodeListener):
     def ready(self, info: NodeInfo) -> None:
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
         still_working.stop()
+        self._swarm_link = info.swarm_link
         self._flags.remember(info.service["id"] if info.service else "")
         self.live.begin(info.socket, info.peer_id)
         print_result(self._ready_row(info), self._as_json, self._introduction(info))
@@ -144,6 +147,14 @@ class JoinOutput(NodeListener):
 
     def community_founded(self, link: Link) -> None:
         self._flags.remember_founded(link)
+        self._swarm_link = None
+
+    def swarm_link_changed(self, link: SwarmLink) -> None:
+        """See `NodeListener`. Before the node is ready, no link has been printed."""
+        if self._held is None:
+            self._swarm_link = link
+            lines = ["The swarm's link has changed.", *self._own_invitation(link.hints)]
+            print_result({"event": "link", "link": link.written()}, self._as_json, lines)
 
     def seat_changed(self, state: str, text: str) -> None:
         print_result({"event": "seat", "state": state, "text": text}, self._as_json, text)
@@ -151,7 +162,8 @@ class JoinOutput(NodeListener):
     def addrs_changed(self, addrs: Sequence[str]) -> None:
         heading, *commands = self._own_invitation(addrs)
         text = f"This machine's addresses have changed. {heading}"
-        self._after_ready({"event": "moved", "addrs": list(addrs)}, [text, *commands])
+        row = {"event": "moved", "addrs": list(addrs), "link": self._link(addrs)}
+        self._after_ready(row, [text, *commands])
 
     def reachability_changed(
         self, text: str, relays: Sequence[str], invitation: Sequence[str]
@@ -162,7 +174,7 @@ class JoinOutput(NodeListener):
         self._invitation = invitation
         if relays or not self._as_json:
             row = {"event": "relayed", "relays": list(relays), "invitation": list(invitation)}
-            self._after_ready(row, lines)
+            self._after_ready(row | {"link": self._link(invitation)}, lines)
 
     def pause_changed(self, reason: str) -> None:
         row, text = {"event": "resumed"}, "Hosting again."
@@ -188,11 +200,13 @@ class JoinOutput(NodeListener):
             "event": "ready",
             "peer_id": info.peer_id,
             "name": self._config.name,
+            "link": self._link(info.addrs),
             "addrs": list(info.addrs),
             "grpc": info.grpc,
             "data_dir": info.data_dir,
             "new_network": info.starts_new_network,
             "device": info.device,
+            "public": not info.policy.is_private and not info.policy.awaits_charter,
             "service": info.service,
             "community": _community_row(info.policy),
             "api": info.urls.get("api"),
@@ -216,12 +230,13 @@ class JoinOutput(NodeListener):
             yield f"It computes on {f'up to {cores} cores' if cores > 1 else 'one core'}."
         if why := why_cannot_compute():
             yield f"It hosts nothing, since {why}."
-        elif not info.policy.community_id:
+        elif info.service is not None and not info.policy.community_id:
             yield _scope(info.service)
         if self._config.keeps_awake:
             when = "" if self._config.stays_awake_without_work else " while it is needed"
             yield f"On mains power it stays awake{when}; --allow-sleep turns that off."
         if not info.policy.community_id:
+            yield from _who_gets_what(info)
             yield from self._own_invitation(info.addrs)
         elif info.policy.awaits_charter:
             yield f"It has not reached the community {info.policy.name} yet, and hosts nothing."
@@ -246,9 +261,39 @@ class JoinOutput(NodeListener):
 
     def _commands(self, addrs: Sequence[str]) -> list[str]:
         ways = [["--bootstrap", addr] for addr in addrs]
-        if link := self._flags.link or self._service_link:
-            ways = [[str(replace(link, hints=(*link.names, *addrs[:ADDRS_CHOSEN])))]]
+        if link := self._written_link(addrs):
+            ways = [[link]]
         return [f"    p2pnet join {shlex.join(way + self._config.join_flags)}" for way in ways]
+
+    def _written_link(self, addrs: Sequence[str]) -> str:
+        """The link of its community or private swarm with these addresses; "" if it has none."""
+        hints = tuple(addrs[:ADDRS_CHOSEN])
+        if link := self._flags.link or self._service_link:
+            return str(replace(link, hints=(*link.names, *hints)))
+        return "" if self._swarm_link is None else replace(self._swarm_link, hints=hints).written()
+
+    def _link(self, addrs: Sequence[str]) -> str | None:
+        """What admits another machine at these addresses, for JSON."""
+        if not addrs or (self._flags.link is not None and self._flags.link.is_private):
+            return None
+        return self._written_link(addrs) or addrs[0]
+
+
+def _who_gets_what(info: NodeInfo) -> Iterator[str]:
+    if not info.policy.is_private:
+        yield (
+            "This swarm is public: strangers can use this machine, see its name and address, and "
+            "see the weights and data that they host for you, but not train or export your "
+            "networks."
+        )
+    elif info.swarm_link is not None:
+        yield "This swarm is private: whoever has its link can read its data and models."
+    if known := info.known_members:
+        names = ", ".join([*known[:NAMES_SHOWN], *(["..."] if known[NAMES_SHOWN:] else [])])
+        yield (
+            f"It also admits the {counted(len(known), 'member')} that it knew before swarms had "
+            f"links ({printable(names)}); `p2pnet invite --replace` ends that."
+        )
 
 
 def _are_local(addrs: Sequence[str]) -> bool:
@@ -262,9 +307,7 @@ def _community_row(policy: Policy) -> dict[str, str | None] | None:
     return {"charter": policy.community_id, "name": name} if policy.community_id else None
 
 
-def _scope(service: Mapping[str, Any] | None) -> str:
-    if service is None:
-        return "It hosts anybody's networks; --service limits it to those of one service."
+def _scope(service: Mapping[str, Any]) -> str:
     if not service["version"]:
         return (
             f"It serves only the service {service['id']}, and hosts nothing until it has found "

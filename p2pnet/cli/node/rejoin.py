@@ -50,6 +50,7 @@ def restart_as_member(node: NodeContext, invitation: str, name: str) -> None:
         bootstrap_sources=tuple(sources.durable([str(link)], peers)),
         bootstrap_unread=bool(peers.remote),
         hivemind_swarms=(),
+        public=False,
         lan=False,
         joins_lan=False,
         # Open pages need the same ports, even if those were picked freely.

@@ -36,6 +36,7 @@ from p2pnet.platforms.firewall import firewall_advice
 from p2pnet.platforms.permissions import why_inaccessible
 from p2pnet.platforms.routes import default_route
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
+from p2pnet.v1.swarm_pb2 import SwarmKey
 
 DISK_BYTES_MIN = 1 << 30
 USEFUL_BYTES_MIN = 256 << 20
@@ -195,13 +196,18 @@ def _device() -> Finding:
     return Finding("device", f"computes on {device.title} or {CPU}, chosen for each network")
 
 
-def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[Finding]:
+def of_bootstrap(
+    sources: Sequence[str], members: Collection[str] = (), swarm_key: SwarmKey | None = None
+) -> list[Finding]:
     """Probes each bootstrap peer, and explains why it cannot be reached.
 
     Args:
         members: the peer ids of the running node and of the members that it sees alive.
+        swarm_key: that of the user's private swarm, for sources that have no link.
     """
     peers = read_all(sources, optional="all")
+    if link := peers.swarm_link():
+        swarm_key = SwarmKey(swarm_id=link.swarm_id, secret=link.secret)
     found = [Finding("bootstrap", problem, "correct or remove it") for problem in peers.problems]
     has_joined = len(members) > 1
     if not (peers.addrs or peers.hivemind_swarms or peers.problems):
@@ -214,7 +220,7 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
         result = Finding("bootstrap", f"{short(end.peer_id)} answers at {end.where}")
         try:
             async with turns:
-                if hole := await probe(addr):
+                if hole := await probe(addr, swarm_key=swarm_key):
                     result = Finding("bootstrap", hole.problem, hole.advice)
         except RemoteError as error:
             result = Finding("bootstrap", str(error), _advice_for(end))

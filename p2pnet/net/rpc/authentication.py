@@ -15,11 +15,12 @@ from dataclasses import KW_ONLY, dataclass
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import SESSION, KeyPair, parse_message, verify
+from p2pnet.base.versions import PROTOCOL_VERSION
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionError
 from p2pnet.net.allowlist import Admits, Refuses, admit_all
 from p2pnet.v1 import common_pb2, session_pb2
 
-PROTOCOL_VERSIONS = (1, 1)  # the lowest and the highest that this build speaks
+PROTOCOL_VERSIONS = (PROTOCOL_VERSION, PROTOCOL_VERSION)  # the lowest and the highest spoken
 
 SESSION_METADATA = "p2pnet-session-bin"  # the metadata key of a call's token
 SECRET_BYTES = 32  # a nonce, a token
@@ -32,6 +33,8 @@ PROVEN_KEYS_MAX = 4  # keys that one caller may prove
 TICKETS_MAX = 16  # tickets that it may present
 SIGNED_TICKET_BYTES_MAX = 512
 CREDENTIALS_MAX = 4
+
+ONLY_MEMBERS = "this peer answers only its members: ask one of them for a link"
 
 
 def version_range(versions: tuple[int, int] = PROTOCOL_VERSIONS) -> common_pb2.VersionRange:
@@ -170,8 +173,7 @@ class SessionTable:
         shown = request.credentials[:CREDENTIALS_MAX]
         if not self.is_admitted(peer_ids):
             if self.refuses is None:
-                names = ", ".join(peer_ids)
-                raise RefusedError(f"none of {names} is a member of this closed swarm")
+                raise RefusedError(ONLY_MEMBERS)
             if why := self.refuses(peer_ids[0], shown):
                 raise RefusedError(why)
         presented = request.tickets[:TICKETS_MAX]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from p2pnet.bootstrap.link import parse_link
+from p2pnet.bootstrap.link import Link, parse_link
 from p2pnet.errors import ResourceError, UnreachableError, UsageError
 from p2pnet.net import identity
 from p2pnet.net.rpc.methods import Caller, served
@@ -126,7 +126,8 @@ class CommunityShell:
         record, policy = self._node.record, self._node.policy()
         if policy.community_id and not (self._is_member.is_set() or self._node.config.client):
             self._serve(self._node.seats.services())
-            self._closed.community = self._privacy
+            self._closed.admission = self._privacy
+            self._leave_private_swarm()
             self._is_member.set()
         capabilities = replace(
             record.capabilities,
@@ -136,6 +137,15 @@ class CommunityShell:
         )
         if capabilities != record.capabilities:
             record.change(capabilities)
+
+    def _leave_private_swarm(self) -> None:
+        node = self._node
+        if (swarm := node.private_swarm) is not None:
+            node.private_swarm, node.dialer.also = None, ()
+            try:
+                swarm.end()
+            except ResourceError as error:  # a member ignores the file
+                logger.info("%s", error)
 
     def report(self) -> None:
         """Tells the listener when the charter has first been found."""
@@ -172,20 +182,33 @@ class CommunityShell:
         node, link = self._node, parse_link(request.link)
         forks = ServiceManifest.FromString(request.charter.payload).charter.origin.charter_id
         async with self._founding:
-            if why := self._why_not_found(orchestrated, forks):
+            if why := self._why_not_found(orchestrated, forks) or self._why_exposed(link):
                 raise UsageError(why)
             node.dht.lists.known.add(request.charter)
             source = load_source("", link.community_id)(node.dht, node.events, node.rng)
             await node.dht.lists.save()  # first, since a member cannot work without the charter
             self._listener.community_founded(link)
+            former = () if node.private_swarm is None else node.network.connected()
             node.policy_source, node.link = source, link
             self.advertise()
+            for peer_id in former:  # at the next handshake they see that it has no link any more
+                await node.network.drop(peer_id)
             node.discovery.leave_lan()
             self._policy_scope.cancel()
         try:
             await node.dht.lists.publish(request.charter)
         except UnreachableError as error:
             logger.info("the new charter will be published later: %s", error)
+
+    def _why_exposed(self, link: Link) -> str:
+        """Gossip would tell a public community's strangers of a private swarm's members."""
+        node = self._node
+        if link.is_private or not node.policy().is_private or len(node.gossip.members()) <= 1:
+            return ""
+        return (
+            "this node is in a private swarm with other machines, which a public community would "
+            f"expose: leave out --public, or {_ELSEWHERE}"
+        )
 
     def _why_not_found(self, orchestrated: list[str], forks: str) -> str:
         """A member leaves its community only for a fork of it; `forks` is the original's id."""

@@ -57,7 +57,7 @@ _REFUSAL_TEXTS = {
 
 
 class Privacy:
-    """A member's `CommunityAdmission`. In a public community it admits anyone. Runs on trio.
+    """A member's `Admission`. In a public community it admits anyone. Runs on trio.
 
     Args:
         user: the statement with which this node shows its user's key.

@@ -42,6 +42,7 @@ class AttackedNode(Swarm):
         super().__init__(directory)
         code = [sys.executable, "-c", _NODE.format(without)]
         join = ["join", "--data-dir", str(directory / "node"), "--until-eof", "--json", "--no-lan"]
+        join += ["--public"]  # or strangers would not get past the handshake
         rest = ["--listen", LOOPBACK, "--device", "cpu", "--no-port-mapping"]
         self.network_id = ""  # of the network that it hosts
         process = self.start([*code, *join, *rest], preloaded_fork_server())

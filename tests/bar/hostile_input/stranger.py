@@ -66,7 +66,7 @@ FIND = kad_pb2.KadMessage(type=kad_pb2.KadMessage.FIND_NODE, key=KEY)
 GET = kad_pb2.KadMessage(type=kad_pb2.KadMessage.GET_VALUE, key=KEY)
 HELLO_MEMBERS = gossip_pb2.GossipMessage(
     kind=gossip_pb2.GossipMessage.KIND_SYNC,
-    versions=common_pb2.VersionRange(min=1, max=1),
+    versions=common_pb2.VersionRange(min=2, max=2),
     adverts=[common_pb2.Signed(payload=b"nobody", signature=bytes(64))],
 )
 MESSAGES = {

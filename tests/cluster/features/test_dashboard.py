@@ -50,7 +50,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     with Swarm(tmp_path_factory.mktemp("watched")) as swarm:
         memory_option = memory_for(3)
         node = swarm.join("--dashboard", "127.0.0.1:0", *memory_option)
-        swarm.bootstrap.write_text(node.addr + "\n")
+        swarm.bootstrap.write_text(node.link + "\n")
         swarm.grow(3, *memory_option)
         network = swarm.nodes[1].client.submit(DIGITS)
         for x, y in digits_batches(STEPS):

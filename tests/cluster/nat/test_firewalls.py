@@ -62,10 +62,10 @@ def test_relay_needs_only_two_ports_also_after_full_shutdown(homes: Homes, tmp_p
     # Their NATs allow no hole punching, so all their traffic goes through the relay.
     one, other = internet.home(symmetric=True), internet.home(symmetric=True)
     allow_only(homes, server, "4001, 4002")
-    address = homes.join(server, *FIXED_PORTS, "--memory", "0")["addrs"][0]
-    homes.join(one, "--bootstrap", address, "--no-port-mapping", "--dedicated")
-    (invitation,) = homes.processes[one].next_event("relayed")["invitation"]
-    pasted = f"p2pnet join --bootstrap {invitation}"
+    ready = homes.join(server, *FIXED_PORTS, "--memory", "0")
+    (address,) = ready["addrs"]
+    homes.join(one, ready["link"], "--no-port-mapping", "--dedicated")
+    pasted = f"p2pnet join {homes.processes[one].next_event('relayed')['link']}"
     homes.join(other, "--bootstrap", pasted, "--no-port-mapping", "--memory", "0")
     until(lambda: relayed_through(homes, server) == 2, START_S, "both are relayed")
     spec = tmp_path / "digits.json"
@@ -106,8 +106,7 @@ def test_mtu_black_hole_is_diagnosed_with_a_working_fix(homes: Homes) -> None:
     inside(internet.command(home), "ip", "link", "set", "eth", "gso_max_segs", "1")
     inside(internet.command(server), "ip", "link", "set", "out", "gso_max_segs", "1")
     inside(router, "nft", "-f", "-", stdin=BLACK_HOLE)
-    address = homes.join(server)["addrs"][0]
-    homes.join(home, "--bootstrap", address, "--no-port-mapping")
+    homes.join(home, homes.join(server)["link"], "--no-port-mapping")
     log = homes.directory / f"{home}.log"
     until(lambda: "large packets are lost" in log.read_text(), 2 * START_S, "join says why")
     found = doctor(homes, home)["bootstrap"]

@@ -66,7 +66,7 @@ def test_the_founder_is_told_who_is_left_out(homes: Homes) -> None:
 @pytest.mark.release
 def test_a_founder_at_home_trusts_a_small_server(homes: Homes) -> None:
     server, founder = homes.internet.public(), homes.internet.home()
-    address = homes.join(server, "--memory", "0")["addrs"][0]
+    address = homes.join(server, "--public", "--memory", "0")["addrs"][0]
     homes.join(founder, "--bootstrap", address, *SMALL)
     until(lambda: homes.reach(founder)[founder] == "relayed", START_S, "it has a relay")
     made = homes.cli(founder, "community", "create", "club", "--public")

@@ -34,10 +34,10 @@ def test_ipv6_only_machines_find_each_other(homes: Homes) -> None:
     first, second = offline_host(homes), offline_host(homes)
     add_address(homes, first, "fd00::1/64")
     add_address(homes, second, "fd00::2/64")
-    ready = homes.join(first)
+    ready = homes.join(first, "--public")
     assert ready["new_network"]
     assert [addr.split("/")[1:3] for addr in ready["addrs"]] == [["ip6", "fd00::1"]]
-    assert not homes.join(second)["new_network"], "it has found the first one"
+    assert not homes.join(second, "--public")["new_network"], "it has found the first one"
     assert homes.processes[second].next_event("joined")["peer_id"] == homes.peer_ids[first]
     direct = dict.fromkeys((first, second), "direct")
     until(lambda: homes.reach(first) == direct, START_S, "each can dial the other")
@@ -51,7 +51,7 @@ def test_node_started_offline_prints_its_invitation_once_online(homes: Homes) ->
     early, late = offline_host(homes), offline_host(homes)
     assert [addr.split("/")[2] for addr in homes.join(early)["addrs"]] == ["127.0.0.1"]
     add_address(homes, early, "192.168.7.1/24")
-    (homes.bootstrap,) = homes.processes[early].next_event("moved")["addrs"]
+    homes.bootstrap = homes.processes[early].next_event("moved")["link"]
     assert "192.168.7.1" in homes.bootstrap
     add_address(homes, late, "192.168.7.2/24")
     assert not homes.join(late)["new_network"]

@@ -18,7 +18,7 @@ ROUTER = ("--memory", "0")
 def test_the_link_leads_through_the_founders_relay(homes: Homes) -> None:
     internet = homes.internet
     relay, founder, volunteer = internet.public(), internet.home(), internet.home()
-    public = homes.join(relay, *ROUTER)["addrs"][0]
+    public = homes.join(relay, "--public", *ROUTER)["addrs"][0]
     homes.join(founder, "--bootstrap", public, *ROUTER)
     until(lambda: homes.reach(founder)[founder] == "relayed", START_S, "it has a relay")
     made = homes.cli(founder, "community", "create", "club", "--public").json

@@ -28,7 +28,7 @@ def test_a_node_pauses_while_its_connection_is_metered(tmp_path: Path) -> None:
         homes = Homes(internet, tmp_path)
         try:
             home, laptop = internet.public(), internet.public()
-            homes.bootstrap = homes.join(home)["addrs"][0]
+            homes.bootstrap = homes.join(home)["link"]
             path = f"{program.parent}:{os.environ['PATH']}"
             homes.env = {**homes.env, "P2PNET_DEDICATED": "0", "PATH": path}
             homes.join(laptop)

@@ -9,6 +9,7 @@ import json
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from swarm import (
     until,
 )
 
+from p2pnet.bootstrap.link import parse_any_link
 from p2pnet.data.datasets import open_data, steps_of
 from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
 from p2pnet.vnode.state import model_digest
@@ -47,7 +49,7 @@ def test_nodes_behind_nat_train_by_direct_routes_while_a_relay_dies(tmp_path: Pa
         try:
             public = [internet.public() for _ in range(3)]
             private = [internet.home(), internet.home(), strange := internet.home(symmetric=True)]
-            homes.bootstrap = homes.join(public[0])["addrs"][0]
+            homes.bootstrap = homes.join(public[0])["link"]
             for host in (*public[1:], *private):
                 homes.join(host)
             expected = dict.fromkeys(public, "direct") | dict.fromkeys(private, "relayed")
@@ -85,19 +87,40 @@ def test_nodes_behind_nat_train_by_direct_routes_while_a_relay_dies(tmp_path: Pa
 
 
 @pytest.mark.more
-def test_machines_on_one_lan_need_no_bootstrap_address(tmp_path: Path) -> None:
+def test_public_nodes_on_one_lan_need_no_bootstrap_address(tmp_path: Path) -> None:
     with Internet() as internet:
         homes = Homes(internet, tmp_path)
         try:
             first = internet.home()
             second = internet.beside(first)
-            assert homes.join(first)["new_network"]
-            assert not homes.join(second)["new_network"], "it has found the first one"
+            assert homes.join(first, "--public")["new_network"]
+            assert not homes.join(second, "--public")["new_network"], "it has found the first one"
             joined = homes.processes[second].next_event("joined")
             assert joined["peer_id"] == homes.peer_ids[first]
-            assert homes.join(internet.beside(second), "--no-lan")["new_network"]
+            assert homes.join(internet.beside(second), "--public", "--no-lan")["new_network"]
             members = {row["peer_id"] for row in homes.cli(first, "members").json}
             assert members == {homes.peer_ids[first], homes.peer_ids[second]}
+        finally:
+            homes.end()
+
+
+@pytest.mark.more
+def test_on_a_lan_only_the_holders_of_a_link_find_each_other(tmp_path: Path) -> None:
+    with Internet() as internet:
+        homes = Homes(internet, tmp_path)
+        try:
+            ann = internet.home()
+            eve, joe, bob = (internet.beside(ann) for _ in range(3))
+            link = parse_any_link(homes.join(ann)["link"])
+            assert homes.join(eve)["new_network"]
+            assert homes.join(joe, "--public")["new_network"]
+            moved = (f"/ip4/127.0.0.1/tcp/9/p2p/{homes.peer_ids[ann]}",)  # as after a new lease
+            homes.join(bob, replace(link, hints=moved).written())
+            assert homes.processes[bob].next_event("joined")["peer_id"] == homes.peer_ids[ann]
+            for host, swarm in ((ann, {ann, bob}), (eve, {eve}), (joe, {joe})):
+                members = {row["peer_id"] for row in homes.cli(host, "members").json}
+                assert members == {homes.peer_ids[each] for each in swarm}
+            assert [homes.processes[host].err for host in (ann, eve, joe)] == ["", "", ""]
         finally:
             homes.end()
 
@@ -116,7 +139,7 @@ def test_port_mapping_replaces_relays(tmp_path: Path) -> None:
             )  # fmt: skip
             homes.processes["router"] = router
             assert router.next_line() == "ready\n"
-            homes.bootstrap = homes.join(public)["addrs"][0]
+            homes.bootstrap = homes.join(public)["link"]
             homes.join(home)
             expected = {public: "direct", home: "direct"}
             until(lambda: homes.reach(public) == expected, START_S, "the router lets others in")

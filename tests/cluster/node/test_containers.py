@@ -78,4 +78,5 @@ def test_first_node_writes_the_bootstrap_file(
     env = environment(tmp_path, P2PNET_DATA_DIR=str(shared_swarm.nodes[0].data_dir), PATH=path)
     check = check.replace("/data/", f"{tmp_path}/")
     subprocess.run(["sh", "-c", check], env=env, check=True, timeout=60)
-    assert shared_swarm.nodes[0].addr in read_all([str(tmp_path / Path(source).name)]).addrs
+    link = read_all([str(tmp_path / Path(source).name)]).swarm_link()
+    assert link.written() == shared_swarm.nodes[0].link

@@ -25,7 +25,7 @@ def run_dht(shared_swarm: Swarm, mode: str, *args: str) -> Result:
     """Runs `p2pnet dht ...` through node 2, or as a client that bootstraps from node 4."""
     if mode == "through a node":
         return shared_swarm.cli("dht", *args, node=shared_swarm.nodes[2])
-    return shared_swarm.cli("dht", *args, "--bootstrap", shared_swarm.nodes[4].addr)
+    return shared_swarm.cli("dht", *args, "--bootstrap", shared_swarm.nodes[4].link)
 
 
 def run_in_process(shared_swarm: Swarm, *args: str) -> Result:
@@ -186,6 +186,6 @@ def test_client_queries_a_dht_with_another_protocol_id(tmp_path: Path) -> None:
     other = ("--kad-protocol", "/test/kad/1")
     with Swarm(tmp_path) as swarm:
         first, second = swarm.grow(2, *other)
-        wanted = ["dht", "find-peer", second.peer_id, "--bootstrap", first.addr, "--json"]
+        wanted = ["dht", "find-peer", second.peer_id, "--bootstrap", first.link, "--json"]
         assert swarm.cli(*wanted, *other).json == peer_json(second)
         assert "no peer" in swarm.cli(*wanted).sentence()

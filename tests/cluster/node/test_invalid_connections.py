@@ -37,7 +37,7 @@ def contact(node: Node) -> PeerContact:
     return found
 
 
-async def describe(node: Node, versions: tuple[int, int] = (1, 1)) -> pnode_pb2.DescribeReply:
+async def describe(node: Node, versions: tuple[int, int] = (2, 2)) -> pnode_pb2.DescribeReply:
     """A valid call from an unknown peer."""
     dialer = TcpDialer(STRANGER, versions=versions)
     try:
@@ -131,7 +131,7 @@ def test_unauthenticated_grpc_client_is_refused(shared_swarm: Swarm, secured: bo
 
 def test_grpc_version_mismatch_is_explained(shared_swarm: Swarm) -> None:
     with pytest.raises(VersionError, match=r"no protocol version in common.* 1.* 2 to 3"):
-        asyncio.run(describe(shared_swarm.nodes[0], versions=(2, 3)))
+        asyncio.run(describe(shared_swarm.nodes[0], versions=(3, 4)))
     assert_well(shared_swarm.nodes[0])
 
 
@@ -143,12 +143,12 @@ def test_gossip_version_mismatch_is_explained(shared_swarm: Swarm) -> None:
             async with open_network(STRANGER, listen=()) as network:
                 peer_id = await network.identify(node.addr, timeout_s=LONG_S)
                 kind = gossip_pb2.GossipMessage.KIND_SYNC
-                hello = write_message(kind, Versions(2, 3))
+                hello = write_message(kind, Versions(3, 4))
                 return await network.request(peer_id, GOSSIP, hello, timeout_s=LONG_S)
 
     reply = read_message(trio.run(main))
     assert reply.kind == gossip_pb2.GossipMessage.KIND_REFUSED
-    assert reply.versions == Versions(1, 1)
+    assert reply.versions == Versions()
     assert "speaks gossip version 1, you speak 2 to 3" in reply.detail
     assert not reply.member_records
     assert_well(node)

@@ -25,7 +25,7 @@ def test_a_node_keeps_its_service_and_follows_a_list_at_a_url(tmp_path: Path) ->
         assert swarm.cli("service", "new", str(service), *draft).rc == 0
         assert swarm.cli("service", "sign", str(service), "--key", key).rc == 0
         first = swarm.join("--no-lan")
-        peers.write_text(first.addr)
+        peers.write_text(first.link)
         node = swarm.join("--no-lan", "--bootstrap", url, "--service", str(service))
         swarm.wait_until_all_see_all()
         assert len(swarm.cli("members", "--json", "--bootstrap", url).json) == 2
@@ -40,6 +40,7 @@ def test_a_node_keeps_its_service_and_follows_a_list_at_a_url(tmp_path: Path) ->
         assert again.ready["service"]["version"] == 1
         assert again.ready["remembered"]["listen"] == [LOOPBACK]
         assert "the server says 404" in process.err
-        peers.write_text(swarm.join("--no-lan").addr)  # the first server never returns
+        server = swarm.join("--no-lan", first.link)  # the first server never returns
+        peers.write_text(server.link)
         swarm.wait_until_all_see_all()
         site.shutdown()

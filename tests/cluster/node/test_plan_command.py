@@ -23,7 +23,7 @@ def test_plan_is_the_same_with_and_without_a_node(shared_swarm: Swarm, spec: Pat
     alive = sorted(shared_swarm.nodes[2].alive())
     for asked in (
         shared_swarm.cli("plan", str(spec), "--json", node=shared_swarm.nodes[2]),
-        shared_swarm.cli("plan", str(spec), "--json", "--bootstrap", shared_swarm.nodes[4].addr),
+        shared_swarm.cli("plan", str(spec), "--json", "--bootstrap", shared_swarm.nodes[4].link),
     ):
         assert (asked.rc, asked.err) == (0, "")
         plan = asked.json

@@ -30,7 +30,7 @@ def test_nodes_rejoin_with_their_records_after_a_power_cut(tmp_path: Path, figur
         for node in others:
             until(lambda node=node: is_saved(node, others, keys), SAVED_S, "all is on disk")
         figure(f"{time.monotonic() - submitted:.1f} s until what was submitted was on disk")
-        dead_addr = bootstrap.addr
+        dead_link = bootstrap.link
         for node in swarm.nodes:
             node.kill()
             node.end()
@@ -40,7 +40,7 @@ def test_nodes_rejoin_with_their_records_after_a_power_cut(tmp_path: Path, figur
         launched = [
             swarm.launch(
                 node.data_dir,
-                *("--listen", node.addr.rpartition("/p2p/")[0], "--bootstrap", dead_addr),
+                *("--listen", node.addr.rpartition("/p2p/")[0], "--bootstrap", dead_link),
             )
             for node in others
         ]

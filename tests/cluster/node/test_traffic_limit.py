@@ -18,7 +18,7 @@ def figures(node: Node) -> FiguresReply:
 def test_a_node_pauses_at_its_limit_and_still_after_a_crash(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         (other,) = swarm.grow(1)
-        node = swarm.join("--bootstrap", other.addr, "--monthly-traffic", "100KB")
+        node = swarm.join("--bootstrap", other.link, "--monthly-traffic", "100KB")
         why = node.process.next_event("paused")["reason"]
         assert "monthly traffic limit of 97.7 KiB, until 20" in why
         traffic = figures(node).traffic

@@ -44,7 +44,7 @@ def closed_port() -> int:
 
 def test_broken_bootstrap_line_is_reported_and_skipped(shared_swarm: Swarm) -> None:
     file = shared_swarm.directory / "broken.txt"
-    file.write_text(f"# peers\n/ip4/nonsense\n{shared_swarm.nodes[0].addr}\n")
+    file.write_text(f"# peers\n/ip4/nonsense\n{shared_swarm.nodes[0].link}\n")
     asked = shared_swarm.cli("members", "--bootstrap", str(file), "--json")
     assert asked.rc == 0
     alive = [row["peer_id"] for row in asked.json if row["state"] == "alive"]
@@ -71,7 +71,8 @@ def test_node_keeps_retrying_dead_bootstrap_peers(alone: Swarm) -> None:
 def test_client_reports_unreachable_swarm(alone: Swarm) -> None:
     nobody = f"/ip4/127.0.0.1/tcp/{closed_port()}/p2p/{NOBODY}"
     asked = alone.cli("whereis", "digits", "--bootstrap", nobody)
-    assert "bootstrap" in asked.sentence()
+    assert "cannot reach the swarm" in asked.sentence()
+    assert "Connection refused" in asked.sentence()
 
 
 @pytest.mark.parametrize("what", ["libp2p", "grpc"])

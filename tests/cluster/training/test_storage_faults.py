@@ -80,7 +80,7 @@ def join_on_a_small_disk(swarm: Swarm) -> Node:
     )
     node = swarm.up(swarm.start(command, preloaded_fork_server()), data_dir, 0.0)
     if not swarm.bootstrap.exists():
-        swarm.bootstrap.write_text(f"{node.addr}\n")
+        swarm.bootstrap.write_text(f"{node.link}\n")
     return node
 
 

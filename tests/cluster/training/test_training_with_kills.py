@@ -60,7 +60,7 @@ def _run_with_kills(swarm: Swarm) -> KillRun:
         network.train_step(x, y)
     assert bootstrap.peer_id in [row["peer_id"] for row in network.locate()]
     killed_at = bootstrap.kill()
-    swarm.bootstrap.write_text(f"{orchestrator.addr}\n")  # for nodes that join later
+    swarm.bootstrap.write_text(f"{orchestrator.link}\n")  # for nodes that join later
     for x, y in batches[BOOTSTRAP_DIES_AFTER:HOST_DIES_AFTER]:
         network.train_step(x, y)
     bootstrap_s = _seconds_to_recover(killed_at, events)

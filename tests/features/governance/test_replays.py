@@ -410,7 +410,7 @@ def test_old_gossip_neither_revives_nor_evicts_a_member() -> None:
 
     def state_after(**statements: Any) -> State:
         raw = {kind: [statement.raw] for kind, statement in statements.items()}
-        node.handle(Request(B.peer_id, write_message(Kinds.KIND_NEWS, Versions(1, 1), **raw)), 0.0)
+        node.handle(Request(B.peer_id, write_message(Kinds.KIND_NEWS, Versions(), **raw)), 0.0)
         return node.member(A.peer_id).state
 
     here = build_member_record(A, incarnation=1, sequence=0)

@@ -45,7 +45,7 @@ def let_in(table: SessionTable, keypair: KeyPair, now: float, token: bytes) -> N
 def test_a_proof_opens_a_session_for_its_author() -> None:
     table = SessionTable(DIGEST)
     reply = table.open(make_proof(ALICE, challenge(table, 0.0), DIGEST), 1.0, TOKEN)
-    assert (reply.token, reply.version, reply.lifetime_s) == (TOKEN, 1, SESSION_LIFE_S)
+    assert (reply.token, reply.version, reply.lifetime_s) == (TOKEN, 2, SESSION_LIFE_S)
     assert caller(table, TOKEN, 2.0) == (ALICE.peer_id,)
     assert caller(table, b"another", 2.0) == ()
     check_sessions(table)
@@ -134,7 +134,7 @@ def test_a_signature_of_another_kind_or_key_is_forged() -> None:
             request.proof.public_key = BOB.public_key
         else:
             proof = session_pb2.SessionProof.FromString(request.proof.payload)
-            proof.versions.max = 2
+            proof.versions.max += 1
             request.proof.payload = proof.SerializeToString()
         with pytest.raises(ForgedError):
             table.open(request, 0.0, TOKEN)
@@ -178,7 +178,7 @@ def test_invalid_version_range_is_malformed(theirs: tuple[int, int]) -> None:
 
 
 def test_versions_are_checked_at_each_step() -> None:
-    table = SessionTable(DIGEST, (2, 3))
+    table = SessionTable(DIGEST, (3, 4))
     with pytest.raises(VersionError):
         challenge(table, 0.0)
     reply = session_pb2.ChallengeReply(nonce=NONCE, versions=version_range((2, 3)))

@@ -20,7 +20,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.errors import CancelledByUs, MalformedError, UnreachableError, VersionError
 from p2pnet.net.identity import ServerCertificate, load_or_create_certificate, make_certificate
 from p2pnet.net.nat import tunnel
-from p2pnet.net.rpc.authentication import SESSIONS_PER_PEER_MAX
+from p2pnet.net.rpc.authentication import PROTOCOL_VERSIONS, SESSIONS_PER_PEER_MAX
 from p2pnet.net.rpc.channel import target_uri
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.methods import Caller, method_for
@@ -52,7 +52,7 @@ async def serving(
     address: str = "127.0.0.1:0",
     *,
     certificate: ServerCertificate = CERTIFICATE,
-    versions: tuple[int, int] = (1, 1),
+    versions: tuple[int, int] = PROTOCOL_VERSIONS,
     answer: Callable[[pb.Refusal, Caller], Awaitable[pb.Refusal]] = whoami,
 ) -> AsyncIterator[PeerContact]:
     server = RpcServer(certificate, versions=versions)
@@ -137,7 +137,7 @@ async def test_invalid_certificate_is_malformed() -> None:
             await ask(dialer, PeerContact(HOST.peer_id, (), CERTIFICATE.cert_der))
 
 
-@pytest.mark.parametrize("theirs", [(2, 3), (7, 7)])
+@pytest.mark.parametrize("theirs", [(1, 1), (7, 7)])
 async def test_no_version_in_common_is_a_version_error(theirs: tuple[int, int]) -> None:
     async with a_dialer() as dialer, serving(versions=theirs) as contact:
         with pytest.raises(VersionError, match="no protocol version in common"):

@@ -333,13 +333,13 @@ async def test_unauthenticated_callers_are_refused() -> None:
 async def test_a_closed_swarm_serves_only_its_members() -> None:
     members = {HOST.peer_id: None}
     async with a_bench(admits=members.__contains__) as bench:
-        with pytest.raises(RefusedError, match="closed swarm"):
+        with pytest.raises(RefusedError, match="only its members"):
             await bench.whoami()
         await bench.dialer.close()
         bench.dialer = TcpDialer(ALICE, also=[HOST])
         await bench.whoami()
         members.clear()  # this also ends an open session
-        with pytest.raises(RefusedError, match="closed swarm"):
+        with pytest.raises(RefusedError, match="only its members"):
             await bench.whoami()
 
 

@@ -34,7 +34,7 @@ async def _refused(contact: PeerContact, key: KeyPair, methods: list[str]) -> bo
             try:
                 await dialer.call(contact, method, Empty(), Empty, timeout_s=30)
             except RefusedError as error:
-                if "member of this closed swarm" in str(error):
+                if "answers only its members" in str(error):
                     continue
             return False
     finally:

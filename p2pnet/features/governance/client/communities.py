@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.results import Community
+from p2pnet.client.swarm_invitation import invite_to_swarm
 from p2pnet.errors import UsageError
 from p2pnet.features.governance.client.base import (
     WEIGHTS_TIMEOUT_S,
@@ -67,8 +68,9 @@ class CommunityMethods(GovernanceBase):
         name: str = "",
         valid_s: float | None = None,
         registered: bool = False,
+        replace: bool = False,
     ) -> dict[str, Any]:
-        """Returns a "link" by which machines join, as `p2pnet invite`; raises like `community`.
+        """Returns a "link" by which machines join the community or swarm, as `p2pnet invite`.
 
         In a private community only governors can, and by default it admits 100 machines.
 
@@ -79,11 +81,20 @@ class CommunityMethods(GovernanceBase):
             valid_s: with `machines`, for how long its seats can be taken; by default a week.
             registered: with `machines`, vouch for them, so that only a sample of their updates is
                 verified. If the charter does not allow that yet, this proposes it.
+            replace: in a private swarm, make a new link. The node then refuses the old one.
+
+        Raises:
+            UsageError: an argument does not suit this community or swarm.
+            NotFoundError: the community's charter has not been found yet.
         """
         from p2pnet.features.governance.membership import invitations
 
         dns_names = as_list(dnsaddr)
-        if machines is not None:
+        if replace:
+            if machines or name or registered or valid_s is not None or dns_names:
+                raise UsageError("replace is for a swarm, and the other arguments for a community")
+            work = invite_to_swarm(self.session, replace=True)
+        elif machines is not None:
             work = invitations.create(
                 self.session, self.owner(), machines, name, valid_s, dns_names, registered
             )

@@ -151,6 +151,11 @@ def show(common: CommonOptions) -> None:
     help="With --machines: vouch for them, so that only a tenth of their updates, and those that "
     "look wrong, are verified. More of them can then train, but a careful backdoor can pass.",
 )  # fmt: skip
+@click.option(
+    "--replace", is_flag=True,
+    help="In a private swarm: make a new link, as after a leak. This node then refuses the old "
+    "one, and each other machine must run `p2pnet join` with the new one.",
+)  # fmt: skip
 @_dnsaddr_option
 @client_options
 def invite(
@@ -158,13 +163,15 @@ def invite(
     name: str,
     valid_s: float | None,
     registered: bool,
+    replace: bool,
     dnsaddr: tuple[str, ...],
     common: CommonOptions,
 ) -> None:
-    """Print a link by which others join your community.
+    """Print a link by which others join your community or swarm.
 
-    It has current addresses of members, and the DNS names of the link that this node joined with.
-    In a private community only governors can invite, and each link is a new invitation with seats.
+    A community's has current addresses of members, and the DNS names of the link that this node
+    joined with. In a private community only governors can invite, and each link is a new invitation
+    with seats. A public swarm has an address instead of a link.
 
     JSON: {"charter", "name", "link", "flags", "scope", "dns_records", "trusted", "outsiders"}.
     `flags` are what `join` needs besides the link, usually none. `scope` says from where its
@@ -172,11 +179,16 @@ def invite(
     that are not members. "private" is true or false. A link with seats also has "invitation", as in
     `community invitations`; "share", the fraction of all standing that its seats amount to; and
     "proposal": null, or the id of the proposal that other governors must sign before --registered
-    takes effect.
+    takes effect. A swarm has only "link", "flags", "scope" and "private".
     """
+    from p2pnet.client.swarm_invitation import invite_to_swarm
     from p2pnet.features.governance.membership import invitations
 
-    if machines is not None:
+    if replace:
+        if machines or name or registered or valid_s is not None or dnsaddr:
+            raise click.UsageError("--replace is for a swarm, and the other flags for a community")
+        row = common.ask(invite_to_swarm, True)
+    elif machines is not None:
         row = ask_as_governor(
             common, invitations.create, machines, name, valid_s, dnsaddr, registered
         )
@@ -186,8 +198,26 @@ def invite(
         )
     else:
         row = common.ask(invitations.admit, partial(governor_key, common), dnsaddr)
+    if "charter" not in row:
+        common.print(row, _swarm_text(row, is_replaced=replace))
+        return
     common.print(row, invitation_text(row))
     _warn_beside_json(common, *_scope_text(row))
+
+
+def _swarm_text(row: Mapping[str, Any], *, is_replaced: bool) -> Iterator[str]:
+    from p2pnet.bootstrap.link import is_link
+
+    if is_replaced:
+        yield "This node now refuses the old link. On every machine that is to stay, run:"
+    else:
+        yield "Others can join this swarm with:"
+    way = [row["link"]] if is_link(row["link"]) else ["--bootstrap", row["link"]]
+    yield f"    p2pnet join {shlex.join([*way, *row['flags']])}"
+    if is_link(row["link"]):
+        yield "Whoever has this link can read the swarm's data and models."
+        if limit := _NARROW_SCOPES.get(row["scope"]):
+            yield limit
 
 
 def introduce(data_dir: Path) -> tuple[dict[str, Any], list[str]]:

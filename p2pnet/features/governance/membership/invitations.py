@@ -17,6 +17,7 @@ from p2pnet.bootstrap.link import INVITATION_SECRET_BYTES, parse_link
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.machine_names import machine_names
 from p2pnet.client.session import Session
+from p2pnet.client.swarm_invitation import invite_to_swarm
 from p2pnet.errors import MalformedError, NotFoundError, UsageError, reraised
 from p2pnet.features.governance.charters import charters, governed_networks
 from p2pnet.features.governance.charters.charter_actions import Stage
@@ -47,6 +48,8 @@ async def admit(
     In a private community that is a new invitation for a class, which needs the `user`'s key.
     Raises like `create`.
     """
+    if not dnsaddr and await session.community() is None:
+        return await invite_to_swarm(session)
     community, _ = await communities.joined(session)
     if not community.is_private:
         return await communities.invite(session, dnsaddr)
