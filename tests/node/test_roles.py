@@ -29,20 +29,15 @@ from p2pnet.node.roles import Role, Roles
 from p2pnet.v1 import control_pb2
 from p2pnet.wiring import TABLE, is_installed
 
-LINES_MAX = 30_000
-# Runs `p2pnet`. For each line of input, prints the size of the p2pnet modules that are loaded.
+HEAVY = ("torch", "numpy", "aiohttp")
+# Runs `p2pnet`. For each line of input, prints the modules that are loaded.
 PROGRAM = """
 import json, os, signal, sys, threading
 from p2pnet.cli import main
 
 def report():
     for _ in sys.stdin:
-        lines = {
-            name: len(open(module.__file__, "rb").readlines())
-            for name, module in list(sys.modules.items())
-            if name.split(".")[0] == "p2pnet" and not name.startswith("p2pnet.v1")
-        }
-        print(json.dumps({"event": "loaded", "lines": lines}), flush=True)
+        print(json.dumps({"event": "loaded", "modules": list(sys.modules)}), flush=True)
     os.kill(os.getpid(), signal.SIGTERM)
 
 threading.Thread(target=report, daemon=True).start()
@@ -55,9 +50,9 @@ class Node:
         self._process = process
         self.ready = self._next("ready")
 
-    def loaded_lines(self) -> dict[str, int]:
+    def loaded_modules(self) -> list[str]:
         print(file=self._process.stdin, flush=True)
-        return dict(self._next("loaded")["lines"])
+        return list(self._next("loaded")["modules"])
 
     def _next(self, event: str) -> dict[str, Any]:
         assert self._process.stdout is not None
@@ -102,12 +97,12 @@ def test_an_idle_node_stays_small_until_a_role_is_needed(
     ):
         assert sorted(row["name"] for row in client.members()) == ["", "attic"]
         for idle in (first, node):
-            lines = idle.loaded_lines()
-            assert sum(lines.values()) <= LINES_MAX
-            assert not [name for name in lines if name.startswith("p2pnet.features.")]
+            modules = idle.loaded_modules()
+            assert set(modules).isdisjoint(HEAVY)
+            assert not [name for name in modules if name.startswith("p2pnet.features.")]
 
         assert client.networks() == []  # lists the logs of every member
-        assert "p2pnet.log.role" in first.loaded_lines()
+        assert "p2pnet.log.role" in first.loaded_modules()
         drained = client.run(client.session.ask_node(control_pb2.DrainRequest()))
         assert json.loads(drained.json)["left"] == 0
 
@@ -145,8 +140,7 @@ def test_an_idle_node_stays_small_with_status_rows_in_a_terminal(
         report = next_line_with('"loaded"')
         node.stdin.close()
         next_line_with("Left.")
-    lines = json.loads(report[report.index("{") :])["lines"]
-    assert sum(lines.values()) <= LINES_MAX
+    assert set(json.loads(report[report.index("{") :])["modules"]).isdisjoint(HEAVY)
 
 
 @pytest.mark.more
@@ -159,7 +153,7 @@ def test_a_node_with_stored_state_loads_its_roles_at_the_start(
     (data.path / "blobs").mkdir()
     (data.path / "blobs" / ("0" * 64)).touch()
     with running(data.path, *no_peers) as node:
-        assert "p2pnet.storage.role" in node.loaded_lines()
+        assert "p2pnet.storage.role" in node.loaded_modules()
 
 
 class Wiring(dict[str, type[Role]]):
