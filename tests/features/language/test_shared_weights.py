@@ -70,7 +70,7 @@ async def test_adapters_join_their_model_and_share_its_weights(tmp_path: Path) -
     x, y = batch(1)
     async with MemorySwarm(tmp_path / "swarm", "") as swarm:
         swarm.add("a", memory_limit_bytes=needed + 1000)
-        session, me = MemorySession(swarm), swarm["a"].peer_id
+        session, me = MemorySession(swarm, "owner"), swarm["a"].peer_id
         base = await submission.submit(session, graph, owner, States(graph, checkpoint, plan), me)
         await asyncio.sleep(1)  # it loads by itself
         before = outputs(hosted(swarm, "a", base).hosted, TOKENS)
