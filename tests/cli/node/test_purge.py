@@ -32,15 +32,8 @@ OURS = [
     *("join.json", "blob_owners", "dataset_statuses", f"tokens/{DIGEST}", f"tokens/.{DIGEST}"),
     *(f"downloads/.put-{DIGEST}", "traffic", "licenses/0123456789abcdef.txt"),
     *(f"replies/{DIGEST}", f"replies/.{DIGEST}.123"),
-    *(
-        "swarm",
-        "pause",
-        "prompts",
-        "left_community",
-        "standings",
-        ".standings.123",
-        f"charter.{ID}",
-    ),
+    *("left_community", "standings", ".standings.123", f"charter.{ID}"),
+    *("swarm", "pause", f"prompts/{ID}"),
 ]
 OF_A_KILLED_NODE = ["control.path", "control.sock", "way7.sock"]  # the next node removes them
 THEIRS = ["thesis.txt", "datasets/photos.zip", "blobs/README", "keeper/of/bees", "events.json"]
