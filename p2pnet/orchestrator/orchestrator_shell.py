@@ -117,7 +117,7 @@ class Orchestrator:
         self._networks: dict[str, ControllerShell] = {}
         self._has_networks = asyncio.Event()
         self._logs = LogCache(swarm, OPEN_LOGS_MAX)  # opened for takeovers, finished or not
-        self._former: dict[str, m.Stopped] = {}
+        self._former: dict[tuple[str, str], m.Stopped] = {}  # by community and network
         self._draining = False
         self._stored = StoredNetworks(
             swarm,
@@ -368,7 +368,7 @@ class Orchestrator:
         network = ControllerShell(self._swarm, core, log, self._stopped, self._displacement.plan)
         self._networks[network_id] = network
         self._has_networks.set()
-        self._former.pop(network_id, None)
+        self._former.pop((parsed.community, network_id), None)
         return network
 
     def _node_verifier(self) -> Verifier:
@@ -386,7 +386,8 @@ class Orchestrator:
         state = network.state
         if self._networks.get(state.network_id) is network:
             del self._networks[state.network_id]
-            keep_latest(self._former, state.network_id, over, FORMER_MAX)
+            key = state.parsed_manifest.community, state.network_id
+            keep_latest(self._former, key, over, FORMER_MAX)
         self._takeover.over(state.history, superseded=over.code == STALE_TERM)
         self._tasks.spawn(self._stop_later(network))
 
@@ -520,13 +521,19 @@ class Orchestrator:
         ]
 
     def _find(self, network_id: str) -> ControllerShell:
-        """Returns a network's controller, or raises a RefusedError that names its orchestrator."""
+        """Returns a network's controller, or raises a RefusedError that names its orchestrator.
+
+        It says nothing about a network from before this node was in its community.
+        """
         if (network := self._networks.get(network_id)) is not None:
             return network
-        over = self._former.get(network_id)
+        community_id = self._swarm.policy().community_id
+        over = self._former.get((community_id, network_id))
         if over is not None and over.code == CLOSED:
             raise RefusedError(over.reason, code=CLOSED)
         known = self._takeover.known(network_id)
+        if known is not None and known.parsed_manifest.community != community_id:
+            known = None
         if known is not None and known.closed:
             raise RefusedError(closed_by_owner(known.parsed_manifest.name, known.why), code=CLOSED)
         detail = "this peer does not orchestrate that network"
