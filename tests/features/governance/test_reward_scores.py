@@ -7,7 +7,7 @@ from community_club import founded
 from objective_jobs import imported, pairs, write_model
 
 from p2pnet.client.callbacks import Callback
-from p2pnet.errors import UsageError
+from p2pnet.errors import RefusedError, UsageError
 from p2pnet.features.governance.commands.releases import _release_text
 from p2pnet.features.language.kernels import codegen, matmul
 
@@ -46,7 +46,7 @@ async def test_reward_is_the_share_of_right_greedy_replies_on_any_cpu(tmp_path, 
 
 @pytest.mark.more
 @pytest.mark.parametrize("reward", [["pattern:[a-z]"], ["pattern:[a-z]", "version:1"]])
-async def test_a_member_reproduces_the_reward_of_a_release(tmp_path, reward):
+async def test_a_governor_reproduces_the_reward_of_a_release(tmp_path, reward):
     rounds, callback = [], Callback()
     callback.on_rollouts = rounds.append
     async with founded(tmp_path, "a") as club:
@@ -64,7 +64,9 @@ async def test_a_member_reproduces_the_reward_of_a_release(tmp_path, reward):
         comparison = (await club.founder.propose(release="latest", of=adapter.name))["comparison"]
         _, release = await club.bob.releases()
         options = release["score"]["evaluate"]
-        found = await (await club.bob.network("club@v2")).evaluate(**options)
+        with pytest.raises(RefusedError, match="only its author, the governors"):
+            await (await club.bob.network("club@v2")).evaluate(**options)
+        found = await (await club.founder.network("club@v2")).evaluate(**options)
         scores = release["score"], job["scores"][-1], comparison["candidate"]
         assert [score["reward"] for score in scores] == [pytest.approx(found["reward"])] * 3
         assert comparison["worse"] == (found["reward"] < comparison["current"]["reward"])
