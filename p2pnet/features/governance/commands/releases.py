@@ -36,7 +36,8 @@ def releases(name: str, common: CommonOptions) -> None:
     name, digest: its own network, and its model digest
     date, proposed_at_ms, why: of its first proposal; date is in ISO 8601
     score: {"loss", "accuracy"} on its job's validation data, or null; after grpo also
-        "reward", and "evaluate": the {"data", "reward", "reply_length"} that reproduce it for a governor
+        "reward", and "evaluate": the {"data", "reward", "reply_length"} with which a governor
+        reproduces it
     comparison: of its replies with its predecessor's, or null: {"against", "new", "earlier",
         "ordinary", "drift", "worse"} as for `evaluate --against`, without "total", and "text"
     data: what that network's jobs trained on, each {"id", "name"}; either may be null
