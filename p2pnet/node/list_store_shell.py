@@ -47,7 +47,7 @@ from p2pnet.net.network import Network, PeerInfo
 from p2pnet.records import proposals
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import ListStore
-from p2pnet.records.manifest import TRUSTED_MAX
+from p2pnet.records.manifest import TRUSTED_MAX, community_of
 from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.proposals import ranks_by_key
 from p2pnet.records.record import AUTHORS_MAX, SERVICE, OpenRecord, OwnRecords
@@ -121,7 +121,7 @@ class NodeDht(Dht):
         self.lists = ListStoreShell(self, keypair, directory, rng, wall_ms)
         self._core.local.on_stored = self.lists.known.add_found
         self._core.local.extra = ExtraHolders(
-            self.extra_holders, self._is_by_trusted_node, self._received, self.lists.complete,
+            self.extra_holders, self._is_by_trusted_node, self._received, self._reply_with,
             lambda record: record.kind != SERVICE, self._forwards,
         )  # fmt: skip
         self.spawn(self.lists.run)
@@ -184,6 +184,16 @@ class NodeDht(Dht):
 
     def _is_by_trusted_node(self, record: OpenRecord) -> bool:
         return record.author in self.policy().trusted
+
+    def _reply_with(self, key: bytes, records: list[OpenRecord]) -> list[OpenRecord]:
+        return self.lists.complete(key, [each for each in records if not self._is_earlier(each)])
+
+    def _is_earlier(self, record: OpenRecord) -> bool:
+        """Whether a record is about a network that a trusted node ran before the community."""
+        if not isinstance(record.content, records_pb2.NetworkRecord | records_pb2.Allocation):
+            return False
+        is_ours = community_of(record.content.manifest) == self.policy().community_id
+        return self._is_by_trusted_node(record) and not is_ours
 
     def _received(self, records: Sequence[OpenRecord]) -> None:
         if not self.policy().serves_strangers:

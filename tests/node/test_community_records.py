@@ -87,9 +87,9 @@ async def eclipsed(community, reader=None):
         nursery.cancel_scope.cancel()
 
 
-def network_of(author, **fields):
+def network_of(author, community=CLUB.community_id):
     """The record of a network "digits", by its orchestrator."""
-    grant = manifest(author.peer_id, owner=author, **fields)
+    grant = manifest(author.peer_id, owner=author, community=community)
     return network_record(grant, author=author, orchestrator=author.peer_id)
 
 
