@@ -299,6 +299,7 @@ class PNode:
         node = self._node
         connectivity = Connectivity(node, nursery, self._listener.reachability_changed)
         self._connectivity = self._control.connectivity = connectivity
+        self._community.connectivity = connectivity
         routes = DirectRoutes(connectivity.puncher, node.bridge, node.events)
         node.dialer.route_finder = routes
         if node.device.name == CPU and not why_cannot_compute():  # a GPU has been measured already

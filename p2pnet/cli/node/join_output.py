@@ -169,7 +169,7 @@ class JoinOutput(NodeListener):
         self, text: str, relays: Sequence[str], invitation: Sequence[str]
     ) -> None:
         lines = [text]
-        if invitation and set(invitation) != set(self._invitation):
+        if self._link(invitation) and set(invitation) != set(self._invitation):
             lines += ["From anywhere, others can join with:", *self._commands(invitation)]
         self._invitation = invitation
         if relays or not self._as_json:
@@ -243,9 +243,11 @@ class JoinOutput(NodeListener):
         else:
             yield f"It is a member of the community {info.policy.name}, and works only for that."
         if info.starts_new_network and _are_local(info.addrs):
+            is_mapping = self._config.maps_ports and not info.policy.is_private
+            unless = ", if the router opens none by itself" if is_mapping else ""
             yield (
                 "For others to join from anywhere, forward two ports to this machine and give "
-                "--announce: see `p2pnet join --help-all`."
+                f"--announce{unless}: see `p2pnet join --help-all`."
             )
         if api := info.urls.get("api"):
             yield f"Chat at {api}, or give programs the base URL {api}/v1"

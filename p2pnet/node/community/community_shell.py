@@ -16,6 +16,7 @@ from p2pnet.net import identity
 from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.closed_swarm import ClosedSwarm
 from p2pnet.node.context import NodeContext
+from p2pnet.node.nat.connectivity import Connectivity
 from p2pnet.node.node_config import NO_STATE_URL, NodeListener
 from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import LocalOrchestrator, Roles, Services
@@ -54,6 +55,7 @@ class CommunityShell:
         self._reported = ""  # the community whose charter the listener knows of
         self._closed, self._serve = closed, serve
         self._is_member = trio.Event()
+        self.connectivity: Connectivity | None = None  # until the node has started, and in a client
 
     def services(self) -> Services:
         """The methods for the gRPC server."""
@@ -176,6 +178,8 @@ class CommunityShell:
         roles = self._roles
         orchestrated = roles.find(LocalOrchestrator).names() if roles.has_runtime else []
         await self._node.on_trio(self._found, request, orchestrated)
+        if self.connectivity is not None:  # so that the first link has the router's address
+            await self._node.on_trio(self.connectivity.await_port_mapping)
         return CreateCommunityReply()
 
     async def _found(self, request: CreateCommunityRequest, orchestrated: list[str]) -> None:

@@ -32,8 +32,6 @@ def test_link_of_a_founder_at_home_works_from_outside(tmp_path: Path) -> None:
             assert b"192.168." not in subprocess.check_output(mappings), "a private swarm has none"
 
             created = homes.cli(founder, "community", "create", "club").json
-            until(lambda: homes.reach(founder)[founder] == "direct", START_S, "it is mapped")
-            created = homes.cli(founder, "invite").json
             assert created["scope"] == "public"
             homes.join(member, created["link"], "--memory", "0")
 
