@@ -58,7 +58,7 @@ def test_nodes_behind_nat_train_by_direct_routes_while_a_relay_dies(tmp_path: Pa
             homes.join(neighbour := internet.beside(private[0]))
             expected[neighbour] = "relayed"
             until(lambda: homes.reach(neighbour) == expected, START_S, "the last knows its reach")
-            assert homes.cli(private[0], "submit", str(spec)).rc == 0
+            assert homes.cli(private[0], "submit", str(spec), "--train", "anyone").rc == 0
             options = ("--epochs", str(EPOCHS), "--batch-size", str(BATCH), "--seed", str(SEED))
             training = Process(
                 internet.command(

@@ -118,7 +118,7 @@ def test_state_truncated_everywhere_rolls_back_one_commit(alone: Swarm, where: s
     shared = alone.directory / "shared"
     options = ("--state", f"file://{shared}") if where == "a directory" else ()
     nodes = alone.grow(4, *options)
-    submitted = nodes[0].client.submit({**SPEC, "name": "spoiled"})
+    submitted = nodes[0].client.submit({**SPEC, "name": "spoiled"}, access={"train": "anyone"})
     victim = _host_of(alone, submitted, "fc1")
     witness = next(node for node in nodes if node is not victim)
     network = witness.client.network("spoiled")
