@@ -154,13 +154,14 @@ class DataDir:
         self._lock = lock
 
     def _protect(self) -> None:
-        from p2pnet.base.owned_files import is_dedicated
+        from p2pnet.base.owned_files import is_dedicated, protect_files
 
         if not protect_folder(self.path, is_dedicated=is_dedicated(self.path)):
             raise ResourceError(
                 f"other users can change the files in {self.path}: choose a new or empty "
                 "directory on an NTFS disk with --data-dir"
             )
+        protect_files(self.path)
 
     def close(self) -> None:
         """Removes the control socket and releases the lock."""
@@ -277,8 +278,8 @@ def is_newer(old: bytes, new: bytes = b"") -> bool:
     return old[:_VERSION_AT] == new[:_VERSION_AT] and old[_VERSION_AT:] > new[_VERSION_AT:]
 
 
-def write_whole(path: Path, data: bytes, mode: int = 0o666) -> None:
-    """Replaces a file atomically and durably.
+def write_whole(path: Path, data: bytes, mode: int = 0o600) -> None:
+    """Replaces a file atomically and durably. It is private, even in a folder that is not.
 
     Raises:
         ResourceError: the write failed, for example because the disk is full; or the existing
@@ -299,6 +300,11 @@ def write_whole(path: Path, data: bytes, mode: int = 0o666) -> None:
         with contextlib.suppress(OSError):  # also fails on a broken disk
             temporary.unlink(missing_ok=True)
         raise ResourceError(f"{path} cannot be written: {error.strerror}") from error
+
+
+def write_shared(path: Path, data: bytes) -> None:
+    """Like `write_whole`, for a command's output or a shared cache: the umask decides who reads."""
+    write_whole(path, data, 0o666)
 
 
 def create_whole(path: Path, data: bytes, mode: int) -> bool:

@@ -1,4 +1,4 @@
-"""Identifies the files that p2pnet has written into a data dir, for `p2pnet purge`.
+"""Identifies the files that p2pnet has written into a data dir, to protect or purge them.
 
 Some users choose their home or a project folder as the data dir. So a file counts as ours only if
 its whole relative path is one that p2pnet writes.
@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pnet.errors import file_errors
+from p2pnet.platforms.permissions import is_private, make_private
 
 _ID = r"[0-9a-f]{32}"
 # Paths relative to the data dir; see `datadir` and `p2pnet.features.hivemind.datadir`. Names that
@@ -79,6 +80,18 @@ def is_dedicated(data_dir: Path) -> bool:
     """Whether a directory has nothing but p2pnet's files and folders."""
     names = {path.name for path in _entries(data_dir)} - {*_FOLDERS, "config.toml"}
     return all(map(_OURS.fullmatch, names))
+
+
+def protect_files(data_dir: Path) -> None:
+    """Makes p2pnet's files private in a directory that is not, as earlier versions did not.
+
+    A key is left alone: if others could read it, loading it tells the user so.
+    """
+    inside = [path for path in find_owned_files(data_dir) if path.is_relative_to(data_dir)]
+    for name in {path.relative_to(data_dir).parts[0] for path in inside} - {*_KEYS}:
+        with suppress(OSError):  # the file system has no permissions
+            if not is_private(data_dir / name):
+                make_private(data_dir / name)
 
 
 def delete(data_dir: Path, files: list[Path]) -> None:

@@ -101,7 +101,7 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     out_of_order: empty unless a clock is hours off or a peer reports false events
     """
     from p2pnet.base.clock import wall_ms
-    from p2pnet.base.datadir import write_whole
+    from p2pnet.base.datadir import write_shared
     from p2pnet.base.keys import short
     from p2pnet.client.inspection import node_events
     from p2pnet.client.inspection import trace as ask
@@ -113,7 +113,7 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
         if output is not None:
             network = client.run(client.session.find(name))
             job = client.run(job_timeline(client.session, network, spans=True))
-            write_whole(output, json.dumps(chrome_trace(timeline, job, wall_ms())).encode())
+            write_shared(output, json.dumps(chrome_trace(timeline, job, wall_ms())).encode())
     lines = [
         f"{row['ms'] / 1000:10.3f}  {short(event.node)}  {event.event:14}  "
         f"{node_events.fields_text(event.fields)}".rstrip()

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pnet.base.datadir import write_whole
+from p2pnet.base.datadir import write_shared
 from p2pnet.base.text import cell, counted, listed
 from p2pnet.cli.input_options import (
     apply_table_options,
@@ -294,14 +294,14 @@ def write_table(path: Path, columns: Mapping[str, Sequence[Any]]) -> None:
 
         content = io.BytesIO()
         parquet.write_table(pa.table(dict(columns)), content)
-        write_whole(path, content.getvalue())
+        write_shared(path, content.getvalue())
         return
     file = io.StringIO(newline="")
     table = csv.writer(file)
     table.writerow(columns)
     cells = ([_cell(name, value) for value in column] for name, column in columns.items())
     table.writerows(zip(*cells, strict=True))
-    write_whole(path, file.getvalue().encode())
+    write_shared(path, file.getvalue().encode())
 
 
 def _cell(column: str, value: Any) -> Any:
@@ -336,4 +336,4 @@ def write_npy(path: Path, array: Array) -> None:
 
     file = io.BytesIO()
     np.save(file, array, allow_pickle=False)
-    write_whole(path, file.getvalue())
+    write_shared(path, file.getvalue())

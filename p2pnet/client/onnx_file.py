@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from p2pnet.base.datadir import write_whole
+from p2pnet.base.datadir import write_shared
 from p2pnet.base.installation import install_command
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.errors import SpecError, UsageError
@@ -114,4 +114,4 @@ def write_onnx(
     for key, known in names._asdict().items():
         if known:
             file.metadata_props.add(key=key, value=json.dumps(known, ensure_ascii=False))
-    write_whole(path, file.SerializeToString())
+    write_shared(path, file.SerializeToString())

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from p2pnet.base.datadir import write_whole
+from p2pnet.base.datadir import write_shared
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import names, submission
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
@@ -202,7 +202,7 @@ def write_weights(path: Path, weights: Mapping[str, Array]) -> None:
             raise UsageError(f"{path} needs the whole network: use `export` instead")
         case _:
             file.write(encode_export(weights))
-    write_whole(path, file.getvalue())
+    write_shared(path, file.getvalue())
 
 
 def signature_path(path: Path) -> Path:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 from urllib.parse import unquote
 
 from p2pnet.base.current_work import StatusLine
-from p2pnet.base.datadir import write_whole
+from p2pnet.base.datadir import write_shared
 from p2pnet.base.redaction import redacted
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.units import format_size
@@ -205,7 +205,7 @@ def list_files(repo: Repository, revision: str = "", path: str = "") -> Listing:
         return known
     with suppress(OSError, ResourceError):  # it is only needed offline
         kept.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(kept, json.dumps(found).encode())
+        write_shared(kept, json.dumps(found).encode())
     return found
 
 

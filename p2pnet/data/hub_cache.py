@@ -23,7 +23,7 @@ from pathlib import Path, PureWindowsPath
 from typing import Any, BinaryIO, Literal
 
 from p2pnet.base.backoff import Backoff
-from p2pnet.base.datadir import write_whole
+from p2pnet.base.datadir import write_shared
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.units import format_size
 from p2pnet.data.downloads import DOWNLOAD_RETRY_MAX_S, DOWNLOAD_RETRY_S, DOWNLOAD_TRIES
@@ -69,7 +69,7 @@ class Repository:
         if self.cached_commit(revision) != commit:
             with suppress(OSError, ResourceError):  # a shared cache may be read-only
                 self._ref(revision).parent.mkdir(parents=True, exist_ok=True)
-                write_whole(self._ref(revision), commit.encode())
+                write_shared(self._ref(revision), commit.encode())
 
     def partial_bytes(self, etag: str = "") -> int:
         """The size of the unfinished downloads: of all files, or of the one with this ETag."""

@@ -10,12 +10,14 @@ import asyncio
 import contextlib
 import json
 import logging
+import os
 import queue
 import threading
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -77,7 +79,7 @@ class EventFile:
 
     def _write(self, line: str, torn: bool) -> bool:
         data = line.encode() + b"\n"
-        with self._path.open("ab", buffering=0) as file:
+        with open(self._path, "ab", buffering=0, opener=partial(os.open, mode=0o600)) as file:
             size = file.tell()
             if size + len(data) <= self._bytes_max:
                 if torn and size:

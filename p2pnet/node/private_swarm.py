@@ -52,7 +52,7 @@ def read_key(directory: Path) -> SwarmKey | None:
 
 def write_key(directory: Path, key: SwarmKey) -> None:
     """Raises ResourceError."""
-    write_whole(directory / KEY_FILE, _FORMAT.seal(key), mode=0o600)
+    write_whole(directory / KEY_FILE, _FORMAT.seal(key))
 
 
 def delete_key(directory: Path) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -321,6 +322,15 @@ def test_entitled_callers_get_the_marks(site: Site, caller: str) -> None:
         assert all(mark in text for mark in row.marks), (request, text)
         if row.who == GUEST:
             assert set(re.findall(rf"{MARK}\d", text)) == set(row.marks), request
+
+
+def test_no_other_user_can_read_the_data_dirs_files(site: Site) -> None:
+    def readable(folder: Path) -> Iterator[Path]:
+        for path in folder.iterdir():
+            if path.lstat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+                yield from readable(path) if path.is_dir() else [path]
+
+    assert list(readable(site.data_dir)) == []
 
 
 TRUSTS_LOOPBACK = """

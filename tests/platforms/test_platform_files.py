@@ -136,6 +136,21 @@ def test_shared_data_dir_is_made_private_unless_it_has_other_files(folder: Path)
     assert is_private(folder)
 
 
+@pytest.mark.skipif(WINDOWS, reason="there the whole folder is made private")
+def test_only_p2pnets_files_become_private_in_a_shared_data_dir(folder: Path) -> None:
+    identity.load_or_create(folder / "identity")
+    (folder / "keeper" / ("0" * 32)).mkdir(parents=True)
+    for name in ("holiday.jpg", "events.jsonl", f"keeper/{'0' * 32}/1"):  # as 0.6.0 left them
+        (folder / name).touch()
+    for name in (".", "holiday.jpg", "events.jsonl", "keeper"):
+        share(folder / name)
+    data = DataDir(folder)
+    data.open()
+    data.close()
+    write_whole(folder / "seat", b"")
+    assert [path.name for path in folder.iterdir() if not is_private(path)] == ["holiday.jpg"]
+
+
 @pytest.mark.skipif(WINDOWS, reason="imitates macOS")
 def test_macos_flushes_the_disk_and_allows_more_files(
     folder: Path, monkeypatch: pytest.MonkeyPatch

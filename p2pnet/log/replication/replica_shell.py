@@ -152,7 +152,7 @@ class LogReplicaService:
             new = not folder.is_dir()
             if new and effect.slot > 1 and not effect.begins:  # the earlier slots were deleted
                 raise FileNotFoundError(errno.ENOENT, f"{folder} is gone")
-            folder.mkdir(parents=True, exist_ok=True)
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             temporary = folder / f".{effect.slot}"
             with temporary.open("wb") as file:
                 file.write(effect.data)

@@ -55,7 +55,7 @@ def page(
     JSON: {"file", "link", "scope"}; `scope` is as for `invite`.
     """
     from p2pnet.base.clock import wall_ms
-    from p2pnet.base.datadir import write_whole
+    from p2pnet.base.datadir import write_shared
     from p2pnet.features.dashboard.page.rendering import render
     from p2pnet.features.dashboard.page.snapshot import READ_VIEW_S, snapshot
 
@@ -66,7 +66,7 @@ def page(
     html = render(view, wall_ms(), about=about, source=source or "")
     with file_errors(f"{file.parent} cannot be created"):
         file.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(file, html.encode())
+    write_shared(file, html.encode())
     link, scope = view["invitation"]["link"], view["invitation"]["scope"]
     if scope != "public":
         logger.warning(

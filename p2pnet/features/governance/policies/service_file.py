@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pnet.base import keys
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import read_whole, write_shared
 from p2pnet.base.text import decode_text
 from p2pnet.errors import RemoteError, ResourceError, UsageError, reraised
 from p2pnet.records import service as core
@@ -103,7 +103,7 @@ def write(path: Path, signed: records_pb2.SignedService) -> None:
         }
         for signature in signed.signatures
     ]
-    write_whole(path, json.dumps(shown, indent=2).encode() + b"\n")
+    write_shared(path, json.dumps(shown, indent=2).encode() + b"\n")
 
 
 def with_signature(

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import read_whole, write_shared
 from p2pnet.client.session import Session
 from p2pnet.client.weights import signature_path
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
@@ -121,7 +121,7 @@ def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:
             "signatures": [{"sig": b64encode(ecdsa).decode(), "keyid": ""}],
         },
     }
-    write_whole(signature, json.dumps(bundle).encode())
+    write_shared(signature, json.dumps(bundle).encode())
     return signature
 
 

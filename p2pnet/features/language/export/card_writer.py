@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 from p2pnet import wiring
-from p2pnet.base.datadir import write_whole
+from p2pnet.base.datadir import write_shared
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.release_checks import signed_digest
 from p2pnet.client.session import NetworkInfo, Session
@@ -58,4 +58,4 @@ async def write_card(
         release_digest=signed_digest(network) if network.charter else "",
         training=training,
     )
-    await asyncio.to_thread(write_whole, directory / CARD, card.text().encode())
+    await asyncio.to_thread(write_shared, directory / CARD, card.text().encode())
