@@ -25,7 +25,7 @@ def community_of(node: Node) -> str:
 def test_found_join_invite_and_return(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         founder = swarm.join("--name", "attic", *ROUTER)
-        assert "not a member of a community" in swarm.cli("invite", node=founder).sentence()
+        assert founder.link in swarm.cli("invite", node=founder).out
         terms = "--public", "--by", "Ann", "--check", "auto", "--verifiers", "2"
         made = swarm.cli("community", "create", "club", *terms, "--json", node=founder)
         charter, link = made.json["charter"], made.json["link"]

@@ -113,7 +113,6 @@ def test_a_year_in_the_life_of_a_model(year: Year) -> None:
     placeholders: dict[str, str] = {}
     for who, line in lines():
         placeholders[" ".join(line.split()[1:3])] = year.type(who, line)
-    assert "Anyone in the swarm may train its model" in placeholders["charter new"]
     assert (
         f"`p2pnet charter show {year.names['CHARTER']}` returns" in placeholders["fork bobs-digits"]
     )
@@ -146,9 +145,10 @@ def test_a_year_in_the_life_of_a_model(year: Year) -> None:
     for command in (("cancel", "digits"), ("access", "digits", "--train", "owner")):
         denial = year.swarm.cli(*command, node=year.at["Ann"]).sentence()
         assert "governors" in denial, "who submitted it decides no longer"
-    closed = year.asks("Ann", "propose", "--train", "owner", "--charter", year.names["CHARTER"])
-    year.asks("Bob", "sign", closed["id"], "--charter", year.names["CHARTER"])
     assert year.asks("Cleo", "access", "digits")["train"] == "owner"
+    opened = year.asks("Ann", "propose", "--train", "anyone", "--charter", year.names["CHARTER"])
+    year.asks("Bob", "sign", opened["id"], "--charter", year.names["CHARTER"])
+    assert year.asks("Cleo", "access", "digits")["train"] == "anyone"
 
 
 def test_an_adapter_is_trained_on_listed_text_released_and_verified(tmp_path: Path) -> None:

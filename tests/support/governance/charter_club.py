@@ -107,7 +107,8 @@ async def founded(
     async with FedSwarm(tmp_path, "abc") as swarm:
         club = Club(swarm)
         governors = [user.owner().peer_id for user in (club.ann, club.bob)]
-        first = await club.ann.new_charter("club", governors, threshold)
+        shared = {"train": "anyone"}  # so that tests can restrict it
+        first = await club.ann.new_charter("club", governors, threshold, access=shared)
         club.charter = first["charter"]
         await club.bob.choose_charter(club.charter)
         if first["missing"]:

@@ -17,6 +17,7 @@ from p2pnet.features.governance.client.base import (
     as_list,
 )
 from p2pnet.features.governance.migration import community_forks
+from p2pnet.graph.swarm_defaults import default_access
 from p2pnet.records.charter import Changes
 from p2pnet.records.service import parse_public_key
 
@@ -38,12 +39,14 @@ class CharterMethods(GovernanceBase):
         Args:
             governors: their public keys, including your own, `client.owner().peer_id`.
             threshold: how many governors must sign a decision.
-            access: who may use the model, as in a spec; by default anyone.
+            access: who may use the model, as in a spec, and with a new network's defaults. Here
+                `owner` includes the governors.
         """
         founder, keys = self.owner(), [parse_public_key(key) for key in as_list(governors)]
         if founder.public_key not in keys:
             raise UsageError(f"the founder must be a governor: add --governor {founder.peer_id}")
-        changes = Changes(access=access)
+        defaults = default_access(await self.session.policy())
+        changes = Changes(access={**defaults, **(access or {})})
         first = await with_timeout(
             charters.begin(self.session, founder, name, keys, threshold, why=why, changes=changes)
         )
