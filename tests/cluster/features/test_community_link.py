@@ -117,7 +117,7 @@ def test_a_volunteer_waits_for_the_charter_and_fails_closed(tmp_path: Path) -> N
 @pytest.mark.more
 def test_the_id_of_a_plain_charter_is_not_a_link(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
-        node = swarm.join(*ROUTER)
+        node = swarm.join("--public", *ROUTER)
         plain = node.client.new_charter("plain", [node.client.owner().peer_id], 1)["charter"]
         link, data_dir = str(Link(plain, (node.addr,))), tmp_path / "volunteer"
         process, *_ = swarm.launch(data_dir, link, *ROUTER)
@@ -154,7 +154,7 @@ def test_a_node_founds_one_community_and_abandons_no_network(tmp_path: Path) -> 
 def test_a_volunteer_does_not_bring_its_former_swarm_along(tmp_path: Path) -> None:
     with Swarm(tmp_path / "ours") as ours, Swarm(tmp_path / "theirs") as theirs:
         home = ours.join(*ROUTER)
-        laptop = ours.join("--bootstrap", home.addr, *ROUTER)
+        laptop = ours.join(home.link, *ROUTER)
         ours.wait_until_all_see_all()
         laptop.leave()
         founder = theirs.join(*ROUTER)
