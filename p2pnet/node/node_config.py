@@ -173,8 +173,8 @@ class NodeListener:
     def charter_found(self, community_id: str) -> None:
         """The node is a member of a community, and has its charter. Called after `ready`."""
 
-    def community_founded(self, link: Link) -> None:
-        """The node's user is founding a community. Raising ResourceError prevents that."""
+    def community_link_changed(self, link: Link) -> None:
+        """Its community has become private, or is being founded, which ResourceError prevents."""
 
     def swarm_link_changed(self, link: SwarmLink) -> None:
         """The link of the node's private swarm has been replaced."""

@@ -166,8 +166,8 @@ class JoinFlags:
         except ResourceError as error:
             logger.warning("%s; the next `p2pnet join` needs this run's flags again", error)
 
-    def remember_founded(self, link: Link) -> None:
-        """Adds the community that the node's user has founded; raises ResourceError."""
+    def remember_community(self, link: Link) -> None:
+        """Stores the link of a community that is new, or now private; raises ResourceError."""
         self._write("", link)
         self.link = link
 

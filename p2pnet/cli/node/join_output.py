@@ -34,6 +34,7 @@ logger = logging.getLogger(__name__)
 
 REPORT_END_S = 2.0
 NAMES_SHOWN = 20
+_BY_INVITATION = "A governor's `p2pnet invite` makes a link with the current addresses."
 
 COMMUNITY_INTRODUCTION: wiring.Hook[Callable[[Path], tuple[dict[str, Any], list[str]]]] = (
     wiring.Hook("introduction")
@@ -83,6 +84,7 @@ class JoinOutput(NodeListener):
         self._invitation: Sequence[str] = ()
         self._service_link: Link | None = None  # of a community that --service has joined
         self._swarm_link: SwarmLink | None = None
+        self._has_private_charter = False  # at the start
         self.closed = threading.Event()
         self._reporting = threading.Thread(target=self._report, name="p2pnet-report", daemon=True)
         self._held: list[Callable[[], None]] | None = []  # None once the node is ready
@@ -93,6 +95,7 @@ class JoinOutput(NodeListener):
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
         still_working.stop()
         self._swarm_link = info.swarm_link
+        self._has_private_charter = bool(info.policy.community_id) and info.policy.is_private
         self._flags.remember(info.service["id"] if info.service else "")
         self.live.begin(info.socket, info.peer_id)
         print_result(self._ready_row(info), self._as_json, self._introduction(info))
@@ -145,8 +148,8 @@ class JoinOutput(NodeListener):
         if not self.closed.is_set():
             print_last(printable(text))
 
-    def community_founded(self, link: Link) -> None:
-        self._flags.remember_founded(link)
+    def community_link_changed(self, link: Link) -> None:
+        self._flags.remember_community(link)
         self._swarm_link = None
 
     def swarm_link_changed(self, link: SwarmLink) -> None:
@@ -170,7 +173,8 @@ class JoinOutput(NodeListener):
     ) -> None:
         lines = [text]
         if self._link(invitation) and set(invitation) != set(self._invitation):
-            lines += ["From anywhere, others can join with:", *self._commands(invitation)]
+            commands = ["From anywhere, others can join with:", *self._commands(invitation)]
+            lines += [_BY_INVITATION] if self._needs_seat else commands
         self._invitation = invitation
         if relays or not self._as_json:
             row = {"event": "relayed", "relays": list(relays), "invitation": list(invitation)}
@@ -258,6 +262,8 @@ class JoinOutput(NodeListener):
         yield "`p2pnet members` lists the swarm. Ctrl-C leaves it."
 
     def _own_invitation(self, addrs: Sequence[str]) -> list[str]:
+        if self._needs_seat:
+            return [_BY_INVITATION]
         where = "On this local network, others" if _are_local(addrs) else "Others"
         return [f"{where} can join with:", *self._commands(addrs)]
 
@@ -276,9 +282,15 @@ class JoinOutput(NodeListener):
 
     def _link(self, addrs: Sequence[str]) -> str | None:
         """What admits another machine at these addresses, for JSON."""
-        if not addrs or (self._flags.link is not None and self._flags.link.is_private):
+        if not addrs or self._needs_seat:
             return None
         return self._written_link(addrs) or addrs[0]
+
+    @property
+    def _needs_seat(self) -> bool:
+        """Whether it is in a private community, to which no link that it has admits others."""
+        link = self._flags.link
+        return self._has_private_charter or (link is not None and link.is_private)
 
 
 def _who_gets_what(info: NodeInfo) -> Iterator[str]:

@@ -150,11 +150,19 @@ class CommunityShell:
                 logger.info("%s", error)
 
     def report(self) -> None:
-        """Tells the listener when the charter has first been found."""
-        policy = self._node.policy()
-        if self._is_running and policy.charter and policy.community_id != self._reported:
+        """Tells the listener when the charter has first been found, and when it becomes private."""
+        node, policy = self._node, self._node.policy()
+        if not (self._is_running and policy.charter and policy.community_id):
+            return
+        if policy.community_id != self._reported:
             self._reported = policy.community_id
             self._listener.charter_found(policy.community_id)
+        if policy.is_private and node.link is not None and not node.link.is_private:
+            node.link = replace(node.link, is_private=True)
+            try:
+                self._listener.community_link_changed(node.link)
+            except ResourceError as error:  # the stored charter says so too
+                logger.info("cannot store the community's private link: %s", error)
 
     @cached_property
     def _user(self) -> bytes:
@@ -191,7 +199,7 @@ class CommunityShell:
             node.dht.lists.known.add(request.charter)
             source = load_source("", link.community_id)(node.dht, node.events, node.rng)
             await node.dht.lists.save()  # first, since a member cannot work without the charter
-            self._listener.community_founded(link)
+            self._listener.community_link_changed(link)
             former = () if node.private_swarm is None else node.network.connected()
             node.policy_source, node.link = source, link
             self.advertise()

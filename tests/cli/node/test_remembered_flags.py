@@ -221,6 +221,12 @@ def test_an_invitation_states_where_it_works(join: Join) -> None:
     assert f"From anywhere, others can join with:\n    {command}\n" in printed
 
 
+def test_a_private_communitys_member_offers_no_link(join: Join) -> None:
+    _, printed = join(str(Link("a" * 32, (PEER,), is_private=True)))
+    assert "can join with" not in printed
+    assert "A governor's `p2pnet invite` makes a link" in printed
+
+
 LINK, OTHER_LINK = Link("a" * 32, (PEER,)), Link("b" * 32, (PEER,))
 
 

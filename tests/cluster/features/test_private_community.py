@@ -118,7 +118,10 @@ def test_a_public_community_becomes_private(tmp_path: Path) -> None:
         wait_for_seat(swarm.join(founder.client.invite()["link"], *ROUTER))
         for node in (founder, running):
             node.end()
-        assert_refuses_handshake(swarm.join(data_dir=running.data_dir), OUTSIDER)
+        assert "/private/" in (running.data_dir / "join.json").read_text()
+        again = swarm.join(plain, data_dir=running.data_dir)  # as an old start script does
+        assert again.ready["link"] is None
+        assert_refuses_handshake(again, OUTSIDER)
 
 
 @pytest.mark.release

@@ -81,6 +81,23 @@ def test_a_founder_at_home_trusts_a_small_server(homes: Homes) -> None:
     assert not wait_until_left_out(homes, founder, {})
 
 
+@pytest.mark.release
+def test_a_founder_at_home_keeps_the_server_in_a_private_community(homes: Homes) -> None:
+    def join_by_invitation(host: str, link: str, *flags: str) -> None:
+        homes.join(host, link, *flags)
+        until(lambda: "seated" in "".join(homes.processes[host].lines), MACHINE_S, "it has a seat")
+
+    server, founder = homes.internet.public(), homes.internet.home()
+    homes.join(founder, homes.join(server, "--memory", "0")["link"], *SMALL)
+    until(lambda: homes.reach(founder)[founder] == "relayed", START_S, "it has a relay")
+    link = homes.cli(founder, "community", "create", "club").json["link"]
+    homes.processes[server].end()
+    join_by_invitation(server, link)
+    decided = homes.cli(founder, "propose", "--add-trusted", homes.peer_ids[server]).json
+    assert decided["stage"] == "decided"
+    join_by_invitation(homes.internet.home(), homes.cli(founder, "invite").json["link"], *SMALL)
+
+
 def write_model(path: Path) -> int:
     """Saves a model that is far larger than its adapter. Returns the size of its weights."""
     sizes = {"vocab_size": 384, "hidden_size": 1024, "intermediate_size": 4096}
