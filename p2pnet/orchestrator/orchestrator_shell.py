@@ -537,7 +537,9 @@ class Orchestrator:
         if known is not None and known.closed:
             raise RefusedError(closed_by_owner(known.parsed_manifest.name, known.why), code=CLOSED)
         detail = "this peer does not orchestrate that network"
-        if over is not None and over.reason == NOT_IN_USE:
+        if self._draining:
+            detail = "this peer has paused or is leaving: its owner can run `p2pnet resume`"
+        elif over is not None and over.reason == NOT_IN_USE:
             detail = "that network was not in use, and must first be loaded from disk"
         elif over is not None:
             detail += f" any more: {over.reason}"
