@@ -22,10 +22,12 @@ class NodePeers:
 
     Attributes:
         members: an immutable snapshot of the membership, which `update` replaces.
+        own_relay: the gRPC target on this machine of the node's own relay; "" if it has none.
     """
 
     def __init__(self, me: str, dialer: Dialer) -> None:
         self.members: Sequence[Member] = ()
+        self.own_relay = ""
         self._me, self._dialer = me, dialer
         self._contacts: Mapping[str, PeerContact] = {}
         self._credentials: Mapping[str, Sequence[bytes]] = {}
@@ -42,7 +44,7 @@ class NodePeers:
         self._contacts = {
             member.peer_id: PeerContact(
                 member.peer_id,
-                member.member_record.grpc_targets,
+                self._targets_of(member),
                 member.member_record.grpc_certificate,
                 relays=len(member.member_record.capabilities.relays),
             )
@@ -55,6 +57,15 @@ class NodePeers:
             if (shown := member.member_record.capabilities.credentials)
         }
         self.members = tuple(members)
+
+    def _targets_of(self, member: Member) -> tuple[str, ...]:
+        """Many routers do not let a machine dial its own public address (hairpinning)."""
+        record = member.member_record
+        relays = dict(enumerate(record.capabilities.relays)) if self.own_relay else {}
+        return tuple(
+            self.own_relay if relays.get(place) == self._me else target
+            for place, target in enumerate(record.grpc_targets)
+        )
 
     def credentials_of(self, peer_id: str) -> Sequence[bytes]:
         """The unverified credentials in a peer's member record."""

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 import trio
 
 from p2pnet.net.interfaces import reachable_addrs
-from p2pnet.net.multiaddr import can_dial, is_private, named, parse
+from p2pnet.net.multiaddr import can_dial, in_url, is_private, named, parse
 from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 from p2pnet.net.nat.relay_selection import RELAYED_PEERS_MAX, TRUSTED_RELAYED_MAX
-from p2pnet.net.nat.tunnel import LIBP2P_LISTENER
+from p2pnet.net.nat.tunnel import LIBP2P_LISTENER, TARGET_PREFIX
 from p2pnet.net.traffic import RELAYED
 from p2pnet.node.context import NodeContext
 from p2pnet.node.nat.dial_back import PORTS, DialBack, serve_dial_back
@@ -58,6 +58,8 @@ class Connectivity:
         self._relaying = Pace(config.relayed_bytes_per_s, RELAYED)
         self._why_stopped = ""
         Relay(network, nursery, self._relaying, self._why_not_relay, self._relayed_max)
+        own_host, own_port = ports[LIBP2P_LISTENER]
+        node.peers.own_relay = f"{TARGET_PREFIX}{in_url(own_host)}:{own_port}"
         if config.announce:  # the user has configured the public address
             return
         router = None
