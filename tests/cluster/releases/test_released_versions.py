@@ -17,7 +17,7 @@ import pytest
 from digits import DIGITS
 from scripted_model import published
 from seat_checks import OUTSIDER, ROUTER, refuses_calls, wait_for_seat
-from swarm import COMMAND, Swarm, run, until
+from swarm import COMMAND, START_S, Swarm, run, until
 from versions import (
     RELEASES,
     SLOW_S,
@@ -33,6 +33,7 @@ from versions import (
 )
 
 from p2pnet.base.clock import wall_ms
+from p2pnet.bootstrap.link import parse_any_link
 from p2pnet.data.datasets import open_data
 from p2pnet.gossip import snapshot
 
@@ -117,6 +118,32 @@ def test_network_trains_on_after_an_upgrade(release: str, swarm: Swarm) -> None:
     assert exported(owner, "upgraded", folder) == expected[0]
     assert exported(machines[2], "upgraded", folder) == expected[0]
     assert train("upgraded", 1) == expected[1]
+
+
+def test_a_node_that_is_not_upgraded_is_told_to_and_loses_nothing(swarm: Swarm) -> None:
+    *upgraded, late = machines = three_machines(swarm, VERSION_0_6)
+    late.ask("submit", "digits", "--hosts-min", "3")
+    late.ask("train", "digits", "--data", "digits:train")
+    expected = exported(late, "digits", swarm.directory)
+
+    upgrade(upgraded)
+    until(
+        lambda: "needs p2pnet 0.7 or newer: update" in late.node.process.err, START_S, "it is told"
+    )
+    link = upgraded[0].ask("invite")["link"]
+    assert "needs p2pnet 0.7 or newer" in late.attempt("members", "--bootstrap", link).err
+
+    late.restart(WORKING_TREE)
+    wait_for_each_other(machines)
+    assert exported(late, "digits", swarm.directory) == expected
+    assert parse_any_link(late.ask("invite")["link"]).secret == parse_any_link(link).secret
+
+
+def test_a_public_swarm_tells_a_node_of_the_last_release_to_update(swarm: Swarm) -> None:
+    public = Machine(swarm, "public", WORKING_TREE, "--public")
+    old = Machine(swarm, "old", VERSION_0_6, "--bootstrap", public.node.addr)
+    until(lambda: "update p2pnet" in old.node.process.err, START_S, "it is told")
+    assert [row["peer_id"] for row in public.ask("members")] == [public.node.peer_id]
 
 
 @pytest.mark.parametrize("release", WITH_LANGUAGE_MODELS)
