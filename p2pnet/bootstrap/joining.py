@@ -35,7 +35,7 @@ from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import KNOWN_MAX, KnownMember, recalled
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
-from p2pnet.net.network import ConnectionChange, Network, PeerInfo
+from p2pnet.net.network import ConnectionChange, Network, NotAdmittedError, PeerInfo
 from p2pnet.records.keyspace import record_key
 
 if TYPE_CHECKING:
@@ -315,7 +315,8 @@ class Joining:
                 self._note_reached(name)
         except (RemoteError, CancelledByUs) as error:
             logger.info("could not join through %s: %s", name, error)
-            cause = str(error)
+            is_reported = isinstance(error, NotAdmittedError) and not self.client
+            cause = "a peer refuses this node" if is_reported else str(error)
         if not reached and len(self._causes) < CAUSES_SHOWN:
             self._causes[name] = cause
         tries.ended(name, self.now(), reached=reached, alone=not self._has_live_connections(1))
@@ -388,7 +389,7 @@ class Joining:
 
     def why_alone(self) -> str:
         """Says that no member was reached, with the causes."""
-        causes = "; ".join(self._causes.values()) or "no peer has answered"
+        causes = "; ".join(dict.fromkeys(self._causes.values())) or "no peer has answered"
         if self.progress.reached:
             causes = "the bootstrap peers know no member"
         return f"cannot reach the swarm: {causes}"

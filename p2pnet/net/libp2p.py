@@ -27,7 +27,7 @@ from p2pnet.net import multiaddr
 from p2pnet.net.allowlist import Admits, MembershipCheck, Refuses, admit_all
 from p2pnet.net.connections import Connection, Identity
 from p2pnet.net.muxed_connection import MuxedConnection, SecureChannel
-from p2pnet.net.network import duplicate_identity_warning
+from p2pnet.net.network import NotAdmittedError, duplicate_identity_warning
 from p2pnet.net.streams import (
     Pipe,
     StreamReader,
@@ -234,22 +234,24 @@ class _Upgrader:
                 await channel.write(refusal(why))
                 # Closing with unread data could discard our reply.
                 if (theirs := await read_refusal(channel)) and initiator:
-                    self._note_refused(remote, theirs)
-            raise RefusedError(f"this node refuses it, as {why}")
+                    raise self._not_admitted(remote, theirs)
+            raise UnreachableError(f"this node refuses it, and has told it: {why}")
         if not self.admits(remote):
             raise RefusedError(f"peer {short(remote)} is not a member of this closed swarm")
         try:
             reader = await (propose if initiator else _accept_protocol)(channel, _YAMUX)
         except RefusedError as error:
-            self._note_refused(remote, str(error))
-            raise
+            raise self._not_admitted(remote, str(error)) from None
         return MuxedConnection(channel, remote, initiator=initiator, ahead=reader.unparsed())
 
-    def _note_refused(self, remote: str, why: str) -> None:
+    def _not_admitted(self, remote: str, why: str) -> NotAdmittedError:
+        """Reports a peer's refusal, and returns the error to raise."""
+        error = NotAdmittedError(f"peer {short(remote)} refuses this node: {why}")
         if self.reports_refusals:
-            self._warn_once(remote, f"peer {short(remote)} refuses this node: {why}")
+            self._warn_once(remote, str(error))
             if self.membership is not None:
                 self.membership.refused_by(remote, why)
+        return error
 
     async def _refusal(self, remote: str, noise: _Noise) -> str:
         """Why a peer may not connect, given what it has shown in the handshake; "" if it may."""

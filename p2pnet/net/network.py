@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from p2pnet.errors import UnreachableError
+
 # A handler gets the authenticated peer id and one message, and returns the reply, or None for no
 # reply (as for kad-dht's ADD_PROVIDER). If it raises a RemoteError, the stream is reset and a
 # protocol violation is counted against the peer, except for RefusedError, which honest peers can
@@ -18,6 +20,10 @@ Handler = Callable[[str, bytes], Awaitable[bytes | None]]
 MESSAGE_BYTES_MAX = 1 << 20
 # Happy Eyeballs' Connection Attempt Delay (RFC 8305): then a peer's next address is dialled too.
 NEXT_DIAL_S = 0.25
+
+
+class NotAdmittedError(UnreachableError):
+    """A peer has refused this node's connection. The message has its reason, and what to do."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,13 @@ from p2pnet.net.listener import InboundHandshakes
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.muxed_connection import MuxedConnection, MuxedStream
 from p2pnet.net.nat import tunnel
-from p2pnet.net.network import MESSAGE_BYTES_MAX, NEXT_DIAL_S, ConnectionChange, Handler
+from p2pnet.net.network import (
+    MESSAGE_BYTES_MAX,
+    NEXT_DIAL_S,
+    ConnectionChange,
+    Handler,
+    NotAdmittedError,
+)
 from p2pnet.net.streams import NotSpokenError, StreamHandler, answer, answering
 
 _log = logging.getLogger(__name__)
@@ -67,12 +73,15 @@ class _Dial:
     scope: trio.CancelScope = field(default_factory=lambda: trio.CancelScope(deadline=-math.inf))
     over: trio.Event = field(default_factory=trio.Event)
     accepted: bool = False  # TCP has connected; the handshake follows
-    why: str = ""
+    error: RemoteError | None = None
 
     @property
     def failure(self) -> str:
         """The reason why the attempt has not produced a connection."""
-        return self.why or f"no answer within {trio.current_time() - self.started_at:.1f} s"
+        return (
+            str(self.error or "")
+            or f"no answer within {trio.current_time() - self.started_at:.1f} s"
+        )
 
 
 @dataclass(eq=False)
@@ -268,6 +277,9 @@ class Swarm:
             for dial in dials.values():
                 await dial.over.wait()
         if self._connections.best(peer_id) is None:
+            for dial in dials.values():
+                if isinstance(dial.error, NotAdmittedError):
+                    raise NotAdmittedError(str(dial.error))
             failures = [f"{addr}: {dial.failure}" for addr, dial in dials.items()]
             why = "; ".join(failures) or ("no time" if scope.cancelled_caught else "no address")
             raise UnreachableError(f"no connection to peer {short(peer_id)}: {why}")
@@ -293,7 +305,7 @@ class Swarm:
                     if other.peer_id == dial.peer_id and other is not dial:
                         other.scope.cancel()
         except RemoteError as error:
-            dial.why = str(error)
+            dial.error = error
         finally:
             del self._dials[dial]
             dial.over.set()
@@ -333,7 +345,7 @@ class Swarm:
             connection = Connection(tcp, await self._upgrade(tcp, peer_id), where)
             self._nursery.start_soon(self._run_connection, connection)
             await connection.settled.wait()
-        except (UnreachableError, RefusedError):
+        except UnreachableError:
             raise
         except Exception as error:
             raise UnreachableError(f"the handshake failed: {error!r}") from error

@@ -25,6 +25,7 @@ from p2pnet.client.session import Session
 from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.net.interfaces import machine_ips
 from p2pnet.net.multiaddr import Endpoint, is_loopback, is_private, parse
+from p2pnet.net.network import NotAdmittedError
 from p2pnet.node import torch_check
 from p2pnet.node.cgroups import own_limits
 from p2pnet.node.clock_check import ClockReport, compare, read_clocks
@@ -223,7 +224,9 @@ def of_bootstrap(
                 if hole := await probe(addr, swarm_key=swarm_key):
                     result = Finding("bootstrap", hole.problem, hole.advice)
         except RemoteError as error:
-            result = Finding("bootstrap", str(error), _advice_for(end))
+            is_refusal = isinstance(error, NotAdmittedError)
+            advice = "do what it says" if is_refusal else _advice_for(end)
+            result = Finding("bootstrap", str(error), advice)
             # A closed swarm admits the node, but not this probe.
             if end.peer_id in members and await accepts(end.host, end.port):
                 result = Finding("bootstrap", f"{short(end.peer_id)} is a member")
