@@ -20,7 +20,7 @@ from p2pnet.data.labels import Names, numbering
 from p2pnet.errors import P2PNetError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.access import TRAIN, Access
-from p2pnet.records.datasets import COMPARISON_PREFIX, NAMES, NAMES_PREFIX, OpenDataset
+from p2pnet.records.datasets import COMPARISON_PREFIX, NAMES_PREFIX, NAMES_SOURCE, OpenDataset
 
 VERSIONS_MAX = 16  # the most versions that `forget` deletes
 
@@ -132,7 +132,7 @@ async def keep(session: Session, network_id: str, key: KeyPair, names: Names) ->
     y = np.arange(max(1, len(names.classes)))
     samples = Samples(0 * y, y, names)  # not `register`: earlier datasets may have the same name
     await datasets.upload(
-        session, await datasets.sign(key, _name(network_id), samples, NAMES), samples
+        session, await datasets.sign(key, _name(network_id), samples, NAMES_SOURCE), samples
     )
 
 

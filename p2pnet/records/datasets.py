@@ -23,14 +23,14 @@ DESCRIPTOR_BYTES_MAX = 14 << 10
 SOURCE_CHARS_MAX = 512
 COMPARISON_PREFIX = "comparison-of-"  # of the name of a dataset that records a release's comparison
 NAMES_PREFIX = "names-of-"  # likewise for a network's classes and columns; its id follows
-TOKENIZER, ADAPTER, NAMES = "tokenizer", "adapter", "names"  # the `source` of a model's file
+TOKENIZER_SOURCE, ADAPTER_SOURCE, NAMES_SOURCE = "tokenizer", "adapter", "names"  # a model's files
 DIMS_MAX = 8
 SAMPLES_MAX = 2**48
 DTYPES = ("float32", "int64", "uint8")
 _MODEL_FILE_NAMES = {
-    TOKENIZER: re.compile(f"{TOKENIZER}-[0-9a-f]{{16}}"),
-    ADAPTER: re.compile(f"{ADAPTER}-[0-9a-f]{{16}}"),
-    NAMES: re.compile(f"{NAMES_PREFIX}[0-9a-f]{{32}}"),
+    TOKENIZER_SOURCE: re.compile(f"{TOKENIZER_SOURCE}-[0-9a-f]{{16}}"),
+    ADAPTER_SOURCE: re.compile(f"{ADAPTER_SOURCE}-[0-9a-f]{{16}}"),
+    NAMES_SOURCE: re.compile(f"{NAMES_PREFIX}[0-9a-f]{{32}}"),
 }
 
 
@@ -50,7 +50,7 @@ class OpenDataset:
 
     @property
     def model_file(self) -> str:
-        """TOKENIZER, ADAPTER or NAMES if it has such a part of a model; "" if it has data."""
+        """Its `source` if it is a model's tokenizer, adapter or names; "" if it has data."""
         pattern = _MODEL_FILE_NAMES.get(self.about.source)
         return self.about.source if pattern and pattern.fullmatch(self.about.name) else ""
 

@@ -26,7 +26,7 @@ from p2pnet.log.cache import LogCache
 from p2pnet.log.history import History
 from p2pnet.log.jobs import datasets_of
 from p2pnet.net.rpc.methods import Caller
-from p2pnet.records.datasets import ADAPTER, NAMES, NAMES_PREFIX, OpenDataset
+from p2pnet.records.datasets import ADAPTER_SOURCE, NAMES_PREFIX, NAMES_SOURCE, OpenDataset
 from p2pnet.records.keyspace import network_key
 from p2pnet.records.manifest import check_network_id
 from p2pnet.records.readers import may_read_dataset, reads_everything, who_reads_dataset
@@ -88,9 +88,9 @@ class DatasetAccess:
             return False
         if self._swarm.policy().serves_strangers:
             return True
-        if kind == ADAPTER:  # encrypted, with a key that takes the permission to export
+        if kind == ADAPTER_SOURCE:  # encrypted, with a key that takes the permission to export
             return True
-        if kind == NAMES:
+        if kind == NAMES_SOURCE:
             return dataset.about.name.removeprefix(NAMES_PREFIX) in self._networks.logs()
         return self._networks.has_tokenizer(dataset.dataset_id)
 

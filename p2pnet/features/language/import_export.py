@@ -42,7 +42,7 @@ from p2pnet.graph.compiler import packed_as
 from p2pnet.graph.draft import MATRICES, USUAL_CLIP_NORM, least_version
 from p2pnet.graph.packable import USUAL_MAX_LENGTH
 from p2pnet.hops.tensors import Array
-from p2pnet.records.datasets import TOKENIZER, open_dataset
+from p2pnet.records.datasets import TOKENIZER_SOURCE, open_dataset
 from p2pnet.vnode.quantization import can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state
 
@@ -260,7 +260,7 @@ async def prepare_files(
     large, or if another owner has taken the dataset's name.
     """
     content = json.dumps(files, sort_keys=True).encode()
-    return await prepare_bytes(session, owner, TOKENIZER, content)
+    return await prepare_bytes(session, owner, TOKENIZER_SOURCE, content)
 
 
 async def prepare_bytes(

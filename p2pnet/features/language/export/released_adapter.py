@@ -32,7 +32,7 @@ from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import States
-from p2pnet.records.datasets import ADAPTER
+from p2pnet.records.datasets import ADAPTER_SOURCE
 from p2pnet.vnode.state import decode_state, encode_state, model_digest, weights_of
 
 LORA_BYTES_MAX = 1 << 30  # a release with a larger adapter exports only merged
@@ -135,7 +135,7 @@ async def prepare_adapter(
     adapter, content = found
     cipher = await asyncio.to_thread(_cipher, await merge.state(adapter.key_vnode))
     encrypted = await asyncio.to_thread(cipher.encrypt, adapter._nonce, content, None)
-    dataset, upload = await prepare_bytes(merge.session, owner, ADAPTER, encrypted)
+    dataset, upload = await prepare_bytes(merge.session, owner, ADAPTER_SOURCE, encrypted)
     return replace(adapter, dataset=dataset), upload
 
 
