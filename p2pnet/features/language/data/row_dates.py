@@ -28,6 +28,7 @@ from p2pnet.features.language.data.rows import Row
 from p2pnet.features.language.data.sources import RecordSource, fetch_records
 from p2pnet.records.dataset_sources import split_license
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.readers import may_read_dataset
 
 logger = logging.getLogger(__name__)
 
@@ -107,11 +108,14 @@ async def _candidates(
 ) -> list[tuple[OpenDataset, list[str]]]:
     """The user's and the community's files: first those of the same name, and the newest."""
     held, _ = await stored_datasets(session)
-    community = await session.community()
+    policy = await session.policy()
     ranks = {}
     for dataset_id, (dataset, _) in held.items():
         about = dataset.about
-        is_ours = about.owner == owner.public_key or (community and community.accepts(dataset))
+        is_accepted = not policy.serves_strangers and policy.accepts(dataset)
+        is_ours = about.owner == owner.public_key or (
+            is_accepted and may_read_dataset(policy, dataset, (owner.peer_id,))
+        )
         if is_ours and holds_records(about) and not holds_chat_examples(about):
             try:
                 ranks[dataset_id] = _has_same_name(dataset, source), about.created_at_ms
