@@ -234,7 +234,6 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
         lambda w, by: data_pb2.DropDatasetRequest(drop=sign_drop(keypair_of(by), w.dataset)),
         data_pb2.DropDatasetReply,
     ),
-    "Data/PutShard": ((), lambda w, by: data_pb2.ShardChunk(), vnode_pb2.BlobPutReply),
     "Orchestrator/Overview": (
         (), lambda w, by: orchestrator_pb2.OverviewRequest(), orchestrator_pb2.OverviewReply
     ),
@@ -256,7 +255,7 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
         (), lambda w, by: orchestrator_pb2.StandingsRequest(), orchestrator_pb2.StandingsReply
     ),
 }  # fmt: skip
-STREAMS = ("Orchestrator/Train", "Blob/Get", "Blob/Chunks", "Data/PutShard")
+STREAMS = ("Orchestrator/Train", "Blob/Get", "Blob/Chunks")
 TICKETED = ("Orchestrator/Train", "VNode/Hops", "Orchestrator/Commit", "Blob/Get", "Blob/Chunks")
 
 

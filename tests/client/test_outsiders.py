@@ -50,7 +50,6 @@ STREAMS = {
 }
 # These succeed only in the middle of a step, or only in a community. Their handlers are reached.
 NEVER_SUCCEED = {
-    "Data/PutShard",
     "Seats/ClaimSeat",
     "Seats/Invitations",
     "Seats/TellBan",
