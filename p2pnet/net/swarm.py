@@ -78,10 +78,9 @@ class _Dial:
     @property
     def failure(self) -> str:
         """The reason why the attempt has not produced a connection."""
-        return (
-            str(self.error or "")
-            or f"no answer within {trio.current_time() - self.started_at:.1f} s"
-        )
+        if self.error is not None:
+            return str(self.error)
+        return f"no answer within {trio.current_time() - self.started_at:.1f} s"
 
 
 @dataclass(eq=False)
