@@ -22,16 +22,17 @@ from p2pnet.v1.vnode_pb2 import BlobChunk, ChunksRequest
 
 pytestmark = pytest.mark.release
 
-NET = "0" * 32
 DATA = random.Random(0).randbytes(64 << 20)
 DIGEST = sha256(DATA)
 LIMIT = ("--bandwidth-up", "40Mbit")
 
 
-def hold(node: Node, ref: BlobRef) -> bool:
+def hold(node: Node, ref: BlobRef, network_id: str) -> bool:
     """Has a node fetch a state, as its own user may."""
     session = node.client.session
-    return node.client.run(session.has_blob(node.peer_id, ref, network_id=NET), timeout_s=120)
+    return node.client.run(
+        session.has_blob(node.peer_id, ref, network_id=network_id), timeout_s=120
+    )
 
 
 def downloaded(node: Node) -> dict[str, int]:
@@ -54,13 +55,15 @@ def test_r31_real_nodes(tmp_path: Path, figure: Callable[[str], None]) -> None:
     with Swarm(tmp_path) as swarm, ThreadPoolExecutor(5) as pool:
         founder = swarm.join(*LIMIT)
         link = founder.client.create_community("club", private=False)["link"]
-        (founder.data_dir / "blobs" / DIGEST.hex()).write_bytes(DATA)
+        network_id = founder.client.submit("digits").info.network_id  # members get only its states
+        put = founder.client.session.put_blob
+        founder.client.run(put(founder.peer_id, DATA, network_id=network_id, timeout_s=120))
         ref = BlobRef(digest=DIGEST, size_bytes=len(DATA), holders=[founder.peer_id])
         starting = [swarm.launch(tmp_path / f"v{n}", link, *LIMIT) for n in range(5)]
         killed, *others = [swarm.up(*started) for started in starting]
         swarm.wait_until_all_see_all()
 
-        lost, *holds = [pool.submit(hold, node, ref) for node in (killed, *others)]
+        lost, *holds = [pool.submit(hold, node, ref, network_id) for node in (killed, *others)]
         until(lambda: partial_bytes(killed) > 40 << 20, START_S, "over half has arrived")
         assert killed.client.run(killed.client.session.info()).downloading.endswith("have arrived")
         killed.kill()
@@ -70,7 +73,7 @@ def test_r31_real_nodes(tmp_path: Path, figure: Callable[[str], None]) -> None:
         kept_bytes = partial_bytes(killed)
         restarted = swarm.join(link, *LIMIT, data_dir=killed.data_dir)
         swarm.wait_until_all_see_all()
-        assert all([hold(restarted, ref), *(each.result() for each in holds)])
+        assert all([hold(restarted, ref, network_id), *(each.result() for each in holds)])
 
         for node in (restarted, *others):
             assert sha256((node.data_dir / "blobs" / DIGEST.hex()).read_bytes()) == DIGEST
