@@ -170,7 +170,7 @@ def ban(to: Target) -> invitations_pb2.Ban:
 
 
 def hosted(to: Target) -> dict[str, Any]:
-    return {"manifest": to.log.manifest, "graph": to.log.genesis.graph, "vnodes": [FIRST_LAYER]}
+    return {"manifest": to.log.manifest, "graph": to.log.genesis.graph, "vnodes": to.log.placement}
 
 
 Row = Callable[[Target], Iterable[Message]]
@@ -345,6 +345,6 @@ PROTOCOLS: dict[str, Row] = {
     "/p2pnet/record/1": lambda to: [
         KadBatch(messages=[each.SerializeToString() for each in lookups(to)[:-2]])
     ],
-    "/p2pnet/relay/1": lambda to: [reach_pb2.RelayRequest()],
+    "/p2pnet/relay/1": lambda to: [reach_pb2.RelayRequest(ports=1)],
     "/p2pnet/relayed/1": lambda to: [reach_pb2.RelayedCall(id=bytes(16))],
 }
