@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.base.keys import KeyPair
+from p2pnet.client.inference.prompt_choice import PromptChoice
 from p2pnet.errors import NotFoundError
 from p2pnet.features.governance.policies.service_policy import publish_list
 from p2pnet.features.sim.community.members import MemberNode
@@ -58,12 +59,17 @@ class MemberSession(NodeSession):
 
 
 class User(AsyncClient):
-    """A user's client, which calls peers from `machine`, under that machine's key."""
+    """A user's client, which calls peers from `machine`, under that machine's key.
+
+    `node` is not its own, and so runs nothing for it: it lets the community's hosts answer.
+    """
 
     def __init__(self, machine: Machine, node: MemberNode, data_dir: Path) -> None:
         super().__init__(data_dir=data_dir)
         self._key = machine.key
         self._session = MemberSession(node, Dialer(machine))
+        self._session.prompt_choices = data_dir / "prompts"
+        PromptChoice(self._session.prompt_choices, node.policy().community_id).choose(local=False)
 
     def owner(self) -> KeyPair:
         return self._key
