@@ -66,6 +66,7 @@ CALLS: Mapping[str, Rule] = {
     "/ipfs/ping/1.0.0": Rule(ROUTES, Who.ANYONE),
     "/p2pnet/gossip/1.0.0": Rule(ROUTES, Who.ANYONE),
     "/p2pnet/kad/1.0.0": Rule(ROUTES, Who.ANYONE),
+    "/p2pnet/link/1": Rule(ROUTES, Who.ANYONE),  # left from the founder's swarm; it refuses all
     "/p2pnet/meet/1": Rule(ROUTES, Who.ANYONE),
     "/p2pnet/reach/1": Rule(ROUTES, Who.ANYONE),
     "/p2pnet/record/1": Rule(ROUTES, Who.ANYONE),
