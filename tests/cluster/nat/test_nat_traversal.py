@@ -110,7 +110,9 @@ def test_on_a_lan_only_the_holders_of_a_link_find_each_other(tmp_path: Path) -> 
         homes = Homes(internet, tmp_path)
         try:
             ann = internet.home()
-            eve, joe, bob = (internet.beside(ann) for _ in range(3))
+            eve = internet.beside(ann)
+            joe = internet.beside(eve)
+            bob = internet.beside(joe)
             link = parse_any_link(homes.join(ann)["link"])
             assert homes.join(eve)["new_network"]
             assert homes.join(joe, "--public")["new_network"]
