@@ -48,8 +48,8 @@ services:
     volumes: ["first:/data"]
     depends_on:
       s3: {condition: service_healthy}
-    healthcheck:  # writes down the swarm's link for the others
-      test: p2pnet invite | grep p2pnet:// > /data/swarm.txt
+    healthcheck:  # writes down the swarm's link for the others, who must never find it empty
+      test: p2pnet invite | grep p2pnet:// > /data/swarm.new && mv /data/swarm.new /data/swarm.txt
       interval: 5s
       timeout: 20s
       retries: 12
