@@ -88,8 +88,9 @@ class AsyncClient(Governance, ModelImporter):
     Use it in `async with`. It then belongs to the running event loop.
 
     Args:
-        bootstrap: a community's link, multiaddrs, a file of these, or hivemind:MULTIADDR[#NAME].
-            If given, no local node is needed, because a temporary one runs in this process.
+        bootstrap: the link of a private swarm or a public community; a public swarm's multiaddrs
+            or hivemind:MULTIADDR[#NAME]; or a file of these. If given, no local node is needed,
+            because a temporary one runs in this process. A private community needs the local node.
         data_dir: the local node's data directory, which also holds the key `owner` that signs
             submissions. Defaults to $P2PNET_DATA_DIR, or else ~/.p2pnet.
         kad_protocol: with `bootstrap`, the protocol id of the swarm's DHT, if it is not the
@@ -97,6 +98,7 @@ class AsyncClient(Governance, ModelImporter):
 
     Raises:
         UsageError: on entry, if no local node is running and `bootstrap` is not given.
+        UnreachableError: on entry, if `bootstrap` leads to no member that admits the client.
     """
 
     def __init__(

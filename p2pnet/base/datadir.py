@@ -213,8 +213,8 @@ class DataDir:
             raise UsageError(
                 why_inaccessible(self.path)
                 or f"no node is running in {self.path}: start one with `p2pnet join`, or choose "
-                "another with --data-dir; most commands also work with --bootstrap FILE or "
-                "MULTIADDR"
+                "another with --data-dir; most commands also work with --bootstrap and a "
+                "swarm's link"
             ) from None
 
 

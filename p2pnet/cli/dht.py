@@ -16,8 +16,8 @@ from p2pnet.cli.options import PEER, CommandGroup, CommonOptions, client_options
 def dht() -> None:
     """Look up peers, records and providers in the DHT.
 
-    In JSON, `addrs` have no /p2p/PEER_ID suffix. Addresses printed as text can be passed to
-    --bootstrap.
+    In JSON, `addrs` have no /p2p/PEER_ID suffix. In a public swarm, addresses printed as text can
+    be passed to --bootstrap.
     """
 
 

@@ -15,8 +15,9 @@ _CHOICE = "p2pnet.choice"
 local_option = click.option(
     "--local/--no-local", default=None, envvar="P2PNET_LOCAL", show_envvar=True,
     help="Never let a prompt or input leave this machine, or let a community's hosts answer when "
-    "it cannot. In a community, all later chats and programs keep that choice. Default: local, "
-    "unless this machine never could run the model.",
+    "it cannot. In a community, all later chats and programs keep that choice, and the "
+    "default is local unless this machine never could run the model. In a swarm, any host may "
+    "answer by default.",
 )  # fmt: skip
 
 

@@ -146,8 +146,7 @@ def access(name: str, access: AccessLists, common: CommonOptions) -> None:
     """Show who may use a network, or change that if you submitted it.
 
     Hosts learn of a change within seconds. A change of --export only protects later commits, since
-    earlier ones may already have been fetched. All of the network's log replicas must run p2pnet
-    0.1.0 or later.
+    earlier ones may already have been fetched.
 
     JSON: {"train", "infer", "export"}, like `access` in a spec.
     """

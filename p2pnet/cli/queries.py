@@ -47,8 +47,8 @@ COMMUNITY_STATUS: wiring.Hook[
 def members(common: CommonOptions) -> None:
     """List the members of the swarm.
 
-    JSON: a list, which is empty if the swarm cannot be reached, of {"peer_id", "name", "state",
-    "addrs", "grpc", "capabilities", "trust", "authorities", "vnodes", "round_trip_s"}.
+    JSON: a list of {"peer_id", "name", "state", "addrs", "grpc", "capabilities", "trust",
+    "authorities", "vnodes", "round_trip_s"}.
 
     \b
     name: from `join --name`, or ""; chosen by the peer and not verified
@@ -59,7 +59,7 @@ def members(common: CommonOptions) -> None:
     \b
     In capabilities:
     cpus, memory_bytes, memory_used_bytes, arch, devices, device, threads, hosting
-    workers: micro-batches that it trains at a time; 0 for version 0.1.0, which trains one
+    workers: micro-batches that it trains at a time
     matmul_gflops: of one worker; 0 until measured
     neighbours: "hivemind" if it has a gateway
     serving: ids of the networks that it serves, see `p2pnet serve`

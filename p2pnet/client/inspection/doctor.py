@@ -212,7 +212,7 @@ def of_bootstrap(
     found = [Finding("bootstrap", problem, "correct or remove it") for problem in peers.problems]
     has_joined = len(members) > 1
     if not (peers.addrs or peers.hivemind_swarms or peers.problems):
-        advice = "name one with --bootstrap, unless this is the first node of a swarm"
+        advice = "join by a link, unless this is the first node of a swarm"
         return [Finding("bootstrap", "no bootstrap peers are given", "" if has_joined else advice)]
     results: dict[str, Finding] = {}
 

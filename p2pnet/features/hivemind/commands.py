@@ -77,6 +77,9 @@ def hivemind(
 ) -> None:
     """Serve networks as hivemind experts, and let networks call hivemind experts.
 
+    Anybody who reaches it gets what a network's access lists give to `anyone`, also in a private
+    swarm: by default its outputs, and there also those of single layers, which reveal the weights.
+
     Runs next to the node of --data-dir until Ctrl-C; each node can have one gateway. Exits with 1
     if there is no node, it already has a gateway, a port is in use, or the node has been down for a
     minute.
@@ -122,10 +125,10 @@ def _introduction(info: GatewayInfo, name: str) -> Iterator[str]:
     yield from (f"    {addr}" for addr in info.addrs)
     if info.addrs:
         named = "" if name == MAIN else f"#{name}"
-        yield "Other machines join this p2pnet swarm through it with:"
+        yield "If this p2pnet swarm is public, other machines join it through the gateway with:"
         source = command_line(f"hivemind:{info.addrs[-1]}{named}")
         yield f"    p2pnet join --bootstrap {source}"
-    yield "It offers this swarm's networks to them as experts. Ctrl-C stops it."
+    yield "It offers this swarm's networks as experts to anybody who reaches it. Ctrl-C stops it."
 
 
 def _wait_for_eof(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:

@@ -422,9 +422,10 @@ class LanguageModel(NetworkInference, NetworkWeights):
                 up to 2,048. Hosts reserve memory for that many.
             check: `auto` or `all` to have other hosts recompute steps, as in a spec.
             replicas: how many hosts have each layer, and share each step; with `check`, 2 by
-                default. Both settings are otherwise those of this network.
+                default. Both settings are otherwise those of this network, except that `check` is
+                `all` in a public swarm if this network has none.
             chat_template: a Jinja template; by default the one in `path`, or else this network's.
-            training_version: as in a spec; a lower one lets outdated peers take part.
+            training_version: as in a spec.
             optimizer: `AdamW`, the default for a new network, or `Muon`.
 
         Raises:

@@ -86,7 +86,7 @@ class ModelImporter(Connected):
                 `rounds`. In a community the default is `auto`, and 0 trains without rounds.
             seed: of the random weights.
             check: `off`, `auto` or `all`: what other peers verify of the training, as in a spec.
-            training_version: as in a spec; a lower one lets outdated peers take part.
+            training_version: as in a spec.
             downloaded: called with the bytes of weights downloaded so far, and the total.
 
         Raises:

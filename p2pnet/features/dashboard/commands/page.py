@@ -46,7 +46,7 @@ def _parse_source(text: str) -> str:
 def page(
     output: Path, about: str, source: str | None, dnsaddr: tuple[str, ...], common: CommonOptions
 ) -> None:
-    """Write your community's public page, for any web host.
+    """Write a public community's page, for any web host.
 
     It shows the model, the current job, releases, contributors and how to join. It is one file
     without scripts, and has only trusted nodes' addresses. Run this again to update it; if that

@@ -88,7 +88,7 @@ class CharterMethods(GovernanceBase):
     ) -> dict[str, Any]:
         """Copies a model under a new charter that you govern, and makes that charter the default.
 
-        A community's fork is a new community, for which the local node leaves the original.
+        A public community's fork is a new community, for which the local node leaves the original.
 
         Args:
             name: the name of the new network and charter. In a community the network keeps its own.

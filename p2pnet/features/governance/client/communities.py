@@ -42,7 +42,8 @@ class CommunityMethods(GovernanceBase):
             dnsaddr: as for `invite`.
 
         Raises:
-            UsageError: the node already has a community, a service or networks.
+            UsageError: the node already has a community, a service or networks; or `private` is
+                False, and the node is in a private swarm with others.
         """
         work = communities.create(
             self.session, self.owner(), name, by=by, check=check, verifiers=verifiers,

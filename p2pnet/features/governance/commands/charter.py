@@ -143,8 +143,8 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
     "threshold", "train", "infer", "export", "datasets", "release", "networks", "owners",
     "release_key", "contradiction", "warnings"}. `contradiction` is a signed decision that conflicts
     with this one, or null. `warnings` say if one lost key or machine would stop it. A community
-    also has "trusted", "check", "verifiers", "sample_registered", "weights", "member_data_bytes",
-    and "names" by key.
+    also has "trusted", "private", "check", "verifiers", "sample_registered", "weights",
+    "member_data_bytes", and "names" by key.
     """
     with common.connect() as client:
         if charter_id:
@@ -276,8 +276,8 @@ def fork(name: str, charter_id: str, common: CommonOptions, **options: Any) -> N
     credits. Anyone who may export a network can fork it without approval. The new charter becomes
     the default for other commands.
 
-    The fork of a community is a new community, NAME, with this node as its trusted node. The node
-    leaves the original, and the network keeps its name.
+    Only a public community can be forked. Its fork is a new community, NAME, with this node as its
+    trusted node. The node leaves the original, and the network keeps its name.
 
     JSON: {"charter", "network_id", "name", "step", "forked_from"}; for a community also
     "community", its name, and the keys of `invite`.

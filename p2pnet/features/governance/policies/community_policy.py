@@ -31,7 +31,7 @@ class CommunityFollower(ServiceFollower):
             raise UsageError(
                 f"{service.name} ({self._newest.service_id}) is not a community, so it is not safe "
                 "among strangers: ask for the right link, or if you trust its swarm, join that "
-                f"with --bootstrap ADDRESS --service {self._newest.service_id}"
+                f"with --bootstrap LINK_OR_ADDRESS --service {self._newest.service_id}"
             )
         return is_found
 

@@ -86,8 +86,8 @@ _IMPORT_SECTIONS = {
 @option(
     "--training-version", type=Integer(1, TRAINING_VERSION), default=None, metavar="N",
     advanced=True,
-    help="The version of the training algorithm. With 2, nodes of p2pnet 0.3.0 can take part, and "
-    "with 1 those of 0.2.0, but training is slower.",
+    help="The version of the training algorithm. Earlier ones follow the rules of earlier "
+    "releases, and train more slowly.",
 )  # fmt: skip
 @option(
     "--check", type=click.Choice(["off", "auto", "all"]), default=None, advanced=True,
