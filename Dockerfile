@@ -4,6 +4,9 @@
 #     docker run -d --stop-timeout 45 -v p2pnet:/data -p 4001:4001 -p 4002:4002 p2pnet join \
 #         --listen /ip4/0.0.0.0/tcp/4001 --grpc-port 4002 --announce /ip4/PUBLIC_IP/tcp/4001
 #
+# It starts a private swarm, whose link `docker exec CONTAINER p2pnet invite` prints. To enter
+# another swarm or a community, put its link after `join`.
+#
 # A stopping node moves its VNodes to other peers, which may take longer than Docker's default 10 s.
 FROM python:3.13-slim AS build
 RUN python -m venv /opt/p2pnet && /opt/p2pnet/bin/pip install uv
