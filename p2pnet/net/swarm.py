@@ -503,7 +503,10 @@ def _parse_user_addr(addr: str) -> multiaddr.Endpoint:
 
 
 def _reason(error: OSError) -> str:
-    """The system's error message, which trio wraps."""
-    while error.strerror is None and isinstance(error.__cause__, OSError):
-        error = error.__cause__
-    return error.strerror or str(error)
+    """The system's error message, which trio wraps, for a dial in a group of attempts."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, OSError) and cause.strerror:
+            return cause.strerror.rpartition(": ")[2]  # trio puts the address before it
+        cause = cause.exceptions[0] if isinstance(cause, ExceptionGroup) else cause.__cause__
+    return str(error)
