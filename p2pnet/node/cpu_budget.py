@@ -14,7 +14,7 @@ import math
 LOW_SHARE = 0.1  # of all CPUs, which the node keeps under any load, as with LOW_NICENESS
 # Programs that compete with the node use less than they want, so they are offered more each time.
 HEADROOM = 1.5
-LOAD_EVERY_S = 0.5  # the kernel counts CPU time in steps of 10 ms
+OBSERVE_EVERY_S = 0.5  # the kernel counts CPU time in steps of 10 ms
 LOAD_DECAY_S = 5.0  # a load seems lower whenever a worker runs, so the estimate falls only slowly
 REST_MAX_S = 5.0  # also limits the credit, which workers need that report at the same moment
 
@@ -35,7 +35,7 @@ class CpuBudget:
 
     def is_stale(self, now: float) -> bool:
         """Whether `observe` is due."""
-        return now >= self._observed_at + LOAD_EVERY_S
+        return now >= self._observed_at + OBSERVE_EVERY_S
 
     def observe(self, others_s: float, now: float) -> None:
         """Adapts the rate to the load since the last call."""

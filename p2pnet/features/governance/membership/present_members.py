@@ -26,7 +26,7 @@ from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
 logger = logging.getLogger(__name__)
 
-NAME = "members"  # of the invitations, which are numbered from the second on
+INVITATION_NAME = "members"  # they are numbered from the second on
 
 
 async def seat_present_members(
@@ -60,7 +60,7 @@ async def seat_present_members(
         )  # fmt: skip
     earlier = sum(entry.invitation.terms.for_members for entry in known.seats.entries.values())
     for number, start in enumerate(range(0, len(seated), SEATS_MAX), start=earlier + 1):
-        name = NAME if number == 1 else f"{NAME}-{number}"
+        name = INVITATION_NAME if number == 1 else f"{INVITATION_NAME}-{number}"
         request = _request(governor, before, name, seated[start : start + SEATS_MAX])
         await tell_trusted(session, before, request)
 
