@@ -93,4 +93,4 @@ def test_a_volunteer_follows_its_community_through_an_outage(tmp_path: Path) -> 
         assert choice["message"]["content"] == answer["answer"]
 
         assert ask("pause").rc == 0
-        assert "cannot run it now (its node has paused)" in ask(*CHAT).sentence()
+        assert ask(*CHAT).json == answer

@@ -6,6 +6,7 @@ import asyncio
 import random
 import socket
 import ssl
+from collections.abc import Iterator
 from typing import Any
 
 import grpc
@@ -29,6 +30,14 @@ from p2pnet.v1 import gossip_pb2, pnode_pb2
 LONG_S = 30.0
 STRANGER = KeyPair.from_seed(b"s" * 32)
 DESCRIBE = "/p2pnet.v1.PNode/Describe"
+
+
+@pytest.fixture(scope="module")
+def public_swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
+    """Strangers get past the handshake of its nodes."""
+    with Swarm(tmp_path_factory.mktemp("public")) as swarm:
+        swarm.grow(2, "--public")
+        yield swarm
 
 
 def contact(node: Node) -> PeerContact:
@@ -79,8 +88,8 @@ def garbage(kind: str) -> bytes:
 
 
 @pytest.mark.parametrize("port", ["libp2p", "grpc"])
-def test_a_node_survives_garbage(shared_swarm: Swarm, port: str) -> None:
-    node = shared_swarm.nodes[0]
+def test_a_node_survives_garbage(public_swarm: Swarm, port: str) -> None:
+    node = public_swarm.nodes[0]
     target = parse(node.addr).where if port == "libp2p" else node.ready["grpc"]
     number = int(target.rpartition("/" if port == "libp2p" else ":")[2])
     kinds = ["nothing", "noise", "http", "tls", "multistream, then noise", "http2, then noise"]
@@ -99,13 +108,12 @@ def test_a_node_survives_garbage(shared_swarm: Swarm, port: str) -> None:
     finally:
         for idle in with_patience:
             idle.close()
-    lines = node.process.err.splitlines()  # other tests may have cancelled networks here
-    assert not [line for line in lines if not line.startswith("p2pnet: network ")]
+    assert not node.process.err
 
 
 @pytest.mark.parametrize("secured", [False, True], ids=["plaintext", "unauthenticated"])
-def test_unauthenticated_grpc_client_is_refused(shared_swarm: Swarm, secured: bool) -> None:
-    node = shared_swarm.nodes[0]
+def test_unauthenticated_grpc_client_is_refused(public_swarm: Swarm, secured: bool) -> None:
+    node = public_swarm.nodes[0]
     certificate = ssl.DER_cert_to_PEM_cert(contact(node).certificate_der).encode()
 
     async def call() -> grpc.StatusCode:
@@ -129,14 +137,14 @@ def test_unauthenticated_grpc_client_is_refused(shared_swarm: Swarm, secured: bo
     assert_well(node)
 
 
-def test_grpc_version_mismatch_is_explained(shared_swarm: Swarm) -> None:
-    with pytest.raises(VersionError, match=r"no protocol version in common.* 1.* 2 to 3"):
-        asyncio.run(describe(shared_swarm.nodes[0], versions=(3, 4)))
-    assert_well(shared_swarm.nodes[0])
+def test_grpc_version_mismatch_is_explained(public_swarm: Swarm) -> None:
+    with pytest.raises(VersionError, match=r"no protocol version in common.* 2.* 3 to 4"):
+        asyncio.run(describe(public_swarm.nodes[0], versions=(3, 4)))
+    assert_well(public_swarm.nodes[0])
 
 
-def test_gossip_version_mismatch_is_explained(shared_swarm: Swarm) -> None:
-    node = shared_swarm.nodes[0]
+def test_gossip_version_mismatch_is_explained(public_swarm: Swarm) -> None:
+    node = public_swarm.nodes[0]
 
     async def main() -> bytes:
         with trio.fail_after(LONG_S):
@@ -149,7 +157,7 @@ def test_gossip_version_mismatch_is_explained(shared_swarm: Swarm) -> None:
     reply = read_message(trio.run(main))
     assert reply.kind == gossip_pb2.GossipMessage.KIND_REFUSED
     assert reply.versions == Versions()
-    assert "speaks gossip version 1, you speak 2 to 3" in reply.detail
+    assert "speaks protocol version 2, and the other 3 to 4: update" in reply.detail
     assert not reply.member_records
     assert_well(node)
     assert STRANGER.peer_id not in node.alive()

@@ -18,6 +18,7 @@ from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.server import serve
 from p2pnet.features.language.generation.generator import TextGenerator
+from p2pnet.records.policy import OPEN_SWARM, Policy
 
 openai = lazy_import("openai")
 ENDLESS = "na" * 120
@@ -58,6 +59,9 @@ class Swarm:
     @property
     def session(self) -> Any:
         return self
+
+    async def policy(self) -> Policy:
+        return OPEN_SWARM
 
     async def community(self) -> None:
         """It belongs to none."""

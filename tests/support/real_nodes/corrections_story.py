@@ -224,7 +224,9 @@ class Story:
         suggestion.wait_for()
         self.look(bob.page, "suggestion")
         press(suggestion, "Accept")
-        browsers.expect(bob.chat.locator("#readers")).to_contain_text("future member of atlas")
+        browsers.expect(bob.chat.locator("#readers")).to_contain_text(
+            "trusted nodes of atlas can read"
+        )
         self.look(bob.page, "contribute")
         assert not [row for row in self.ann.node.client.datasets() if not row["by_governor"]]
         press(bob.chat, f"Contribute {len(self.facts) - 1} examples")
