@@ -33,7 +33,6 @@ AGREE_TIMEOUT_S = 5.0
 AGREE_RETRY_S = 5.0
 KEY_FILE = "swarm"
 _FORMAT = MessageFormat(SwarmKey, b"swrm", version=1, bytes_max=64 << 10)
-_SWARM_ID_BYTES = 16
 _FIRST_VERSION_WITH_LINKS = 2
 
 
@@ -63,10 +62,10 @@ def delete_key(directory: Path) -> None:
 
 def new_key(directory: Path) -> SwarmKey:
     """The key of a new private swarm, which includes the data dir's members from before links."""
-    members = known_members(directory)
+    members, secret = known_members(directory), secrets.token_hex(INVITATION_SECRET_BYTES)
     return SwarmKey(
-        swarm_id=secrets.token_hex(_SWARM_ID_BYTES),
-        secret=secrets.token_hex(INVITATION_SECRET_BYTES),
+        swarm_id=swarm_key.swarm_id_of(secret),
+        secret=secret,
         created_at_ms=wall_ms(),
         known_members=[
             member.peer_id for member in members if member.versions.max < _FIRST_VERSION_WITH_LINKS

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from p2pnet.base.core import keep_latest
-from p2pnet.base.keys import parse_message
+from p2pnet.base.keys import parse_message, sha256
 from p2pnet.errors import RemoteError
 from p2pnet.records.invitations import invitation_key, open_proof, sign_proof
 from p2pnet.v1.invitations_pb2 import PrivateMembership
@@ -19,6 +19,8 @@ from p2pnet.v1.swarm_pb2 import SwarmKey
 
 LINK_HOLDERS_MAX = 10_000  # that a node remembers; others must shake hands again
 REPLACED_MAX = 64
+_SWARM_ID_DOMAIN = b"p2pnet/v1/swarm-id"
+_SWARM_ID_BYTES = 16
 
 NEEDS_LINK = (
     "this swarm is private: ask a member for the link that `p2pnet invite` prints, and use that "
@@ -39,6 +41,11 @@ LINK_REPLACED = (
 )
 
 
+def swarm_id_of(first_secret: str) -> str:
+    """A swarm's id is a hash of its first secret, so a link shows whether it replaces another."""
+    return sha256(_SWARM_ID_DOMAIN + first_secret.encode())[:_SWARM_ID_BYTES].hex()
+
+
 def with_secret(key: SwarmKey, secret: str) -> SwarmKey:
     """The key after its link is replaced. From then on every member needs the new link."""
     replaced = [*key.replaced, key.secret][-REPLACED_MAX:]
@@ -48,18 +55,21 @@ def with_secret(key: SwarmKey, secret: str) -> SwarmKey:
 def after_link(key: SwarmKey, swarm_id: str, secret: str, named: Iterable[str]) -> SwarmKey | None:
     """The key of a node that is given a link; None if the link is of another swarm.
 
-    A link that the node knows to be replaced changes nothing, since it may have leaked.
+    A link that the node knows to be replaced changes nothing, since it may have leaked. One that
+    replaces another is not for the members from before links, who would otherwise be told it.
 
     Args:
         named: the peers whose addresses the link has.
     """
     if secret == key.secret or secret in key.replaced:
         return key
+    is_first = swarm_id == swarm_id_of(secret)
     if swarm_id == key.swarm_id:
-        return with_secret(key, secret)
+        return key if is_first else with_secret(key, secret)
     if set(named).isdisjoint(key.known_members):
         return None
-    return SwarmKey(swarm_id=swarm_id, secret=secret, known_members=key.known_members)
+    known = key.known_members if is_first else ()
+    return SwarmKey(swarm_id=swarm_id, secret=secret, known_members=known)
 
 
 def shared_part(key: SwarmKey) -> SwarmKey:

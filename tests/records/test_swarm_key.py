@@ -10,13 +10,13 @@ from p2pnet.bootstrap.link import SwarmLink, parse_any_link, parse_link, redacte
 from p2pnet.errors import MalformedError
 from p2pnet.records import swarm_key
 from p2pnet.records.invitations import sign_proof
-from p2pnet.records.swarm_key import LinkHolders, after_link, agreed, with_secret
+from p2pnet.records.swarm_key import LinkHolders, after_link, agreed, swarm_id_of, with_secret
 from p2pnet.v1.invitations_pb2 import PrivateMembership
 from p2pnet.v1.swarm_pb2 import SwarmKey
 
 ANN, BOB, EVE = (KeyPair.from_seed(bytes([n]) * 32).peer_id for n in range(3))
-KEY = SwarmKey(swarm_id="a" * 32, secret="1" * 32, created_at_ms=10)
-OTHER = SwarmKey(swarm_id="b" * 32, secret="2" * 32, created_at_ms=20)
+KEY = SwarmKey(swarm_id=swarm_id_of("1" * 32), secret="1" * 32, created_at_ms=10)
+OTHER = SwarmKey(swarm_id=swarm_id_of("2" * 32), secret="2" * 32, created_at_ms=20)
 NEW_SECRET = "3" * 32
 
 
@@ -94,6 +94,14 @@ def test_known_members_agree_on_the_older_link() -> None:
 def test_a_replaced_link_does_not_come_back() -> None:
     replaced = with_secret(KEY, NEW_SECRET)
     assert after_link(replaced, KEY.swarm_id, KEY.secret, [BOB]) == replaced
+    newcomer = SwarmKey(swarm_id=KEY.swarm_id, secret=NEW_SECRET)  # never had the first link
+    assert after_link(newcomer, KEY.swarm_id, KEY.secret, [BOB]) == newcomer
+
+
+def test_a_link_that_replaces_another_is_not_passed_on_to_known_members() -> None:
+    bob = LinkHolders(BOB, after_link(knowing(OTHER, ANN, EVE), KEY.swarm_id, NEW_SECRET, [ANN]))
+    assert greet(bob, ANN, with_secret(KEY, NEW_SECRET)) == ""
+    assert greet(bob, EVE, KEY) == swarm_key.LINK_REPLACED
 
 
 def test_a_link_of_another_swarm_counts_only_if_it_names_a_known_member() -> None:
