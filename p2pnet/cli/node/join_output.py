@@ -296,9 +296,9 @@ class JoinOutput(NodeListener):
 def _who_gets_what(info: NodeInfo) -> Iterator[str]:
     if not info.policy.is_private:
         yield (
-            "This swarm is public: strangers can use this machine, see its name and address, and "
-            "see the weights and data that they host for you, but not train or export your "
-            "networks."
+            "This swarm is public: strangers can use this machine, see its name and address, run "
+            "your networks, and see the weights and data that they host for you, but not train or "
+            "export your new networks."
         )
     elif info.swarm_link is not None:
         yield "This swarm is private: whoever has its link can read its data and models."

@@ -142,7 +142,7 @@ def finish_leaving(data_dir: Path) -> list[str]:
 def how_to_return(link: Link | None) -> list[str]:
     """Says what starts a node that has left the community with this link."""
     return [
-        "Its node stays off until you join a community by a link, or open it to any swarm with "
+        "Its node stays off until you join a community by a link, or start a new swarm with "
         "`p2pnet join --forget community`. To return:",
         f"    p2pnet join {link or 'LINK'}",
     ]
