@@ -384,7 +384,7 @@ def join(
             text = "The running node now claims a seat of this invitation, and prints the outcome."
             print_result({"event": "seat", "state": "undecided", "text": text}, as_json, text)
             return
-    if flags.changes_community:
+    if flags.link is not None and flags.changes_community:
         from p2pnet.cli.node.former_swarm import leave_former_swarm
 
         leave_former_swarm(config)

@@ -121,9 +121,11 @@ class JoinFlags:
         found = peers.link()
         if self.link is None or not self.link.secret:  # `sources` has the link without its secret
             self.link = found
+        is_typed = self._settings["bootstrap"].source == FLAG
         if self.link is None:
             self.swarm_link = peers.swarm_link()
-        elif any(map(is_swarm_link, self._bootstrap)):  # one in a list only provides addresses
+        elif is_typed and any(map(is_swarm_link, self._bootstrap)):
+            # One in a list, the configuration or the environment may be older than the community.
             raise UsageError(
                 f"this node is a member of the community {self.link.community_id}, but the link "
                 "is of a swarm: add --forget community to change over, or start a second node "

@@ -12,7 +12,12 @@ from pathlib import Path
 
 from p2pnet.base.datadir import DataDir
 from p2pnet.bootstrap.link import SwarmLink
-from p2pnet.cli.node.former_swarm import forget_contacts, has_stored, stored_data_error
+from p2pnet.cli.node.former_swarm import (
+    forget_contacts,
+    has_stored,
+    leave_former_swarm,
+    stored_data_error,
+)
 from p2pnet.cli.node.join_flags import JoinFlags
 from p2pnet.errors import UsageError
 from p2pnet.net import identity
@@ -33,33 +38,63 @@ def choose_swarm(config: NodeConfig, flags: JoinFlags) -> bool:
         UsageError: the flags contradict each other, or would expose what the node has stored.
         LocalError: another node runs in the data dir, or it cannot be used.
     """
-    link = flags.swarm_link
-    if config.members or config.authorities:
-        if link is not None or flags.asks_for_public:
-            raise UsageError(
-                "--members decides who may connect, so it goes with neither a swarm's link nor "
-                "--public: name a member's address with --bootstrap"
-            )
-        return False
+    link, is_closed = flags.swarm_link, bool(config.members or config.authorities)
+    if not flags.sources and (is_closed or config.public):
+        link = None  # it is only the default list's
+    if is_closed and (link is not None or flags.asks_for_public):
+        raise UsageError(
+            "--members decides who may connect, so it goes with neither a swarm's link nor "
+            "--public: name a member's address with --bootstrap"
+        )
     if link is not None and flags.asks_for_public:
         raise UsageError("this is the link of a private swarm: leave out --public")
+    if flags.changes_community:
+        _leave_community(config, flags)
     with closing(DataDir(config.data_dir)) as data:
         data.open()
+        if is_closed:
+            _enter_closed(data.path)
+            return False
         if link is not None:
-            _enter_private(data.path, link)
+            _enter_private(data.path, link, is_default=not flags.sources)
             return False
         if config.public or _has_public_peers(data.path, config, flags):
-            _enter_public(data.path, flags)
+            _enter_public(data.path)
             return True
         if flags.was_public:
             forget_contacts(data.path)
         return False
 
 
-def _enter_private(directory: Path, link: SwarmLink) -> None:
+def _leave_community(config: NodeConfig, flags: JoinFlags) -> None:
+    """Refuses first, since a node that stays a member needs its contacts and ports."""
+    if has_stored(config.data_dir):
+        if config.public:
+            raise stored_data_error(config.data_dir, "strangers")
+        if flags.swarm_link is not None and flags.sources:
+            raise stored_data_error(config.data_dir, "this swarm's members")
+    leave_former_swarm(config)
+
+
+def _enter_closed(directory: Path) -> None:
+    """The key admits nobody yet, but marks what the node stores as private."""
+    if private_swarm.read_key(directory) is None:
+        key = private_swarm.new_key(directory)
+        key.ClearField("known_members")  # the list may shut some of them out
+        private_swarm.write_key(directory, key)
+
+
+def _enter_private(directory: Path, link: SwarmLink, *, is_default: bool) -> None:
+    """`is_default` is for the default list's link, which moves no node that is in use."""
     former = private_swarm.read_key(directory) or private_swarm.new_key(directory)
     key = after_link(former, link.swarm_id, link.secret, link.peer_ids)
     if key is None:
+        if is_default and (has_stored(directory) or known_members(directory)):
+            logger.warning(
+                "the default list has another swarm's link, but this node stays in its own: to "
+                "join that one, start a node with its own --data-dir"
+            )
+            return
         if has_stored(directory):
             raise stored_data_error(directory, "this swarm's members")
         if known_members(directory):
@@ -71,9 +106,9 @@ def _enter_private(directory: Path, link: SwarmLink) -> None:
     private_swarm.write_key(directory, key)
 
 
-def _enter_public(directory: Path, flags: JoinFlags) -> None:
+def _enter_public(directory: Path) -> None:
     """A data dir from before links was open to anybody, and may stay so."""
-    if flags.changes_community or private_swarm.read_key(directory) is not None:
+    if private_swarm.read_key(directory) is not None:
         if has_stored(directory):
             raise stored_data_error(directory, "strangers")
         forget_contacts(directory)
@@ -86,9 +121,11 @@ def _has_public_peers(directory: Path, config: NodeConfig, flags: JoinFlags) -> 
         return False
     me = identity.load_or_create(directory / "identity").peer_id
     others = {parse(addr).peer_id for addr in config.bootstrap} - {me}
-    if not (others or config.hivemind_swarms or config.bootstrap_unread):
+    has_key = private_swarm.read_key(directory) is not None
+    is_undecided = config.bootstrap_unread and not has_key  # an unread list may have its link
+    if not (others or config.hivemind_swarms or is_undecided):
         return False
-    if not flags.sources and private_swarm.read_key(directory) is not None:
+    if not flags.sources and has_key:
         return False  # the default list has gained peers since the node's first run
     members = {member.peer_id for member in known_members(directory)}
     if not (members or has_stored(directory)):

@@ -12,11 +12,12 @@ from click.testing import CliRunner
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.owned_files import find_owned_files
-from p2pnet.bootstrap import sources
+from p2pnet.bootstrap import remote, sources
 from p2pnet.bootstrap.link import Link, SwarmLink
 from p2pnet.cli import cli
+from p2pnet.cli.node import saved_flags
 from p2pnet.cli.node.join_flags import JoinFlags
-from p2pnet.errors import LocalError, UsageError
+from p2pnet.errors import LocalError, UnreachableError, UsageError
 from p2pnet.gossip.snapshot import KnownMember, serialise
 from p2pnet.gossip.statements import Versions, build_member_record
 from p2pnet.net import identity
@@ -24,12 +25,12 @@ from p2pnet.node import private_swarm
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.platforms import system
 from p2pnet.platforms.permissions import is_private
-from p2pnet.records.swarm_key import with_secret
+from p2pnet.records.swarm_key import swarm_id_of, with_secret
 
 BOB, EVE = (KeyPair.from_seed(bytes([n]) * 32) for n in (1, 2))
 BOBS, EVES = (f"/ip4/192.0.2.1/tcp/4001/p2p/{key.peer_id}" for key in (BOB, EVE))
-LINK = SwarmLink("a" * 32, (BOBS,), "1" * 32)
-OTHER = SwarmLink("b" * 32, (EVES,), "2" * 32)
+LINK = SwarmLink(swarm_id_of("1" * 32), (BOBS,), "1" * 32)
+OTHER = SwarmLink(swarm_id_of("2" * 32), (EVES,), "2" * 32)
 COMMUNITY = str(Link("c" * 32, (EVES,)))
 PUBLIC = "public"
 
@@ -129,6 +130,44 @@ def test_addresses_in_the_default_list_move_no_node_that_has_run(
     assert join() == secret
 
 
+@pytest.mark.parametrize("flags", [[], ["--public"], ["--members", BOB.peer_id]])
+def test_a_link_in_the_default_list_moves_no_node_that_is_in_use(
+    join: Join, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: list[str]
+) -> None:
+    before = join(*flags)
+    store_data(tmp_path)
+    (tmp_path / "default.txt").write_text(OTHER.written())
+    monkeypatch.setattr(sources, "clone_list", lambda: tmp_path / "default.txt")
+    assert join() == join(*flags) == before
+
+
+def test_an_unused_node_follows_a_link_in_the_default_list(
+    join: Join, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    join()
+    (tmp_path / "default.txt").write_text(LINK.written())
+    monkeypatch.setattr(sources, "clone_list", lambda: tmp_path / "default.txt")
+    assert join() == LINK.secret
+    store_data(tmp_path)
+    new = SwarmLink(LINK.swarm_id, LINK.hints, "3" * 32)
+    (tmp_path / "default.txt").write_text(new.written())
+    assert join() == new.secret
+
+
+def test_an_unreachable_list_makes_no_private_node_public(
+    join: Join, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def offline(url: str, bytes_max: int) -> bytes:
+        raise UnreachableError("the network is not up yet")
+
+    monkeypatch.setenv("P2PNET_BOOTSTRAP", "https://lists.invalid/peers.txt")
+    monkeypatch.setattr(remote, "fetch", lambda *_: LINK.written().encode())
+    assert join() == LINK.secret
+    (tmp_path / "peers").write_bytes(serialise([]))
+    monkeypatch.setattr(remote, "fetch", offline)
+    assert join() == LINK.secret
+
+
 def test_a_list_with_only_its_own_address_makes_no_node_public(join: Join, tmp_path: Path) -> None:
     me = identity.load_or_create(tmp_path / "identity").peer_id
     assert join("--bootstrap", f"/ip4/192.0.2.1/tcp/4001/p2p/{me}") != PUBLIC
@@ -144,15 +183,21 @@ def test_addresses_move_no_node_that_is_in_use(
     assert "stays in its private swarm" in caplog.text
 
 
-@pytest.mark.parametrize("first", [[LINK.written()], [COMMUNITY]], ids=["swarm", "community"])
+@pytest.mark.parametrize(
+    "first",
+    [[LINK.written()], [COMMUNITY], ["--members", BOB.peer_id]],
+    ids=["swarm", "community", "closed"],
+)
 @pytest.mark.parametrize("then", [["--public"], [OTHER.written()]], ids=["public", "private"])
 def test_stored_data_enters_no_other_swarm(
     join: Join, tmp_path: Path, first: list[str], then: list[str]
 ) -> None:
     before = join(*first)
     store_data(tmp_path)
+    know_bob(tmp_path)
     with pytest.raises(UsageError, match="new --data-dir"):
-        join(*then, "--forget", "community")
+        join(*then, "--forget", "community", "--forget", "members")
+    assert (tmp_path / "peers").exists(), "a refused command changes nothing"
     assert join() == before
 
 
@@ -186,6 +231,16 @@ def test_a_swarm_from_before_links_keeps_its_members(
     assert private_swarm.read_key(tmp_path).known_members == [BOB.peer_id]
 
 
+def test_a_replaced_link_shuts_out_the_members_from_before_links(
+    join: Join, tmp_path: Path
+) -> None:
+    store_data(tmp_path)
+    know_bob(tmp_path, Versions(1, 1))
+    key = with_secret(private_swarm.new_key(tmp_path / "bob"), "3" * 32)
+    assert join(SwarmLink(key.swarm_id, (BOBS,), key.secret).written()) == key.secret
+    assert not private_swarm.read_key(tmp_path).known_members
+
+
 def test_a_swarm_from_before_links_may_stay_public(join: Join, tmp_path: Path) -> None:
     store_data(tmp_path)
     know_bob(tmp_path, Versions(1, 1))
@@ -209,6 +264,15 @@ def test_contradicting_links_and_flags_are_refused(join: Join) -> None:
     join(COMMUNITY)
     with pytest.raises(UsageError, match="add --forget community"):
         join(LINK.written())
+
+
+def test_a_member_restarts_with_its_former_swarms_link_in_its_configuration(
+    join: Join, tmp_path: Path
+) -> None:
+    (tmp_path / "config.toml").write_text(f'bootstrap = "{LINK.written()}"')
+    assert join() == LINK.secret
+    saved_flags.write(tmp_path, {"community": COMMUNITY})  # as founding one does
+    assert join() == ""
 
 
 def test_a_damaged_key_does_not_open_the_node(join: Join, tmp_path: Path) -> None:
