@@ -264,7 +264,8 @@ _SECTIONS = {
 )  # fmt: skip
 @option(
     "--no-port-mapping", is_flag=True, advanced=True,
-    help="Do not request port mappings (UPnP) from the router if this machine cannot be dialled.",
+    help="Do not request port mappings (UPnP) from the router. By default a node does if it cannot "
+    "be dialled, and a trusted or --public one at once.",
 )  # fmt: skip
 @option(
     "--api", is_flag=False, flag_value="127.0.0.1:8000", default="", metavar="[HOST:PORT]",
