@@ -120,9 +120,11 @@ class PrivateSwarm:
         self._use(key)
 
     def end(self) -> None:
-        """Forgets the link, since the node is now in a community. Raises ResourceError."""
-        self.holders.use(swarm_key.shared_part(self.holders.key))  # it agrees with nobody
-        delete_key(self._directory)
+        """Stops agreeing on a link, since the node is now in a community.
+
+        Its file stays, and marks what the node has stored as private.
+        """
+        self.holders.use(swarm_key.shared_part(self.holders.key))
 
     def _use(self, key: SwarmKey) -> None:
         if key != self.holders.key:

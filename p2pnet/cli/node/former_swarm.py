@@ -56,7 +56,8 @@ def leave_former_swarm(config: NodeConfig) -> None:
         if link is None or (members and not _is_in_swarm_of(link, data.path, members)):
             forget_contacts(data.path)
             logger.warning("%s", _farewell(config))
-        delete_key(data.path)
+        if link is None:  # a member ignores the key, and needs it if it fails to start
+            delete_key(data.path)
 
 
 def _is_in_swarm_of(link: Link, directory: Path, members: Sequence[MemberRecord]) -> bool:

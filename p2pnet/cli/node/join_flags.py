@@ -90,6 +90,8 @@ class JoinFlags:
         """Whether the command line asks for more than a running node can adopt: a link."""
         given = {key for key, each in self._settings.items() if each.source == FLAG}
         with_link = "community" if self.swarm_link is None else "bootstrap"
+        if with_link == "bootstrap" and with_link not in given:
+            return True  # the link is from a list or the configuration, and so is no request
         return self.changes_community or not given <= {with_link, "data-dir", "json"}
 
     def set_public(self, is_public: bool) -> None:

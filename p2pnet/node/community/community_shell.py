@@ -144,10 +144,7 @@ class CommunityShell:
         node = self._node
         if (swarm := node.private_swarm) is not None:
             node.private_swarm, node.dialer.also = None, ()
-            try:
-                swarm.end()
-            except ResourceError as error:  # a member ignores the file
-                logger.info("%s", error)
+            swarm.end()
 
     def report(self) -> None:
         """Tells the listener when the charter has first been found, and when it becomes private."""
