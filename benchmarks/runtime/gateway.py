@@ -134,6 +134,7 @@ def _gateway(
         swarm.submit(spec)
     swarm.client.end()
     command = [sys.executable, "-m", "p2pnet", "gateway", "hivemind", "--json", "--until-eof"]
+    command += ["--network", "*"]
     command += ["--listen", LOOPBACK, "--data-dir", str(swarm.data_dir(0))]
     gateway = processes.start(command, ROOT)
     addr = json.loads(gateway.line())["addrs"][0]

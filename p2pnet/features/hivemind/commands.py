@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,8 +38,8 @@ def gateway() -> None:
 )  # fmt: skip
 @option(
     "--network", "networks", multiple=True, metavar="NAME",
-    help="A network to offer, by name or id; repeatable. Default: all, up to 256 with 10,000 "
-    "VNodes.",
+    help="A network to offer, by name or id; repeatable. '*' offers all, up to 256 with 10,000 "
+    "VNodes. Default: all in a public swarm, and none in a private one.",
 )  # fmt: skip
 @option(
     "--listen", default="/ip4/0.0.0.0/tcp/0", show_default=True, metavar="MULTIADDR",
@@ -77,8 +77,8 @@ def hivemind(
 ) -> None:
     """Serve networks as hivemind experts, and let networks call hivemind experts.
 
-    Anybody who reaches it gets what a network's access lists give to `anyone`, also in a private
-    swarm: by default its outputs, and there also those of single layers, which reveal the weights.
+    Anybody who reaches it gets what an offered network's access lists give to `anyone`: by default
+    its outputs, and in a private swarm also those of single layers, which reveal the weights.
 
     Runs next to the node of --data-dir until Ctrl-C; each node can have one gateway. Exits with 1
     if there is no node, it already has a gateway, a port is in use, or the node has been down for a
@@ -103,7 +103,7 @@ def hivemind(
 
     def ready(info: GatewayInfo) -> None:
         row = {"gateway": "hivemind", "addrs": list(info.addrs), "peer_id": info.peer_id}
-        print_result(row | {"node": info.node}, as_json, _introduction(info, name))
+        print_result(row | {"node": info.node}, as_json, _introduction(info, name, networks))
 
     async def main() -> None:
         stop = stop_event(as_json)
@@ -117,18 +117,22 @@ def hivemind(
     print_last('{"event": "left"}' if as_json else "Left.")
 
 
-def _introduction(info: GatewayInfo, name: str) -> Iterator[str]:
+def _introduction(info: GatewayInfo, name: str, networks: Sequence[str]) -> Iterator[str]:
     from p2pnet.bootstrap.introduction import MAIN
 
     yield f"The gateway of PNode {info.node} is peer {info.peer_id} of a hivemind swarm."
     yield "hivemind programs reach it, and join the swarm, with any of these initial_peers:"
     yield from (f"    {addr}" for addr in info.addrs)
-    if info.addrs:
+    if info.addrs and not info.is_private:
         named = "" if name == MAIN else f"#{name}"
-        yield "If this p2pnet swarm is public, other machines join it through the gateway with:"
+        yield "Other machines join this p2pnet swarm through the gateway with:"
         source = command_line(f"hivemind:{info.addrs[-1]}{named}")
         yield f"    p2pnet join --bootstrap {source}"
-    yield "It offers this swarm's networks as experts to anybody who reaches it. Ctrl-C stops it."
+    if info.is_private and not networks:
+        yield "This swarm is private, so it offers only the networks that you name with --network."
+    else:
+        yield "It offers networks as experts to anybody who reaches it."
+    yield "Ctrl-C stops it."
 
 
 def _wait_for_eof(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:

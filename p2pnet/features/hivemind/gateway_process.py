@@ -36,7 +36,7 @@ class GatewayOptions:
 
     Args:
         swarm: which hivemind swarm to join, and how; its `data_dir` is the node's.
-        networks: names or ids of the networks to offer; empty: all that members host.
+        networks: those to offer; see `NetworkFinder`.
         compression: the tensor compression that hivemind's clients are asked to use.
         name: the name of this p2pnet swarm in the hivemind swarm.
         patience_s: the gateway ends when its node has been gone for this long.
@@ -51,11 +51,12 @@ class GatewayOptions:
 
 @dataclass(frozen=True, slots=True)
 class GatewayInfo:
-    """A running gateway. `node` is the peer id of its node."""
+    """A running gateway. `node` is the peer id of its node, and `is_private` is of that swarm."""
 
     addrs: tuple[str, ...]
     peer_id: str
     node: str
+    is_private: bool
 
 
 class _GatewayClient(AsyncClient):
@@ -91,10 +92,11 @@ async def run_gateway(
         async with _GatewayClient(data_dir=data_dir) as client:
             node = NodeMonitor(client.session, data_dir, options.patience_s)
             await node.check()
+            is_private = (await client.session.policy()).is_private
             handler = ConnectionHandler(COMPRESSIONS[options.compression])
             async with Daemon(options.swarm, handler) as daemon, asyncio.TaskGroup() as group:
                 monitors = [group.create_task(daemon.run()), group.create_task(node.watch())]
-                parts = [group.create_task(_report_ready(node, daemon, on_ready))]
+                parts = [group.create_task(_report_ready(node, daemon, is_private, on_ready))]
                 for name, begin in _parts(options, client.session, daemon, handler):
                     parts.append(group.create_task(supervise(name, begin, node, daemon)))
                 await stop.wait()
@@ -120,7 +122,7 @@ def _parts(
 
 
 async def _report_ready(
-    node: NodeMonitor, daemon: Daemon, on_ready: Callable[[GatewayInfo], None]
+    node: NodeMonitor, daemon: Daemon, is_private: bool, on_ready: Callable[[GatewayInfo], None]
 ) -> None:
     await daemon.up()
-    on_ready(GatewayInfo(daemon.addrs, daemon.peer_id, node.peer_id))
+    on_ready(GatewayInfo(daemon.addrs, daemon.peer_id, node.peer_id, is_private))

@@ -11,6 +11,7 @@ import pytest
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError, UnreachableError
 from p2pnet.features.hivemind.experts.discovery_shell import VNODES_MAX, NetworkFinder
+from p2pnet.records.policy import OPEN_SWARM, PUBLIC_SWARM, Policy
 from p2pnet.v1 import pnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -27,6 +28,10 @@ class FakeSession:
     networks: dict[str, NetworkInfo]
     hosts: dict[str, list[str]] = field(default_factory=dict)
     asked: list[str] = field(default_factory=list)
+    swarm: Policy = PUBLIC_SWARM
+
+    async def policy(self) -> Policy:
+        return self.swarm
 
     async def hosting(self) -> list[str]:
         return list(self.hosts)
@@ -58,6 +63,14 @@ async def test_all_that_members_host_are_found_and_looked_up_once() -> None:
     assert here.asked == ["1", "2", "3", "3"]  # 3 has no record yet
     here.hosts = {"B": ["2"]}
     assert await look(finder) == ["2"]
+
+
+@pytest.mark.parametrize(("names", "found"), [((), []), (("*",), ["1"]), (("1",), ["1"])])
+async def test_a_private_swarm_offers_only_what_is_named(
+    names: tuple[str, ...], found: list[str]
+) -> None:
+    here = FakeSession({"1": info("1", "one")}, {"A": ["1"]}, swarm=OPEN_SWARM)
+    assert await look(NetworkFinder(cast(Session, here), names)) == found
 
 
 async def test_a_name_follows_its_current_network() -> None:

@@ -13,6 +13,7 @@ from p2pnet.v1 import pnode_pb2
 
 logger = logging.getLogger(__name__)
 
+ALL_NETWORKS = "*"
 NETWORKS_MAX = 256
 VNODES_MAX = 10_000
 MEMBERS_ASKED = 256
@@ -20,7 +21,11 @@ DESCRIBE_TIMEOUT_S = 5.0
 
 
 class NetworkFinder:
-    """Finds the given networks, by name or id, or all that members host."""
+    """Finds the given networks, by name or id, or for ALL_NETWORKS all that members host.
+
+    Without names it finds all in a public swarm, and none in a private one, whose networks are
+    not for a gateway's callers.
+    """
 
     def __init__(self, session: Session, names: Sequence[str]) -> None:
         self._session = session
@@ -35,7 +40,10 @@ class NetworkFinder:
         Raises:
             UsageError: the node is not running.
         """
-        wanted = self._names[:NETWORKS_MAX] or await self._hosted()
+        finds_all = ALL_NETWORKS in self._names
+        if not self._names:
+            finds_all = not (await self._session.policy()).is_private
+        wanted = await self._hosted() if finds_all else self._names[:NETWORKS_MAX]
         known: dict[str, NetworkInfo] = {}
         for name in wanted:
             if name in self._known:
@@ -45,7 +53,7 @@ class NetworkFinder:
                 known[name] = await self._session.find(name)
             except P2PNetError as error:
                 logger.info("network %s: %s", name, error)
-        if not self._names:  # keyed by id; a name may later belong to another network
+        if finds_all:  # keyed by id; a name may later belong to another network
             self._known = known
         found: dict[str, NetworkInfo] = {}
         vnodes = 0

@@ -40,7 +40,7 @@ class Offering:
     """Offers networks through a daemon while `run` runs.
 
     Args:
-        networks: names or ids; empty: all that members of the swarm host.
+        networks: see `NetworkFinder`.
         handler: the daemon's, which answers the calls.
     """
 

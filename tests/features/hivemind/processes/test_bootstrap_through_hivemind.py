@@ -37,7 +37,7 @@ def peer(world: World) -> Stock:
 @pytest.fixture(scope="module")
 def first(world: World) -> Node:
     """The node that the others look for."""
-    return world.node()
+    return world.node("--public")
 
 
 def introduction(n: int, *, name: str, kad: str = "/p2pnet/kad/1.0.0", age_s: int = 0) -> bytes:

@@ -313,6 +313,8 @@ class World:
         command += ["--data-dir", str(node.data_dir)]
         if "--listen" not in options:
             command += ["--listen", LOOPBACK]
+        if "--network" not in options:
+            command += ["--network", "*"]
         process, family = self.start(
             [*command, *options], None if cold else preloaded_fork_server()
         )
