@@ -36,7 +36,7 @@ def test_nodes_that_know_only_a_go_daemon_find_each_other_and_are_found(
                 find = partial(daemon.find_peer, node.peer_id)
                 assert until(find, START_S, "the daemon finds the node") == where(node)
 
-        nodes[0].client.submit(DIGITS)
+        nodes[0].client.submit({**DIGITS, "check": "off"})  # one host for each VNode
         rows = swarm.cli("whereis", "digits", "--json", node=nodes[1]).json
         assert {row["vnode"] for row in rows} >= {"fc1", "out", "loss"}
         for row in rows:
