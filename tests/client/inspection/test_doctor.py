@@ -111,7 +111,7 @@ def test_bootstrap_peers_are_probed(tmp_path: Path) -> None:
         ("bootstrap", False),
         ("bootstrap", True),
     ]
-    assert "127.0.0.1:1" in found[0].detail
+    assert "/ip4/127.0.0.1/tcp/1: Connection refused" in found[0].detail
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from p2pnet.client.inspection.node_events import parse_event
 from p2pnet.client.inspection.timeline import timeline_of
 from p2pnet.client.inspection.trace_role import PAGE_EVENTS_MAX, TraceRole
 from p2pnet.errors import MalformedError, UnreachableError
+from p2pnet.hops.peers import Peers
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.node.event_bus import EventBus
 from p2pnet.v1 import control_pb2, pnode_pb2
@@ -43,7 +44,9 @@ class World:
     def _role(self, name: str) -> TraceRole:
         swarm = SimpleNamespace(keypair=keypair_of(name), members=self._members, call=self._call)
         node: Any = SimpleNamespace(events=self.buses[name])
-        roles: Any = SimpleNamespace(find=lambda kind: swarm)
+        networks = SimpleNamespace(may_read=lambda network_id, caller: asyncio.sleep(0, True))
+        storage = SimpleNamespace(blobs=SimpleNamespace(networks=networks))
+        roles: Any = SimpleNamespace(find=lambda kind: swarm if kind is Peers else storage)
         return TraceRole(node, roles)
 
     def _members(self) -> list[Any]:

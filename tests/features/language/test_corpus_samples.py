@@ -56,7 +56,7 @@ def test_stored_tokens_are_the_local_samples_whole_and_by_shard(session):
     local = asyncio.run(source.samples(session, PACKED))
 
     async def fetch(part):
-        return await session.get_blob("", dataset.about.parts[part], 0)
+        return await session.get_blob("", dataset.about.parts[part])
 
     assert sum(part_sizes(dataset)) == 20 > 2 * max(part_sizes(dataset))
     assigned = AssignedSamples(PACKED, dataset, "")
