@@ -231,7 +231,7 @@ class Network:
 
 
 def offering(node: Any, *networks: Any) -> Any:
-    offers: Any = Offering(node, node, (), ConnectionHandler())
+    offers: Any = Offering(node, node, ("*",), ConnectionHandler())
     offers._offered = {network.info.network_id: network for network in networks}
     offers._seen = dict.fromkeys(offers._offered, time.monotonic())
     return offers
