@@ -384,7 +384,8 @@ class Joining:
         if self.tried.is_set():
             return
         self.tried.set()
-        if self.progress.wanted and not self.client:
+        # A member may have dialled this node first.
+        if self.progress.wanted and not (self.client or self._has_live_connections(1)):
             logger.warning("%s; this node keeps trying", self.why_alone())
 
     def why_alone(self) -> str:

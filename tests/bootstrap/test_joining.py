@@ -397,6 +397,24 @@ async def test_peer_that_is_still_starting_causes_no_warning(
         assert "misbehaves" not in caplog.text
 
 
+async def test_a_node_warns_with_the_cause_only_if_it_is_alone(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.WARNING)
+    async with a_world() as world:
+        alone = await world.start(0, [9])
+        await alone.joining.tried.wait()
+        (warning,) = caplog.messages
+        assert warning.startswith("cannot reach the swarm: ")
+        assert "no peer has answered" not in warning
+        await world.start(1, [0])
+        await world.settle([0, 1], 60)
+        alone.joining.tried = trio.Event()  # as if node 1 had dialled it during its start
+        alone.joining.start_from([addr(1)])
+        await alone.joining.tried.wait()
+        assert caplog.messages == [warning]
+
+
 class Elsewhere:
     """A foreign DHT with the introductions `listed`; None makes it unreachable."""
 
