@@ -40,7 +40,7 @@ def test_a_host_with_a_credential_serves_the_release_unasked(tmp_path: Path) -> 
     published(tmp_path / "model", scale=4.0)
     with Swarm(tmp_path) as swarm:
         founder = swarm.join()
-        link = swarm.cli("community", "create", "club", "--json", node=founder).json["link"]
+        link = founder.client.create_community("club", private=False)["link"]
         founder.client.import_model(tmp_path / "model", name="lm")
         founder.client.propose(release="latest", of="lm", compare=False)
         host = swarm.join(link)
