@@ -15,10 +15,10 @@ import logging
 import os
 from pathlib import Path
 
-from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.datadir import read_whole, write_private
 from p2pnet.client.networks import is_pinned
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.errors import ResourceError, file_errors
+from p2pnet.errors import ResourceError
 
 logger = logging.getLogger(__name__)
 
@@ -77,9 +77,7 @@ class PromptChoice:
 
     def _write(self, name: str, data: bytes) -> None:
         if self._folder is not None:
-            with file_errors(f"{self._folder} cannot be created"):
-                self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_whole(self._folder / name, data)
+            write_private(self._folder / name, data)
 
 
 async def choice_of(session: Session) -> PromptChoice:
