@@ -23,6 +23,7 @@ from p2pnet.base.text import unwrapped
 from p2pnet.errors import MalformedError
 from p2pnet.net.multiaddr import can_dial, encode, is_loopback, is_private, named, parse
 from p2pnet.v1.gossip_pb2 import Advert
+from p2pnet.v1.swarm_pb2 import SwarmKey
 
 SCHEME = "p2pnet:"
 DNSADDR = "/dnsaddr/"
@@ -107,6 +108,10 @@ class SwarmLink:
     def written(self) -> str:
         """Writes the link, which includes its secret."""
         return _write(self.swarm_id, self.hints, _SWARM + self.secret, _SWARM_VERSION)
+
+    def key(self) -> SwarmKey:
+        """The key of a node that knows the swarm only by this link."""
+        return SwarmKey(swarm_id=self.swarm_id, secret=self.secret)
 
     @property
     def peer_ids(self) -> list[str]:

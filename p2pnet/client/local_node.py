@@ -100,10 +100,9 @@ def _temporary_node(
     from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
     from p2pnet.node.pnode import run_node
     from p2pnet.node.private_swarm import write_key
-    from p2pnet.v1.swarm_pb2 import SwarmKey
 
     if isinstance(link, SwarmLink):
-        write_key(data_dir, SwarmKey(swarm_id=link.swarm_id, secret=link.secret))
+        write_key(data_dir, link.key())
     started: Future[NodeInfo] = Future()
     token: Future[trio.lowlevel.TrioToken] = Future()
     stop = trio.Event()

@@ -26,7 +26,6 @@ from p2pnet.node import private_swarm
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.persistence import known_members
 from p2pnet.records.swarm_key import after_link
-from p2pnet.v1.swarm_pb2 import SwarmKey
 
 logger = logging.getLogger(__name__)
 
@@ -100,7 +99,7 @@ def _enter_private(directory: Path, link: SwarmLink, *, is_default: bool) -> Non
         if known_members(directory):
             forget_contacts(directory)
             logger.warning("this node has left its former swarm, and forgotten those peers")
-        key = SwarmKey(swarm_id=link.swarm_id, secret=link.secret)
+        key = link.key()
     elif key.secret != link.secret:
         logger.warning("this link has been replaced, so the node uses only its addresses")
     private_swarm.write_key(directory, key)

@@ -208,7 +208,7 @@ def of_bootstrap(
     """
     peers = read_all(sources, optional="all")
     if link := peers.swarm_link():
-        swarm_key = SwarmKey(swarm_id=link.swarm_id, secret=link.secret)
+        swarm_key = link.key()
     found = [Finding("bootstrap", problem, "correct or remove it") for problem in peers.problems]
     has_joined = len(members) > 1
     if not (peers.addrs or peers.hivemind_swarms or peers.problems):
