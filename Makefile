@@ -35,7 +35,7 @@ TOGETHER = $(PYTEST) -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-
 DEADLINE := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true
 
 # Tests that compute with torch or compare with it, except those on real processes.
-NUMERIC = $(filter-out tests/cluster/% tests/features/hivemind/% tests/packaging/%, \
+NUMERIC = $(filter-out tests/cluster/% tests/hivemind/% tests/packaging/%, \
   $(sort $(shell grep -rlE --include='test_*.py' \
     'torch|plain_|three_models|in_process_network|scripted_model' tests)))
 
@@ -46,8 +46,8 @@ S3_TESTS = tests/net/test_object_store.py tests/log/test_network_log.py \
 WINDOWS_NODES = tests/cluster/windows
 
 R34 = tests/cluster/nat/test_r34_real_community.py
-OLLAMA_TESTS = tests/features/language/export/test_ollama.py
-TRL_TESTS = tests/features/language/objectives/test_objective_gradients.py
+OLLAMA_TESTS = tests/language/export/test_ollama.py
+TRL_TESTS = tests/language/objectives/test_objective_gradients.py
 
 # The tests that have parts of their own.
 NOT_IN_CLUSTER = tests/cluster/releases $(R34) $(WINDOWS_NODES)
@@ -55,11 +55,11 @@ NOT_IN_OTHERS = tests/cluster tests/bar $(OLLAMA_TESTS) $(TRL_TESTS)
 
 # The targets that `make release-check` runs. The long ones start first.
 PARTS = release-cluster release-r34 release-bar release-versions bench-smoke windows release-others \
-  other-cpus core s3 lowest-versions ollama arm64 trl triton release-alone
+  other-cpus s3 lowest-versions ollama arm64 trl triton release-alone
 
 .PHONY: arm64 bench-smoke ollama triton lowest-versions
 .PHONY: release-versions release-bar release-r34 release-cluster release-others release-alone
-.PHONY: demo test more coverage release-check core other-cpus s3 trl windows pythons lint bar soak bench programs \
+.PHONY: demo test more coverage release-check other-cpus s3 trl windows pythons lint bar soak bench programs \
   gpu dist docs clean setup
 
 demo: $(READY)
@@ -128,11 +128,8 @@ other-cpus: $(READY)
 arm64: $(ARM64)/.ready
 	set -e; for cpu in neoverse-n1 cortex-a72; do \
 	  QEMU_CPU=$$cpu tools/arm64.sh python -m pytest -q --noconftest \
-	    'tests/features/language/kernels/test_kernels.py::test_every_cpu_gives_the_same_bits[this]'; \
+	    'tests/vnode/kernels/test_kernels.py::test_every_cpu_gives_the_same_bits[this]'; \
 	done
-
-core: $(READY)
-	sh tools/test-core.sh $(VENV) -n $(WORKERS) --dist loadfile --durations 10 $(ARGS)
 
 s3: $(READY)
 	test -x $(S3)/bin/weed || micromamba create --yes --quiet --prefix $(CURDIR)/$(S3) \
@@ -184,7 +181,7 @@ bench: $(READY) $(NEIGHBOUR) $(TRL)/.ready
 	@$(BIN)/python -m benchmarks $(ARGS)
 
 programs: $(PROGRAMS)/.ready
-	$(BIN)/pytest -s tests/cluster/features/test_programs.py
+	$(BIN)/pytest -s tests/cluster/stories/test_programs.py
 
 gpu: $(READY)
 	@$(BIN)/python -m benchmarks --only device $(ARGS)

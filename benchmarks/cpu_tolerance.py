@@ -28,9 +28,9 @@ from pathlib import Path
 import numpy as np
 
 import p2pnet
-from p2pnet.features.benchmark.machine_benchmark import change
-from p2pnet.features.diloco.algorithm.assignments import Assignment
-from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, RoundStart
+from p2pnet.cli.node.machine_benchmark import change
+from p2pnet.rounds.algorithm.assignments import Assignment
+from p2pnet.rounds.algorithm.inner_loop import InnerLoop, RoundStart
 from p2pnet.vnode.executor import ComputePool
 
 THIS_CPU, OTHER_SAMPLES = "this", "other-samples"

@@ -17,12 +17,12 @@ from statistics import median
 import numpy as np
 
 from p2pnet.data.packing import pack
-from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
 from p2pnet.graph.spec import load_spec
+from p2pnet.language.models.families import design
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 from p2pnet.platforms.system import usable_cpus
 from p2pnet.vnode.executor import ComputePool

@@ -40,7 +40,7 @@ _FIGURE = "figure"
 _COLLECTED = pytest.StashKey[list[pytest.Item]]()
 _SLOW = (
     "tests/cluster/",
-    "tests/features/hivemind/processes/",
+    "tests/hivemind/processes/",
     "tests/packaging/",
     "tests/test_community_benchmark.py",
     "tests/test_main_job.py",
@@ -49,7 +49,7 @@ _SLOW_BEGUN_BY = 0.7  # as a share of the other files
 _NOT_FAST = (
     "tests/bar/",
     "tests/cluster/",
-    "tests/features/hivemind/processes/",
+    "tests/hivemind/processes/",
     "tests/interop/",
     "tests/packaging/",
 )

@@ -14,7 +14,6 @@ import pytest
 
 import p2pnet
 from p2pnet import wiring
-from p2pnet.errors import UsageError
 
 TESTS = Path(__file__).parent
 
@@ -34,18 +33,9 @@ def test_every_wired_implementation_exists(kind: str) -> None:
 
 
 def test_every_hook_loads_the_implementation_that_mypy_has_checked() -> None:
-    from hook_types import IMPLEMENTATIONS  # imports every feature
+    from hook_types import IMPLEMENTATIONS
 
     assert dict(IMPLEMENTATIONS) == {name: wiring.Hook(name).load() for name in wiring.HOOKS}
-
-
-def test_missing_feature_is_left_out_and_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    row = {"here": "p2pnet.errors:UsageError", "gone": "p2pnet.features.deleted.module:Thing"}
-    monkeypatch.setattr(wiring, "TABLE", {"example": row})
-    slot = wiring.Slot[object]("example")
-    assert dict(slot) == {"here": UsageError}
-    with pytest.raises(UsageError, match=r"needs the package p2pnet\.features\.deleted"):
-        slot["gone"]
 
 
 def _conditions(tree: ast.AST) -> Iterator[ast.expr]:
@@ -75,7 +65,7 @@ def test_max_length_selects_packed_training_in_one_place() -> None:
     assert found == {
         "graph/draft.py": 1,  # `is_packed`
         "graph/spec.py": 1,  # a spec's key, before there are settings
-        "client/training/data_sources.py": 2,  # the option of `TrainingData`
+        "training/data/data_sources.py": 2,  # the option of `TrainingData`
     }
 
 

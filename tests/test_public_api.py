@@ -17,7 +17,7 @@ import click
 import pytest
 
 import p2pnet
-from p2pnet import errors, wiring
+from p2pnet import errors
 from p2pnet.cli import cli
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.data import corpora, datasets
@@ -105,22 +105,9 @@ def test_every_command_and_option_has_help(words: str) -> None:
             assert parameter.help, f"{words} {parameter.opts[0]}"
 
 
-def test_class_of_a_missing_feature_adds_no_base_and_refuses() -> None:
-    missing = wiring.MissingClass("deleted")
-
-    class Public(missing):
-        pass
-
-    assert Public.__bases__ == (object,)
-    with pytest.raises(errors.UsageError, match=r"needs the package p2pnet\.features\.deleted"):
-        missing.chat(Public(), "Hello")
-
-
-def test_public_classes_load_no_language_model_code() -> None:
+def test_public_classes_load_no_heavy_library() -> None:
     code = "import sys; from p2pnet import Client; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    language = {name.rpartition(".")[2] for name in loaded if ".features.language." in name}
-    assert language == {"client", "model_import"}
     assert not {"gguf", "pydantic", "torch"} & {*loaded}
 
 

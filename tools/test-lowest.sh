@@ -15,5 +15,5 @@ lowest=$PWD/build/lowest
 "$bin/uv" pip install --python "$lowest/bin/python" --resolution lowest-direct -r pyproject.toml
 export PYTHONPATH="$PWD"
 P2PNET_TEST_PYTHON=$lowest/bin/python "$bin/pytest" -q -m 'not alone' "$@" \
-  tests/test_main_job.py tests/cluster/features/test_language_models.py \
-  tests/cluster/features/test_top_command.py
+  tests/test_main_job.py tests/cluster/stories/test_language_models.py \
+  tests/cluster/stories/test_top_command.py

@@ -22,22 +22,22 @@ from benchmarks.runtime import models
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.data.token_samples import IGNORED
-from p2pnet.features.diloco.algorithm import outer_step
-from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, RoundStart
-from p2pnet.features.diloco.algorithm.update_weights import size_of
-from p2pnet.features.diloco.orchestrator.round_ledger import ledger_for
-from p2pnet.features.diloco.planning.round_planner import plan_round
-from p2pnet.features.diloco.planning.round_sizes import Conditions
-from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
-from p2pnet.features.language.checkpoints.hub import download
-from p2pnet.features.language.import_export import States, network_of
-from p2pnet.features.language.text.documents import DocumentEncoder
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import USUAL_CLIP_NORM
 from p2pnet.graph.lr_schedule import WSD, usual_schedule
+from p2pnet.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.language.checkpoints.hub import download
+from p2pnet.language.import_export import States, network_of
+from p2pnet.language.text.documents import DocumentEncoder
+from p2pnet.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.log.jobs import Job, TrainingTerms
+from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm.inner_loop import Data, InnerLoop, RoundStart
+from p2pnet.rounds.algorithm.update_weights import size_of
+from p2pnet.rounds.orchestrator.round_ledger import ledger_for
+from p2pnet.rounds.planning.round_planner import plan_round
+from p2pnet.rounds.planning.round_sizes import Conditions
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.local_trainer import LocalTrainer

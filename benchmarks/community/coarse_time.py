@@ -13,13 +13,13 @@ from importlib import import_module
 from unittest.mock import patch
 
 _POLLS = {
-    "features.diloco.timings": (
+    "rounds.timings": (
         "POLL_WAIT_S POLL_TIMEOUT_S SILENT_PEER_S BUSY_POLL_S IDLE_POLL_S EVICTABLE_S POLL_LEASE_S "
         "RESERVE_POLL_S STRANGER_POLL_S NOTICE_S"
     ),
-    "features.diloco.community.member.worker": "READ_EVERY_S",
-    "features.diloco.community.orchestrator.coordinator": "BATCH_EVERY_S",
-    "features.verification.standings_shell": "EXCHANGE_EVERY_S",
+    "rounds.community.member.worker": "READ_EVERY_S",
+    "rounds.community.orchestrator.coordinator": "BATCH_EVERY_S",
+    "verification.standings_shell": "EXCHANGE_EVERY_S",
     "node.community.seats_shell": "EXCHANGE_EVERY_S",
     "testing.environment.streams": "SILENCE_S",
     "log.timings": "CLAIM_LEASE_S",
@@ -28,7 +28,7 @@ _POLLS = {
 # These have little to do with rounds, and are slowed down further.
 _FREQUENT = {
     "log.timings": "HEARTBEAT_S IDLE_HEARTBEAT_S QUIET_S TRAFFIC_S",
-    "features.verification.verifier_shell": "TRUST_REFRESH_S",
+    "verification.verifier_shell": "TRUST_REFRESH_S",
     "storage.dataset_service": "UPKEEP_S",
     "orchestrator.controller": "IMPROVE_S",
     "orchestrator.leader_takeover": "LEASE_POLL_S",
@@ -50,7 +50,7 @@ def coarse_time(polls: int, chunks: int) -> Iterator[None]:
     """Applies these factors within the `with` block."""
     tables = (_POLLS, polls), (_FREQUENT, _FREQUENT_FACTOR * polls), (_CHUNKS, chunks)
     # A module that is imported during the block would keep the changed values.
-    for name in ("features.diloco.worker", "features.diloco.open_swarm.coordinator"):
+    for name in ("rounds.worker", "rounds.open_swarm.coordinator"):
         import_module(f"p2pnet.{name}")
     constants = [
         (name, vars(import_module(f"p2pnet.{module}"))[name], factor)

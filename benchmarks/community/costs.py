@@ -23,18 +23,18 @@ import zstandard
 from benchmarks.community.workload import LENGTH, VOCABULARY, write_model
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
-from p2pnet.features.diloco.algorithm import outer_step
-from p2pnet.features.diloco.algorithm.outer_optimizer import OuterOptimizer
-from p2pnet.features.diloco.algorithm.outer_step import OuterStep
-from p2pnet.features.language.checkpoints.random_weights import RandomWeights
-from p2pnet.features.language.import_export import network_of
-from p2pnet.features.language.models.families import design
-from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer
-from p2pnet.features.sim.community.members import FINGERPRINT
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import trained_values
 from p2pnet.graph.spec import load_spec
+from p2pnet.language.checkpoints.random_weights import RandomWeights
+from p2pnet.language.import_export import network_of
+from p2pnet.language.models.families import design
+from p2pnet.language.models.pretraining import pretraining_files, pretraining_optimizer
+from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm.outer_optimizer import OuterOptimizer
+from p2pnet.rounds.algorithm.outer_step import OuterStep
+from p2pnet.sim.community.members import FINGERPRINT
 from p2pnet.testing.environment.bandwidth import SharedLink
 from p2pnet.testing.environment.event_loop import ProcessLoop, running
 from p2pnet.testing.environment.world import World

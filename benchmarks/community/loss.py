@@ -53,19 +53,19 @@ from benchmarks.processes import Skipped
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
-from p2pnet.features.diloco.algorithm import outer_step
-from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, RoundStart
-from p2pnet.features.diloco.orchestrator.round_ledger import ledger_for
-from p2pnet.features.diloco.planning.round_planner import plan_round
-from p2pnet.features.diloco.planning.round_sizes import Conditions
-from p2pnet.features.language.checkpoints.random_weights import RandomWeights
-from p2pnet.features.language.import_export import USUAL_CLIP_NORM, States, network_of
-from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import MATRICES
 from p2pnet.graph.lr_schedule import usual_schedule
 from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.language.checkpoints.random_weights import RandomWeights
+from p2pnet.language.import_export import USUAL_CLIP_NORM, States, network_of
+from p2pnet.language.models.pretraining import pretraining_files, pretraining_optimizer
 from p2pnet.log.jobs import Job, TrainingTerms
+from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm.inner_loop import Data, InnerLoop, RoundStart
+from p2pnet.rounds.orchestrator.round_ledger import ledger_for
+from p2pnet.rounds.planning.round_planner import plan_round
+from p2pnet.rounds.planning.round_sizes import Conditions
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.local_trainer import LocalTrainer

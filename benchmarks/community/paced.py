@@ -29,7 +29,7 @@ from benchmarks.runtime import models
 from benchmarks.runtime.home_links import HomeLinks
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
-from p2pnet.client.inspection.job_timeline import timeline_lines
+from p2pnet.inspection.job_timeline import timeline_lines
 
 SAMPLE_S = 4.0  # on a machine of speed 1
 TRACES = Path("build", "traces")

@@ -17,8 +17,8 @@ import numpy as np
 from p2pnet import cli
 from p2pnet.base.driver import loop_time
 from p2pnet.data.packing import sample_lengths
-from p2pnet.features.diloco.algorithm.assignments import Assignment
-from p2pnet.features.diloco.algorithm.inner_loop import Data, InnerLoop, Progress
+from p2pnet.rounds.algorithm.assignments import Assignment
+from p2pnet.rounds.algorithm.inner_loop import Data, InnerLoop, Progress
 
 _running = ContextVar[tuple[Data, Assignment]]("inner loop")
 

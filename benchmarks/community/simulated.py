@@ -22,9 +22,9 @@ from benchmarks.community import costs
 from benchmarks.community.swarm import Computer, Setup, Swarm
 from benchmarks.community.workload import BATCH, llama
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
-from p2pnet.features.diloco.planning.round_sizes import FROZEN_PASS_TOKENS
-from p2pnet.features.sim.scenarios.distribution import BLOCKS
-from p2pnet.features.sim.scenarios.distribution import SCENARIO as DISTRIBUTION
+from p2pnet.rounds.planning.round_sizes import FROZEN_PASS_TOKENS
+from p2pnet.sim.scenarios.distribution import BLOCKS
+from p2pnet.sim.scenarios.distribution import SCENARIO as DISTRIBUTION
 
 COMMUNITY, ONE = "community", "one machine"
 TOKENS, TOKENS_PER_S, CORES = 1024, 404.0, 8  # of a sample; of each machine

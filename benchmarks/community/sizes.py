@@ -20,8 +20,8 @@ from benchmarks.community.simulated import COMMUNITY, Span, time_job
 from benchmarks.community.swarm import Computer, Setup
 from benchmarks.community.workload import llama
 from benchmarks.runtime.results import Line, Results, Run, summarize
-from p2pnet.features.diloco.community.orchestrator.trust import REGISTERED_RATE
-from p2pnet.features.diloco.planning.trainer_slots import average_trainers
+from p2pnet.rounds.community.orchestrator.trust import REGISTERED_RATE
+from p2pnet.rounds.planning.trainer_slots import average_trainers
 
 _MODEL, _RANK = llama(576, 1536, 2, 9), 110
 _PARAMETER_S, _BYTE_S = 15e-9, 2e-9  # see `Costs`

@@ -21,17 +21,17 @@ import numpy as np
 
 from benchmarks.community.costs import TRAINING, Meter, MeteredCompute
 from p2pnet.base.driver import loop_time
-from p2pnet.features.diloco.algorithm import inner_loop, outer_step
-from p2pnet.features.diloco.algorithm.assignments import Assignment, Positions, first
-from p2pnet.features.diloco.algorithm.inner_loop import InnerLoop, Progress, RoundStart
-from p2pnet.features.diloco.host import round_samples
-from p2pnet.features.diloco.host.round_samples import locate
-from p2pnet.features.diloco.host.round_trainer import RoundTrainer
-from p2pnet.features.language.export import frozen_network
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import WEIGHT_BYTES, trained_values
 from p2pnet.graph.stages import stages_of
+from p2pnet.language.export import frozen_network
 from p2pnet.orchestrator.training.journal import Journal
+from p2pnet.rounds.algorithm import inner_loop, outer_step
+from p2pnet.rounds.algorithm.assignments import Assignment, Positions, first
+from p2pnet.rounds.algorithm.inner_loop import InnerLoop, Progress, RoundStart
+from p2pnet.rounds.host import round_samples
+from p2pnet.rounds.host.round_samples import locate
+from p2pnet.rounds.host.round_trainer import RoundTrainer
 from p2pnet.v1.pnode_pb2 import Unit
 from p2pnet.vnode.state import PARAM, encode_state, view_state
 

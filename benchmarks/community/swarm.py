@@ -28,14 +28,8 @@ from benchmarks.runtime.home_links import Speed
 from p2pnet.api.async_network import AsyncNetwork
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client import auto_settings, submission
-from p2pnet.client.training.job_feeder import Feeding
+from p2pnet.community.charters import charter_actions
 from p2pnet.data.token_samples import write_samples
-from p2pnet.features.diloco.community.orchestrator.trust import Trust
-from p2pnet.features.governance.charters import charter_actions
-from p2pnet.features.sim.community.members import DETECTION_S, FINGERPRINT
-from p2pnet.features.sim.community.users import MemberSession, User
-from p2pnet.features.sim.sample_networks import OWNER_KEY
-from p2pnet.features.sim.training_swarm import ErrorCollector
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.graph.compiled import CompiledGraph
@@ -50,6 +44,11 @@ from p2pnet.records.community import Community
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.service import open_service, service_id_of
 from p2pnet.records.validators import open_record
+from p2pnet.rounds.community.orchestrator.trust import Trust
+from p2pnet.sim.community.members import DETECTION_S, FINGERPRINT
+from p2pnet.sim.community.users import MemberSession, User
+from p2pnet.sim.sample_networks import OWNER_KEY
+from p2pnet.sim.training_swarm import ErrorCollector
 from p2pnet.storage.peers_role import view_of
 from p2pnet.testing.environment import dialing
 from p2pnet.testing.environment.event_loop import ProcessLoop
@@ -58,6 +57,7 @@ from p2pnet.testing.environment.machine import WALL_MS
 from p2pnet.testing.environment.world import Machine, World
 from p2pnet.testing.nodes.pnode import SimulatedPNode
 from p2pnet.testing.nodes.rpc import Server, clocks_of, scaled_blobs
+from p2pnet.training.job_feeder import Feeding
 from p2pnet.v1 import common_pb2
 
 T = TypeVar("T")

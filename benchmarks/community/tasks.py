@@ -20,8 +20,8 @@ from benchmarks.processes import Process, Processes, Skipped, cpu_s_with_command
 from benchmarks.runtime import models
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
-from p2pnet.client.training.task_recipe import TASK_BATCH_SIZE, TASK_LR_FACTOR, task_epochs
 from p2pnet.graph.adapters import NARROW_LR
+from p2pnet.training.task_recipe import TASK_BATCH_SIZE, TASK_LR_FACTOR, task_epochs
 
 PEFT, TRANSFORMERS, FEW_SHOT = "peft", "transformers", "five examples"
 FEW_ROWS, PROMPT_EXAMPLES, STEP_ROWS = 2000, 5, (1, 2, 8, 32)

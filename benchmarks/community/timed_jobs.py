@@ -26,7 +26,7 @@ from benchmarks.community.machines import (
 from benchmarks.processes import Processes
 from benchmarks.runtime.home_links import HomeLinks, Speed
 from benchmarks.runtime.rounds_at_home import FAST
-from p2pnet.client.inspection.job_timeline import timeline_lines
+from p2pnet.inspection.job_timeline import timeline_lines
 
 EARLIER, TIMED = "earlier", "timed"  # the networks of the two jobs
 VERIFIED, REGISTERED = "verified", "registered"

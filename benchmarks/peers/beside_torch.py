@@ -20,8 +20,8 @@ from torch import Tensor, nn
 import p2pnet
 from benchmarks.peers import control
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.memory import host_bytes
+from p2pnet.language.text.tokenizer import PretrainedTokenizer
 from tests.support.scripted_model import config, tokenizer_files
 
 RATE, WARMUP, STEPS = 1e-2, 2, 6  # learning rate; warm-up steps; timed steps

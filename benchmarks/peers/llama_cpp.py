@@ -26,7 +26,7 @@ import psutil
 from gguf import GGMLQuantizationType as Type
 
 from benchmarks.peers import control
-from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.language.checkpoints.checkpoint import open_checkpoint
 
 SERVER = "llama-server"
 _START_S = 60.0

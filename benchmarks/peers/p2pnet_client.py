@@ -22,12 +22,12 @@ from benchmarks.peers import control, timing
 from p2pnet.client import Network
 from p2pnet.client.inference.own_node import STANDBY
 from p2pnet.client.inference.serving import Serving
-from p2pnet.features.language.generation.generator import TextGenerator
-from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.generation.speculative_decoding import Draft, Speculator
 from p2pnet.graph.colocation import regrouped
 from p2pnet.graph.spec import load_spec
+from p2pnet.language.generation.generator import TextGenerator
+from p2pnet.language.generation.speculative_decoding import Draft, Speculator
 from p2pnet.v1 import control_pb2
+from p2pnet.vnode.inference.sampling import Sampling
 
 _WRITE_S = 200.0
 _WAIT_S = 60.0  # only reached if something hangs
@@ -85,7 +85,7 @@ class _Peer:
     def submit_language(self, name: str, settings: dict[str, Any], **terms: Any) -> dict[str, Any]:
         """Submits the transformer of `language`. The hosts initialize its weights."""
         from benchmarks.peers.language import CONTEXT, Language
-        from p2pnet.client.from_torch.models import spec_of
+        from p2pnet.from_torch.models import spec_of
 
         spec = spec_of(
             Language(),

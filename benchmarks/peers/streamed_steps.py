@@ -24,12 +24,12 @@ from benchmarks.one_pack import random_states
 from benchmarks.peers import control
 from benchmarks.runtime.models import CONFIGS
 from p2pnet.data.packing import pack
-from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.streaming import streamed_vnodes
 from p2pnet.graph.training_mode import mode_of
+from p2pnet.language.models.families import design
 from p2pnet.platforms.system import share_heap, trim_heap
 from p2pnet.vnode.executor import keep_memory
 from p2pnet.vnode.streaming.disk_state import CheckedFile, DiskState

@@ -17,8 +17,8 @@ from benchmarks.runtime.nodes import OneCpu
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 from p2pnet.base.units import CPU
-from p2pnet.features.verification.comparison import TOLERANCE
 from p2pnet.node.hardware import find_devices
+from p2pnet.verification.comparison import TOLERANCE
 
 _RUN_S = 500.0  # only reached if something hangs
 _TEXTS, _IMAGES = 8, 64

@@ -17,7 +17,7 @@ from pathlib import Path
 from benchmarks.processes import Failed, Processes, Skipped
 from benchmarks.runtime.nodes import Swarm, on_core
 from benchmarks.systems import ROOT
-from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
+from p2pnet.demo.virtual_internet import Internet, missing_requirement
 
 _NETEM = ("tc", "qdisc", "add", "dev", "lo", "root", "netem", "delay", "1ms")
 _TAPS = ("vde_switch", "wirefilter")

@@ -13,7 +13,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from benchmarks.processes import Skipped
 from benchmarks.runtime.results import Run
 from p2pnet.errors import UsageError
-from p2pnet.features.language.checkpoints.hub import download
+from p2pnet.language.checkpoints.hub import download
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SMOL_LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"

@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
-from p2pnet.features.dashboard.metrics import Sample, write
+from p2pnet.dashboard.metrics import Sample, write
 from p2pnet.v1.control_pb2 import FiguresReply, Traffic
 
 CAPABILITIES = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops")

@@ -9,8 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 
-from p2pnet import wiring
 from p2pnet.api.async_network import AsyncNetwork
+from p2pnet.api.community import Governance
+from p2pnet.api.model_import import ModelImporter
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
@@ -18,40 +19,30 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client import datasets, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.dataset_withdrawal import withdraw
-from p2pnet.client.from_torch.torch_settings import described_loss, described_optimizer
-from p2pnet.client.inspection.dataset_contents import list_rows, read_samples, row_of
-from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.networks import NetworkRef, network_name
 from p2pnet.client.session import Session
-from p2pnet.client.training import jobs as training_jobs
-from p2pnet.client.training.chosen_columns import with_columns
-from p2pnet.client.training.community_data import mix_references
-from p2pnet.client.training.data_sources import Data, opened
-from p2pnet.client.training.language_data import DATA_PREVIEW, is_checkpoint
+from p2pnet.community.dataset_withdrawal import withdraw
 from p2pnet.errors import LocalError, UsageError
+from p2pnet.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.hops.tensors import Array
+from p2pnet.inspection.dataset_listing import list_rows, row_of
+from p2pnet.inspection.describe import member_json
 from p2pnet.net import identity
 from p2pnet.records.dataset_sources import check_license
 from p2pnet.records.manifest import Terms
+from p2pnet.training import jobs as training_jobs
+from p2pnet.training.data.chosen_columns import with_columns
+from p2pnet.training.data.community_data import mix_references
+from p2pnet.training.data.data_sources import Data, opened
+from p2pnet.training.data.dataset_contents import read_samples
+from p2pnet.training.data.language_data import is_checkpoint
 
 if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
     from p2pnet.graph.compiled import CompiledGraph
-
-if TYPE_CHECKING or wiring.is_installed("governance"):
-    from p2pnet.features.governance.client import Governance
-else:
-    Governance = wiring.MissingClass("governance")
-if TYPE_CHECKING or wiring.is_installed("language"):
-    from p2pnet.features.language.model_import import ModelImporter
-else:
-    ModelImporter = wiring.MissingClass("language")
-
-__all__ = ["AsyncClient", "Governance", "ModelImporter"]
 
 LIST_NETWORKS_S = 60.0
 TICKETS_EVERY_S = 2.0
@@ -265,7 +256,7 @@ class AsyncClient(Governance, ModelImporter):
             spec: str | Path | Mapping[str, Any] = Path(model) if isinstance(model, str) else model
             graph = load_spec(spec, overrides=overrides)
         else:
-            from p2pnet.client.from_torch import models
+            from p2pnet.from_torch import models
 
             spec = models.spec_of(
                 model,
@@ -366,8 +357,10 @@ class AsyncClient(Governance, ModelImporter):
             reward: as for `train`: show prompts, and the answers as this reward parses them.
             objective: as for `train`; by default `dpo` for rows that are only preference pairs.
         """
+        from p2pnet.training.data.preview import preview
+
         model = network_name(model)
-        preview, options = DATA_PREVIEW.load(), (max_length, samples, lines, reward, objective)
+        options = (max_length, samples, lines, reward, objective)
         if is_checkpoint(model):
             return await preview(self.session, model, ref, *options)
         network = await self.network(model)

@@ -1,44 +1,30 @@
-"""`AsyncNetwork`: the core's methods for one network, and those that features add."""
+"""`AsyncNetwork`, the client's handle of one network. `Network` is its blocking version."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
-from p2pnet import wiring
+from p2pnet.api.host_standing import HostStanding
+from p2pnet.api.language_model import LanguageModel
+from p2pnet.api.network_inference import NetworkInference
+from p2pnet.api.network_trainer import NetworkTrainer
+from p2pnet.api.network_weights import NetworkWeights
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.inference.network_inference import NetworkInference
-from p2pnet.client.session import Session
-from p2pnet.client.training.chosen_columns import with_columns
-from p2pnet.client.training.community_data import mix_references
-from p2pnet.client.training.data_sources import Data, opened
-from p2pnet.client.training.epochs import from_hugging_face, is_data
-from p2pnet.client.training.fine_tuning import USUAL_ADAPTER, BaseModel, FineTuning, resolve
-from p2pnet.client.training.trainer import NetworkTrainer
-from p2pnet.client.weights import FILE_SUFFIXES, GGUF, Exported, NetworkWeights
+from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported
 from p2pnet.errors import UsageError
-
-if TYPE_CHECKING or wiring.is_installed("language"):
-    from p2pnet.features.language.client import LanguageModel
-else:
-    LanguageModel = wiring.MissingClass("language")
-if TYPE_CHECKING or wiring.is_installed("verification"):
-    from p2pnet.features.verification.client import HostStanding
-else:
-    HostStanding = wiring.MissingClass("verification")
-
-__all__ = ["AsyncNetwork", "HostStanding", "LanguageModel"]
+from p2pnet.training.data.chosen_columns import with_columns
+from p2pnet.training.data.community_data import mix_references
+from p2pnet.training.data.data_sources import Data, opened
+from p2pnet.training.epochs import from_hugging_face, is_data
+from p2pnet.training.fine_tuning import USUAL_ADAPTER, BaseModel, FineTuning, resolve
 
 # The options of `train` and of `begin_job` that are no part of a job's terms.
 _ATTACHED_OPTIONS = "on_step", "on_epoch", "on_notice", "callbacks", "log", "progress", "resume"
 _DETACHED_OPTIONS = ("after",)
-
-RELEASE_SIGNER: wiring.Hook[Callable[[Session, str, Path], Awaitable[Callable[[Path], Path]]]] = (
-    wiring.Hook("release signer")
-)
 
 
 class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference, NetworkWeights):
@@ -162,12 +148,14 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
                 or the format cannot represent it. For ONNX, a package may be missing.
             ForgedError: the network is a release, and its weights differ from the signed ones.
         """
+        from p2pnet.community.releases.release_keys import signer as release_signer
+
         path, signer = Path(directory), None
         if sign:
             if not self.info.charter:
                 raise UsageError("only a release is signed: name the model by its charter's id")
             session, charter_id = self._client.session, self.info.charter.partition("@")[0]
-            signer = await with_timeout(RELEASE_SIGNER.load()(session, charter_id, Path(sign)))
+            signer = await with_timeout(release_signer(session, charter_id, Path(sign)))
         suffix = path.suffix.lower()
         has_tokenizer = bool((await self.graph()).tokenizer)
         is_checkpoint = has_tokenizer and suffix not in FILE_SUFFIXES
@@ -182,7 +170,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             )
         else:
             written = await self._export_file(path, step)
-            if has_tokenizer and wiring.is_installed("language"):
+            if has_tokenizer:
                 await LanguageModel._export_license(self, path)
         if signer is not None:
             await asyncio.to_thread(signer, path)

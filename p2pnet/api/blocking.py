@@ -40,20 +40,24 @@ from typing import (
     Unpack,
 )
 
-from p2pnet.api.async_client import AsyncClient, Governance, ModelImporter
-from p2pnet.api.async_network import AsyncNetwork, HostStanding, LanguageModel
+from p2pnet.api.async_client import AsyncClient
+from p2pnet.api.async_network import AsyncNetwork
+from p2pnet.api.community import Governance
+from p2pnet.api.host_standing import HostStanding
+from p2pnet.api.language_model import LanguageModel
+from p2pnet.api.model_import import ModelImporter
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.callbacks import Callback, FunctionCallback
 from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
 from p2pnet.client.networks import NetworkRef
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training.audits import Audit
-from p2pnet.client.training.epochs import EpochBatches, epochs_of, is_data
 from p2pnet.errors import CancelledByUs
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread
 from p2pnet.platforms.processes import next_of
 from p2pnet.records.manifest import community_of
+from p2pnet.training.audit.audited_run import Audit
+from p2pnet.training.epochs import EpochBatches, epochs_of, is_data
 
 if TYPE_CHECKING:
     from torch import nn

@@ -90,3 +90,8 @@ class Causality:
         wall_ms = self._wall_ms()
         with self._lock:
             return self._clock.merge(received, wall_ms)
+
+
+def date_text(at_ms: int, pattern: str = "%Y-%m-%d %H:%M") -> str:
+    """Formats a time in this machine's time zone."""
+    return time.strftime(pattern, time.localtime(at_ms / 1000))

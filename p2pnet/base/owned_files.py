@@ -16,7 +16,7 @@ from p2pnet.errors import file_errors
 from p2pnet.platforms.permissions import is_private, make_private
 
 _ID = r"[0-9a-f]{32}"
-# Paths relative to the data dir; see `datadir` and `p2pnet.features.hivemind.datadir`. Names that
+# Paths relative to the data dir; see `datadir` and `p2pnet.hivemind.datadir`. Names that
 # start with a dot are temporary files left by a killed node.
 _OURS = re.compile(
     r"identity|owner|governor|authority|lock|control\.(path|sock)|way\d+\.sock"

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pnet.base.clock import date_text
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.input_options import apply_table_options, table_options
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
-from p2pnet.cli.output import Styled, date_text
+from p2pnet.cli.output import Styled
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client
@@ -87,8 +88,8 @@ def register(
 
     JSON: the dataset.
     """
-    from p2pnet.client.training.data_sources import MEM_SCHEME, TrainingData
     from p2pnet.records.readers import readers_of_new_dataset
+    from p2pnet.training.data.data_sources import MEM_SCHEME, TrainingData
 
     if not name or (ref is None) == (named is None):
         raise click.UsageError("give the data and one name for it: NAME REF, or REF --name NAME")
@@ -136,7 +137,7 @@ def list_(common: CommonOptions) -> None:
 @client_options
 def show(name: str, common: CommonOptions) -> None:
     """Show a stored dataset and its holders, or local data named as for `train --data`."""
-    from p2pnet.client.training.data_sources import TrainingData
+    from p2pnet.training.data.data_sources import TrainingData
 
     found = TrainingData(name)
     if (row := found.about()) is None:
@@ -248,7 +249,7 @@ def preview(
     """
     import asyncio
 
-    from p2pnet.client.training.language_data import DATA_PREVIEW
+    from p2pnet.training.data.preview import preview as preview_samples
 
     if replaced:
         if lines or samples is not None or objective or reward:
@@ -265,9 +266,7 @@ def preview(
     count = 3 if samples is None else samples
     with _client_if_needed(common, model, ref) as client:
         if client is None:
-            work = DATA_PREVIEW.load()(
-                None, model, ref[0], max_length, count, lines, reward, objective
-            )
+            work = preview_samples(None, model, ref[0], max_length, count, lines, reward, objective)
             found = asyncio.run(work)
         else:
             found = client.preview_data(
@@ -287,13 +286,13 @@ def _client_if_needed(
     common: CommonOptions, model: str, refs: Sequence[str]
 ) -> Iterator[Client | None]:
     """A checkpoint and data that peers do not store need no node."""
-    from p2pnet.client.training.language_data import is_checkpoint
     from p2pnet.data import hub
     from p2pnet.data.corpora import is_text
     from p2pnet.data.datasets import is_local
     from p2pnet.data.mixtures import split_weight
     from p2pnet.data.references import rows_of, share_of
     from p2pnet.errors import UsageError
+    from p2pnet.training.data.language_data import is_checkpoint
 
     places = [share_of(split_weight(ref)[0])[0] for ref in refs]
     names = [rows_of(place)[0] for place in places if not (is_text(place) or is_local(place))]
@@ -313,10 +312,11 @@ def _replaced_replies(
 ) -> list[dict[str, Any]]:
     import asyncio
 
-    from p2pnet.client.training.community_data import mix_references
-    from p2pnet.client.training.language_data import LANGUAGE_DATA, is_checkpoint
+    from p2pnet.training.data.community_data import mix_references
+    from p2pnet.training.data.language_data import is_checkpoint
+    from p2pnet.training.data.preview import replaced_replies
 
-    find = LANGUAGE_DATA.load().replaced_replies
+    find = replaced_replies
     with _client_if_needed(common, model, refs) as client:
         if client is None:
             return asyncio.run(find(None, model, refs, max_length))
@@ -402,7 +402,7 @@ def _dropped_lines(row: dict[str, Any]) -> Iterator[str]:
 
 
 def _count(row: dict[str, Any]) -> str:
-    from p2pnet.client.inspection.dataset_json import count_of
+    from p2pnet.data.dataset_json import count_of
 
     count, unit = count_of(row)
     return f"{count} {unit}{'' if count == 1 else 's'}"

@@ -29,7 +29,7 @@ def find_peer(peer_id: str, common: CommonOptions) -> None:
 
     Exits with 1 if it is unknown. JSON: {"peer_id", "addrs"}.
     """
-    from p2pnet.client.inspection import dht as lookups
+    from p2pnet.inspection import dht as lookups
 
     found = common.ask(lookups.find_peer, peer_id)
     common.print(found, _peer_text(found))
@@ -51,7 +51,7 @@ def get(key: str, common: CommonOptions) -> None:
     allocation: network_id, vnode, host, addrs, claimant, role, lease_s, owner
     service: as in `p2pnet service show`
     """
-    from p2pnet.client.inspection import dht as lookups
+    from p2pnet.inspection import dht as lookups
 
     records = common.ask(lookups.get, key)
     common.print(records, _records_text(records))
@@ -77,7 +77,7 @@ def providers(key: str, common: CommonOptions) -> None:
 
     Exits with 1 if the network is unknown. JSON: a list of {"peer_id", "addrs"}, perhaps empty.
     """
-    from p2pnet.client.inspection import dht as lookups
+    from p2pnet.inspection import dht as lookups
 
     peers = common.ask(lookups.providers, key)
     lines = chain.from_iterable(map(_peer_text, peers))
@@ -92,7 +92,7 @@ def stats(common: CommonOptions) -> None:
     JSON: peers, holders, records, record_bytes, records_refused, round_trip_s, requests_sent and
     others.
     """
-    from p2pnet.client.inspection import dht as lookups
+    from p2pnet.inspection import dht as lookups
 
     counts = common.ask(lookups.stats)
     lines = (f"{_label(name):24}  {_amount(name, count)}" for name, count in counts.items())

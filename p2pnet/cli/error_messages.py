@@ -60,7 +60,7 @@ def advising_restart(client: Client | QueryClient) -> Iterator[None]:
     except (NotFoundError, SpecError):
         raise
     except P2PNetError as error:
-        from p2pnet.client.inspection.node_health import RESTART, why_restart
+        from p2pnet.inspection.node_health import RESTART, why_restart
 
         with suppress(P2PNetError):
             if why := why_restart(client.run(client.session.info(), timeout_s=2.0)):

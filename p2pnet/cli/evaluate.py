@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import click
 
-from p2pnet import wiring
 from p2pnet.base.text import counted, printable
 from p2pnet.cli.input_options import apply_table_options, release_option, table_options
 from p2pnet.cli.options import Command, CommonOptions, Integer, client_options
@@ -18,10 +17,6 @@ from p2pnet.errors import UsageError
 WIDE = 12  # the most classes whose confusion matrix fits a terminal
 PAIRS_SHOWN = 20
 MISTAKE_CHARS_SHOWN = 80
-
-COMPARISON_TEXT: wiring.Hook[Callable[[Mapping[str, Any]], Iterator[str]]] = wiring.Hook(
-    "comparison text"
-)
 
 
 @click.command(cls=Command, example="evaluate tuned --data held-out.jsonl")
@@ -92,14 +87,15 @@ def evaluate(
     learned_little: whether it has under half of the new examples right, which also warns
     changes: some replies, each {"kind", "question", "before", "after"}
     """
-    from p2pnet.client.training.data_sources import TrainingData
+    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.quality.comparison_text import comparison_lines
 
     if against:
         if refs or max_length or confusion or reward or reply_length:
             raise UsageError("--against brings its own questions: leave out --data and its options")
         with common.connect() as client:
             compared = client.network(name).compare(against)
-        common.print(compared, COMPARISON_TEXT.load()(compared))
+        common.print(compared, comparison_lines(compared))
         return
     if not refs:
         raise click.UsageError("Missing option '--data', or '--against' to compare two models.")

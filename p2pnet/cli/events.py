@@ -45,10 +45,10 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
     """
     from p2pnet.base.clock import wall_ms
     from p2pnet.base.keys import short
-    from p2pnet.client.inspection import node_events
-    from p2pnet.client.inspection import trace as ask
-    from p2pnet.client.inspection.describe import member_json
-    from p2pnet.client.inspection.event_messages import with_names
+    from p2pnet.inspection import node_events
+    from p2pnet.inspection import trace as ask
+    from p2pnet.inspection.describe import member_json
+    from p2pnet.inspection.event_messages import with_names
 
     try:
         after = node_events.since_of(since, wall_ms())
@@ -103,10 +103,10 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     from p2pnet.base.clock import wall_ms
     from p2pnet.base.datadir import write_shared
     from p2pnet.base.keys import short
-    from p2pnet.client.inspection import node_events
-    from p2pnet.client.inspection import trace as ask
-    from p2pnet.client.inspection.chrome_trace import chrome_trace
-    from p2pnet.client.inspection.job_timeline import job_timeline
+    from p2pnet.inspection import node_events
+    from p2pnet.inspection import trace as ask
+    from p2pnet.inspection.chrome_trace import chrome_trace
+    from p2pnet.inspection.job_timeline import job_timeline
 
     with common.connect() as client:
         shown, timeline = client.run(ask.trace(client.session, name))

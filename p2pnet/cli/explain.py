@@ -42,7 +42,7 @@ def explain(name: str, common: CommonOptions) -> None:
     `now` is {"host", "epoch", "expires_in_s", "committed_step", "state_digest"}; unknown values are
     null.
     """
-    from p2pnet.client.inspection.explain import explain as ask
+    from p2pnet.inspection.explain import explain as ask
 
     with common.connect() as client:
         shown = client.run(ask(client.session, name))

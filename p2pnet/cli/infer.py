@@ -27,9 +27,9 @@ from p2pnet.errors import UnreachableError, UsageError
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Network
-    from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.graph.compiled import CompiledGraph
     from p2pnet.hops.tensors import Array
+    from p2pnet.training.data.data_sources import TrainingData
 
 TABLES = (".csv", ".parquet")
 MISSING_SHOWN = 8
@@ -169,9 +169,9 @@ def _write_outputs(network: Network, x: Any, output: Path, common: CommonOptions
     import numpy as np
 
     from p2pnet.client.inference.batched import Missing
-    from p2pnet.client.training.batches import inputs_by_name
-    from p2pnet.client.training.evaluation import CLASS_LOSSES
     from p2pnet.data.fitting import fit_input
+    from p2pnet.training.batches import inputs_by_name
+    from p2pnet.training.evaluation import CLASS_LOSSES
 
     as_table = output.suffix.lower() in TABLES
     if not as_table and output.suffix.lower() not in ("", ".npy"):
@@ -236,10 +236,10 @@ def _read(sources: tuple[str, ...]) -> Any:
 
 
 def _read_one(ref: str) -> Array | TrainingData:
-    from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.data.arrays import ARRAY_SUFFIXES
     from p2pnet.data.downloads import URLS, downloaded, name_in
     from p2pnet.data.images import has_images
+    from p2pnet.training.data.data_sources import TrainingData
 
     suffix = name_in(ref).suffix.lower()
     is_other = suffix not in ARRAY_SUFFIXES and os.path.isfile(ref) and not has_images(ref)
@@ -253,7 +253,7 @@ def _read_one(ref: str) -> Array | TrainingData:
 
 def _fetch(x: Any, network: Network, name: str = "") -> Any:
     """Replaces dataset references by their input arrays."""
-    from p2pnet.client.training.data_sources import TrainingData
+    from p2pnet.training.data.data_sources import TrainingData
 
     if isinstance(x, dict):
         return {name: _fetch(value, network, name) for name, value in x.items()}

@@ -49,8 +49,8 @@ def begin_log(level: str | None, form: str | None) -> Callable[[str, str], None]
 
 def log_event(event: str, line: str) -> None:
     """Logs a node event, given as a line of JSON."""
-    from p2pnet.client.inspection.event_messages import ROUTINE, TROUBLE, sentence
-    from p2pnet.client.inspection.node_events import parse_event
+    from p2pnet.inspection.event_messages import ROUTINE, TROUBLE, sentence
+    from p2pnet.inspection.node_events import parse_event
 
     ours = logging.getLogger("p2pnet")
     rank = (event not in ROUTINE) + (event in TROUBLE)

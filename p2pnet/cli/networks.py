@@ -261,13 +261,14 @@ def export(
     (before --merge and --weights) in name order: name, dtype and shape, each followed by a zero
     byte, then the little-endian data. `release_digest` is the signed digest or null.
     """
+    from p2pnet.api.network_weights import check_weights_path
+    from p2pnet.client.exported_files import ONNX, signature_path
     from p2pnet.client.release_checks import signed_digest
-    from p2pnet.client.weights import ONNX, check_weights_path, signature_path
 
     if not (output.is_dir() or merge):
         check_weights_path(output)
     if output.suffix.lower() == ONNX:
-        from p2pnet.client.onnx_file import check_onnx
+        from p2pnet.from_torch.onnx_file import check_onnx
 
         check_onnx()
     with common.connect() as client, ProgressBar("writing tensors") as bar:

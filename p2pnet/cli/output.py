@@ -6,7 +6,6 @@ import json
 import math
 import re
 import sys
-import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Self
@@ -60,11 +59,6 @@ def finite(value: Any) -> Any:
     if isinstance(value, list):
         return [finite(inner) for inner in value]
     return value
-
-
-def date_text(at_ms: int, pattern: str = "%Y-%m-%d %H:%M") -> str:
-    """Formats a time in this machine's time zone."""
-    return time.strftime(pattern, time.localtime(at_ms / 1000))
 
 
 def show_key(path: Path, whose: str, as_json: bool) -> None:

@@ -141,9 +141,9 @@ def plan(
     if (epochs or rehearsal is not None) and not (adapter and datasets):
         raise UsageError("--epochs and --rehearsal describe a job: add --adapter r=8 and --data")
     if adapter:
-        from p2pnet.client.inspection.adapter_plan import plan_adapter
-        from p2pnet.client.training.data_sources import TrainingData
-        from p2pnet.client.training.fine_tuning import FineTuning
+        from p2pnet.training.adapter_plan import plan_adapter
+        from p2pnet.training.data.data_sources import TrainingData
+        from p2pnet.training.fine_tuning import FineTuning
 
         request = FineTuning.parse(
             adapter,
@@ -173,11 +173,11 @@ def plan(
 
 def _plan_spec(spec: Path, batch_size: int | None, dataset: str, common: CommonOptions) -> None:
     from p2pnet.client.auto_settings import OPEN, choose, explain
-    from p2pnet.client.training.strategy import strategy_of
     from p2pnet.graph.colocation import regrouped
     from p2pnet.graph.spec import load_spec
     from p2pnet.graph.swarm_defaults import spec_defaults
     from p2pnet.graph.training_mode import mode_of
+    from p2pnet.training.strategy_choice import strategy_of
 
     def load(defaults: Mapping[str, object], chosen: Mapping[str, int]) -> CompiledGraph:
         return regrouped(load_spec(spec, {**defaults, **chosen}))
@@ -209,7 +209,7 @@ def _check_disk(found: dict[str, Any]) -> None:
 
 def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
     from p2pnet.base.units import format_duration
-    from p2pnet.client.training.expected_time import recipe_text
+    from p2pnet.training.expected_time import recipe_text
 
     yield f"{found['name']} fits{'' if found['imported'] else ', once the model is imported'}."
     yield from _training_text(found) if "training" in found else _text(found)

@@ -6,13 +6,12 @@ import json
 import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from p2pnet import wiring
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.jobs import scores_of
@@ -29,17 +28,13 @@ from p2pnet.errors import P2PNetError
 from p2pnet.node.timings import DRAIN_WAIT_S
 
 if TYPE_CHECKING:
-    from p2pnet.client.session import Session
+    pass
 
 T = TypeVar("T")
 
 
 VNODES_LISTED_MAX = 20  # `status` summarizes a larger network by host
 MOVES_LISTED_MAX = 5
-
-COMMUNITY_STATUS: wiring.Hook[
-    Callable[[Session], Coroutine[Any, Any, tuple[dict[str, Any], list[str]] | None]]
-] = wiring.Hook("community status")
 
 
 @click.command(cls=Command, example="members")
@@ -68,7 +63,7 @@ def members(common: CommonOptions) -> None:
     up_bytes_per_s, down_bytes_per_s: its internet bandwidth; 0 until measured
     near_bytes_per_s: its bandwidth on the local network
     """
-    from p2pnet.client.inspection.describe import member_json
+    from p2pnet.inspection.describe import member_json
 
     rows = [member_json(row) for row in common.ask(lambda session: session.members())]
     common.print(rows, _members_text(rows))
@@ -130,7 +125,7 @@ def whereis(name: str, common: CommonOptions) -> None:
     is the claim's term; `role` is primary, or standby for a further replica; `cid` is the provider
     key for other libp2p tools.
     """
-    from p2pnet.client.inspection.network_json import where_json
+    from p2pnet.inspection.network_json import where_json
 
     name, _, vnode = name.partition("/")
     with common.query() as client:
@@ -210,23 +205,25 @@ def status(name: str | None, common: CommonOptions) -> None:
     steps_decided, orchestrator_bytes: steps and report bytes since the last takeover
     traffic: {"from", "to", "bytes_per_s"} between VNodes on different hosts
     """
+    from p2pnet.dashboard.community_state import show
+
     if name is None:
-        if (found := common.ask(COMMUNITY_STATUS.load())) is None:
+        if (found := common.ask(show)) is None:
             raise click.UsageError("Missing argument 'NAME': this node is in no community.")
         common.print(*found)
         return
 
-    from p2pnet.client.inspection.job_timeline import job_timeline, timeline_json
-    from p2pnet.client.inspection.network_json import status_json
-    from p2pnet.client.inspection.progress_view import machines_json, with_names
     from p2pnet.client.machine_names import machine_names
-    from p2pnet.client.training.jobs import RUNNING, WAITING, job_json
+    from p2pnet.inspection.job_timeline import job_timeline, timeline_json
+    from p2pnet.inspection.network_json import status_json
+    from p2pnet.inspection.progress_view import machines_json, with_names
+    from p2pnet.training.jobs import RUNNING, WAITING, job_json
 
     with common.connect() as client:
         session = client.session
         if (policy := client.run(session.policy())).community_id:
             is_whole = name in (policy.name, policy.community_id) and not common.as_json
-            if is_whole and (found := client.run(COMMUNITY_STATUS.load()(session))):
+            if is_whole and (found := client.run(show(session))):
                 common.print(*found)
                 return
         names, me = client.run(machine_names(session)), client.run(session.info()).peer_id
@@ -255,9 +252,9 @@ def _with_names(line: str, names: Mapping[str, str]) -> str:
 
 def _status_text(shown: dict[str, Any]) -> Iterator[str]:
     from p2pnet.client.callbacks import rollouts_line
-    from p2pnet.client.inspection.job_timeline import timeline_lines
-    from p2pnet.client.inspection.progress_view import machine_lines
-    from p2pnet.client.inspection.verification_status import volunteer_lines
+    from p2pnet.inspection.job_timeline import timeline_lines
+    from p2pnet.inspection.progress_view import machine_lines
+    from p2pnet.inspection.verification_status import volunteer_lines
 
     job = shown["job"]
     is_under_way = job and job["state"] in ("running", "waiting")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pnet.base.clock import wall_ms
+from p2pnet.base.clock import date_text, wall_ms
 from p2pnet.base.datadir import read_whole
 from p2pnet.base.text import decode_text
 from p2pnet.base.units import parse_duration
@@ -21,7 +21,7 @@ from p2pnet.cli.options import (
     data_dir_option,
     json_option,
 )
-from p2pnet.cli.output import date_text, print_result
+from p2pnet.cli.output import print_result
 from p2pnet.errors import MalformedError, UsageError, reraised
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def list_(data_dir: Path, as_json: bool) -> None:
 
 
 def _row(found: Ticket) -> dict[str, Any]:
-    from p2pnet.client.inspection.describe import fields
+    from p2pnet.inspection.describe import fields
 
     return fields(found, "network_id peer_id uses until_ms") | {"uses": list(found.uses)}
 

@@ -36,7 +36,7 @@ from p2pnet.platforms.terminal import command_line
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client, Network
-    from p2pnet.client.training.jobs import TrainingOptions
+    from p2pnet.training.jobs import TrainingOptions
 
 _BASE_NAME_CHARS_MAX = 56  # leaves room for "-adapter"
 _DATA_HELP = (
@@ -230,8 +230,8 @@ def train(
         the weights; with --adapter also "network", the adapter's name
     {"network", "steps"}: all that --detach prints, with "seconds_left" if it has an estimate
     """
-    from p2pnet.client.training.data_sources import TrainingData
-    from p2pnet.client.training.fine_tuning import FineTuning
+    from p2pnet.training.data.data_sources import TrainingData
+    from p2pnet.training.fine_tuning import FineTuning
 
     if validation_refs:
         options["validation"] = TrainingData(validation_refs, max_length=max_length, held_out=True)
@@ -310,7 +310,7 @@ def how_to_release(client: Client, network: Network) -> str:
 
 
 def _print_detached(client: Client, network: Network, common: CommonOptions, after: str) -> None:
-    from p2pnet.client.training.expected_time import ESTIMATE_S_MIN, expected_s
+    from p2pnet.training.expected_time import ESTIMATE_S_MIN, expected_s
 
     session, name, job = client.session, network.name, network.job()
     assert job is not None
@@ -346,8 +346,8 @@ def _import_base(client: Client, path: Path) -> Network:
 
 def _digest_of(client: Client, network: Network) -> str | None:
     """Returns the `model_digest`, or None if the owner does not let this user read the weights."""
-    from p2pnet.client.training.commits import logged_digest
     from p2pnet.errors import RefusedError
+    from p2pnet.training.commits import logged_digest
     from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS
 
     try:
@@ -403,7 +403,7 @@ class Progress(ProgressBar, Callback):
         click.echo(f"p2pnet: {printable(text)}", err=True)
 
     def status(self) -> WorkStatus:
-        from p2pnet.client.inspection.progress_view import progress_text
+        from p2pnet.inspection.progress_view import progress_text
 
         done, total = self.done, self.total
         if total is None and not done:

@@ -15,11 +15,11 @@ from p2pnet.base.progress_shell import timeouts_paused
 from p2pnet.base.tasks import ask_each, call_each, cancellable
 from p2pnet.base.waits import working
 from p2pnet.client.connection import online_trusted, raise_refusal
-from p2pnet.client.inspection.dataset_json import descriptor_json
 from p2pnet.client.replicated_logs import QUERIED_MAX
 from p2pnet.client.session import Session
 from p2pnet.data import token_shards
 from p2pnet.data.arrays import Samples
+from p2pnet.data.dataset_json import descriptor_json
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.references import public_source
 from p2pnet.data.shards import assemble, encode_shards, part_samples
@@ -51,6 +51,7 @@ from p2pnet.records.policy import Policy
 from p2pnet.storage.dataset_service import COPIES, KEEP_TIMEOUT_S, nearest
 from p2pnet.storage.transfers import transfer_s
 from p2pnet.v1 import common_pb2, data_pb2, records_pb2
+from p2pnet.v1.data_pb2 import DatasetStatus
 
 logger = logging.getLogger(__name__)
 
@@ -521,3 +522,14 @@ async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
 def content_json(samples: Samples, source: str) -> dict[str, Any]:
     """Describes local data with the keys of `dataset_json`."""
     return descriptor_json(records_pb2.Dataset(**_describe(samples, source)))
+
+
+async def stored_datasets(session: Session) -> tuple[Held, Mapping[str, DatasetStatus]]:
+    """All datasets, and in a community their statuses."""
+    policy = await session.policy()
+    if policy.serves_strangers:
+        return await kept(session), {}
+    held, statuses = await held_by_trusted(session, policy)
+    if statuses is None:
+        raise no_trusted_error(policy)
+    return held, statuses

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 
 from p2pnet.base.units import format_size
-from p2pnet.client.inspection.explain import history_of, states_after
+from p2pnet.client.log_reading import history_of, states_after
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, NotFoundError, RefusedError, ResourceError
 from p2pnet.graph.compiled import CompiledGraph

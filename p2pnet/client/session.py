@@ -24,7 +24,6 @@ from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, raise_refusal
 from p2pnet.client.network_peers import find_orchestrator
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.replicated_logs import find_logs, read_replicated_log, status_of
-from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.errors import (
     ForgedError,
     P2PNetError,
@@ -37,7 +36,7 @@ from p2pnet.errors import (
 )
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Hops
-from p2pnet.hops.refusals import CLOSED, NO_ACCESS, STILL_STORING
+from p2pnet.hops.refusals import CLOSED, NO_ACCESS, STILL_STORING, is_not_orchestrator
 from p2pnet.log.timings import SNAPSHOT_TIMEOUT_S
 from p2pnet.net.rpc.channel import Stream, method_of
 from p2pnet.net.rpc.control_socket import control_channel
@@ -49,8 +48,9 @@ from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import BlobStore, open_state, store_exists
 from p2pnet.storage.chunk_download import ChunkDownload, is_shared
 from p2pnet.storage.download_history import DownloadHistory
-from p2pnet.storage.patches import can_merge, merge_for_client
+from p2pnet.storage.patches import merge_for_client
 from p2pnet.storage.transfers import (
+    CAN_COMPRESS,
     LARGE_BYTES,
     DeltaOffered,
     Transfers,
@@ -406,7 +406,7 @@ class Session(Transfers):
         info = await self.info()
         me, trusted = info.peer_id, open_policy(info.community, info.charter).trusted
         try:
-            return await self._download(ref, into, me, trusted, accepts_delta=can_merge())
+            return await self._download(ref, into, me, trusted, accepts_delta=CAN_COMPRESS)
         except DeltaOffered as offer:
             with suppress(RemoteError):  # mostly, the local node lacks the base
                 data = await merge_for_client(self, me, offer, ref)

@@ -22,7 +22,6 @@ from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.ownership import reclaim
 from p2pnet.client.session import Session
 from p2pnet.client.state_upload import LazyState, StateUpload
-from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.client.training_version import check_trusted_nodes, named_peers
 from p2pnet.client.unloading import unload_idle
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
@@ -30,6 +29,7 @@ from p2pnet.graph import community_presets as presets
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import MATRICES
+from p2pnet.hops.refusals import is_not_orchestrator
 from p2pnet.log.new_entries import first_access
 from p2pnet.log.replication.quorum import first_log_replicas, majority
 from p2pnet.log.timings import SUBMIT_TIMEOUT_S

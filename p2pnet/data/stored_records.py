@@ -47,3 +47,7 @@ def records_info(about: records_pb2.Dataset) -> tuple[int, str]:
     if (match := _SOURCE.fullmatch(about.source)) is None:
         raise NewerError("a dataset of conversations")
     return int(match[1]), match[2]
+
+
+Fields = list[tuple[str, str]]
+"""A sample for people to read: pairs of a label, such as a message's role, and a text."""

@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pnet.errors import SpecError
+from p2pnet.errors import SpecError, UsageError
 from p2pnet.graph.catalogue.components import ADAPTER, COMPONENTS, neighbour_of
 from p2pnet.graph.catalogue.shapes import matrices
 from p2pnet.graph.compiled import CompiledGraph, Node, Optimizer, per_graph
@@ -32,6 +32,7 @@ from p2pnet.graph.draft import (
     usual_warmup,
 )
 from p2pnet.graph.packable import usual_max_length, why_not_packable
+from p2pnet.v1 import log_pb2
 
 RANK_MAX = 1024
 CAUTIOUS_LR = 2e-4  # QLoRA's constant rate for models of 7B parameters
@@ -222,3 +223,12 @@ def _max_length(base: CompiledGraph, adaptation: Adaptation) -> int:
     if base.trainable or not base.context or why_not_packable(base):
         return base.max_length
     return usual_max_length(base)
+
+
+def check_rehearsal(graph: CompiledGraph, terms: log_pb2.JobBegin) -> None:
+    """Raises UsageError if a job has rehearsal, but its network cannot train that."""
+    if terms.HasField("rehearsal") and not can_rehearse(graph):
+        raise UsageError(
+            "rehearsal needs a language model's adapter that trains in rounds of training version "
+            f"4, and {graph.name} is none: train a new one with --adapter r=8,rounds=auto"
+        )

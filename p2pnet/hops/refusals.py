@@ -89,3 +89,9 @@ def bad_request(detail: str) -> RefusedError:
 def clip(reason: str) -> str:
     """Redacts and truncates a reason for peers, since it may quote a peer, a spec or a path."""
     return redacted(reason)[:REASON_CHARS_MAX]
+
+
+def is_not_orchestrator(code: int) -> bool:
+    """Whether a refusal code means that the peer is not the orchestrator, or soon will not be."""
+    # NOT_GRANTED applies to this orchestrator only: the owner may allow other peers.
+    return code == common_pb2.REFUSAL_CODE_NOT_GRANTED or meaning(code) is Meaning.ELSEWHERE

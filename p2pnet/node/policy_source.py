@@ -54,8 +54,7 @@ def load_source(service: str, community_id: str = "") -> MakeSource:
     """Returns a factory for the source of `join --service` or `join LINK`, or else the default.
 
     Raises:
-        UsageError: the service is invalid, or the governance feature is not installed. A node
-            never falls back to hosting everything.
+        UsageError: the service is invalid. A node never falls back to hosting everything.
     """
     if community_id:
         return _SOURCES["community"](community_id)

@@ -29,7 +29,8 @@ from p2pnet.base.datadir import write_whole
 from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal
 from p2pnet.errors import LocalError, NewerError, NotFoundError, ResourceError
 from p2pnet.storage.blob_store import BlobStore, NoRoomError
-from p2pnet.storage.patches import apply_patch, can_merge
+from p2pnet.storage.patches import apply_patch
+from p2pnet.storage.transfers import CAN_COMPRESS
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +62,8 @@ class DeltaStore(BlobStore):
 
     def __init__(self, path: Path, bytes_max: int) -> None:
         super().__init__(path, bytes_max)
-        self.apply: Callable[[bytes, bytes], bytes] | None = apply_patch if can_merge() else None
+        # Like compression, merging needs numpy, which the light install lacks.
+        self.apply: Callable[[bytes, bytes], bytes] | None = apply_patch if CAN_COMPRESS else None
         self._full_copies = BlobStore(path, bytes_max)  # only for reading
         names = [name for name, _ in self._files()]
         found = filter(None, map(_DELTA.fullmatch, names))

@@ -11,14 +11,12 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import Callable
-from functools import cache
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import clip
 from p2pnet.storage.transfers import (
-    CAN_COMPRESS,
     TRANSFER_TIMEOUT_S,
     DeltaOffered,
     Transfers,
@@ -33,12 +31,6 @@ PATCH_BYTES_MAX = 256 << 20  # a patch is held in memory
 
 #: Returns a state, given its base and its patch; raises MalformedError.
 APPLY_PATCH: Hook[Callable[[bytes, bytes], bytes]] = Hook("apply patch")
-
-
-@cache
-def can_merge() -> bool:
-    """Whether this installation can apply patches. Like compression, that needs numpy."""
-    return CAN_COMPRESS and APPLY_PATCH.is_installed
 
 
 def apply_patch(base: bytes, patch: bytes) -> bytes:

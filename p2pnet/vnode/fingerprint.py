@@ -2,7 +2,7 @@
 
 The last bits of a floating-point sum depend on torch's version, the instruction set, the device and
 the number of threads. Machines with equal fingerprints verify each other bit for bit, others within
-a tolerance (`p2pnet.features.verification.comparison`).
+a tolerance (`p2pnet.verification.comparison`).
 
 The first half of a fingerprint covers optimizer steps and random numbers. These have no reductions
 and are the same on nearly all machines, so replicas that apply the same gradients stay

@@ -11,7 +11,7 @@ from typing import Any
 
 from click.testing import CliRunner
 
-from p2pnet.features.sim.commands import sim
+from p2pnet.sim.commands import sim
 
 
 def play(

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING
 import pytest
 from cluster.swarm import Node, Swarm, until
 
-from p2pnet.features.sim.scenario import Report, quantile
-from p2pnet.features.sim.scenarios.detection import SCENARIO
 from p2pnet.gossip.accusations import Observers
 from p2pnet.gossip.failure_detector import Watch
 from p2pnet.net.multiaddr import ip_group
+from p2pnet.sim.scenario import Report, quantile
+from p2pnet.sim.scenarios.detection import SCENARIO
 
 if TYPE_CHECKING:
     from scale import Scale

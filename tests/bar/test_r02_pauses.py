@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from p2pnet.features.sim.scenarios.pauses import SCENARIO
+from p2pnet.sim.scenarios.pauses import SCENARIO
 
 if TYPE_CHECKING:
     from scale import Scale

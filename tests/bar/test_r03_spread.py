@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from p2pnet.features.sim.scenario import Report
-from p2pnet.features.sim.scenarios.spread import SCENARIO
 from p2pnet.gossip import failure_detector, messages
+from p2pnet.sim.scenario import Report
+from p2pnet.sim.scenarios.spread import SCENARIO
 
 if TYPE_CHECKING:
     from scale import Scale

@@ -13,10 +13,10 @@ import pytest
 from many_seeds import failed, play, total, values
 from scale import parts
 
-from p2pnet.features.sim.scenario import quantile
-from p2pnet.features.sim.scenarios.relocation import SCENARIO
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
 from p2pnet.orchestrator.placement.planner import PlacementPlanner
+from p2pnet.sim.scenario import quantile
+from p2pnet.sim.scenarios.relocation import SCENARIO
 
 SHORT = ["--option", "steps=40"]
 

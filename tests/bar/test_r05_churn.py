@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from p2pnet.dht.request_handler import LocalState
-from p2pnet.features.sim.scenario import Report
-from p2pnet.features.sim.scenarios.churn import SCENARIO
+from p2pnet.sim.scenario import Report
+from p2pnet.sim.scenarios.churn import SCENARIO
 
 Figure = Callable[[str], None]
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from p2pnet.features.sim.scenarios.jobs import SCENARIO
 from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
+from p2pnet.sim.scenarios.jobs import SCENARIO
 
 SEED = 3
 SHORT = {

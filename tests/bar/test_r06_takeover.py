@@ -16,9 +16,9 @@ import pytest
 from many_seeds import failed, play, total, values
 from scale import parts
 
-from p2pnet.features.sim.scenario import quantile
-from p2pnet.features.sim.scenarios.takeover import SCENARIO
 from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
+from p2pnet.sim.scenario import quantile
+from p2pnet.sim.scenarios.takeover import SCENARIO
 from p2pnet.testing.environment import nat
 from p2pnet.vnode.hosting import loading
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting

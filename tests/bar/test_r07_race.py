@@ -13,10 +13,10 @@ import pytest
 from many_seeds import failed, play, total
 from scale import parts
 
-from p2pnet.features.sim.scenarios.log import SCENARIO as LOG
-from p2pnet.features.sim.scenarios.race import SCENARIO as RACE
 from p2pnet.log.replication.proposer import Proposer
 from p2pnet.log.replication.replica import LogReplica
+from p2pnet.sim.scenarios.log import SCENARIO as LOG
+from p2pnet.sim.scenarios.race import SCENARIO as RACE
 from p2pnet.v1 import log_pb2
 
 MUTANT_SEEDS_MAX = 60

@@ -15,9 +15,9 @@ import pytest
 from many_seeds import failed, play, total
 from scale import parts
 
-from p2pnet.features.sim.scenarios.partition import SCENARIO
 from p2pnet.log.replication import proposer, reader, replica
 from p2pnet.log.replication import quorum as proof
+from p2pnet.sim.scenarios.partition import SCENARIO
 
 KINDS = ("two halves", "one alone", "a ring", "a deaf half", "two hosts apart")
 SHORT = ["--nodes", "16", "--option", "apart_s=30", "--option", "steps=30"]

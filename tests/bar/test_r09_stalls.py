@@ -17,10 +17,10 @@ import pytest
 from many_seeds import failed, play, total
 from scale import SCALE, parts
 
-from p2pnet.features.sim.scenarios.orchestration import SCENARIO as ORCHESTRATION
-from p2pnet.features.sim.scenarios.stalls import SCENARIO
 from p2pnet.log import history
 from p2pnet.orchestrator.training.step_ledger import Reported, StepLedger
+from p2pnet.sim.scenarios.orchestration import SCENARIO as ORCHESTRATION
+from p2pnet.sim.scenarios.stalls import SCENARIO
 
 CLOCKS = ["--option", "offset_s=3600", "--option", "drift=0.02"]
 REPEATS = ["--option", "repeats=0.5", "--option", "share=0"]

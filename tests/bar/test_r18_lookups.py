@@ -14,8 +14,8 @@ import pytest
 
 from p2pnet.dht import lookup
 from p2pnet.dht.routing_table import RoutingTable
-from p2pnet.features.sim.scenario import Report
-from p2pnet.features.sim.scenarios.lookups import SCENARIO
+from p2pnet.sim.scenario import Report
+from p2pnet.sim.scenarios.lookups import SCENARIO
 
 Figure = Callable[[str], None]
 

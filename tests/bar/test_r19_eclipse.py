@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from p2pnet.dht import lookup, routing_table
-from p2pnet.features.sim.scenario import Report
-from p2pnet.features.sim.scenarios.eclipse import SCENARIO
+from p2pnet.sim.scenario import Report
+from p2pnet.sim.scenarios.eclipse import SCENARIO
 
 Figure = Callable[[str], None]
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from p2pnet.features.sim.scenarios.accusers import SCENARIO
 from p2pnet.gossip.accusations import Referee
+from p2pnet.sim.scenarios.accusers import SCENARIO
 
 if TYPE_CHECKING:
     from scale import Scale

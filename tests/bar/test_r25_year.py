@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from p2pnet.features.sim.scenarios.year import SCENARIO
 from p2pnet.log import compaction
+from p2pnet.sim.scenarios.year import SCENARIO
 from p2pnet.storage.retention import BlobRetention
 
 SHORT = {"days": 12.0, "last_day_s": 1.0}

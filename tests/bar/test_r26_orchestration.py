@@ -17,13 +17,13 @@ import pytest
 from many_seeds import failed, play, total
 from scale import parts
 
-from p2pnet.client.training.feeder import Results
-from p2pnet.client.training.feeder_events import Deliver, StepResult
 from p2pnet.errors import RemoteError
-from p2pnet.features.sim.scenarios.orchestration import SCENARIO
 from p2pnet.log import compaction
 from p2pnet.log.history import History, check_entry
 from p2pnet.orchestrator.training.step_ledger import StepLedger
+from p2pnet.sim.scenarios.orchestration import SCENARIO
+from p2pnet.training.feeder.feeder import Results
+from p2pnet.training.feeder.feeder_events import Deliver, StepResult
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.hosting.tenancy_events import ReadLog
 from p2pnet.vnode.hosting.tenancy_shell import Logs

@@ -18,10 +18,10 @@ from scale import SCALE, parts
 from p2pnet.base import keys
 from p2pnet.dht.operations import RecordSearch
 from p2pnet.dht.store import RecordStore
-from p2pnet.features.sim.scenarios.swarm import SCENARIO
 from p2pnet.gossip import statements
 from p2pnet.gossip.local_member import LocalMember
 from p2pnet.records.record import OpenRecord
+from p2pnet.sim.scenarios.swarm import SCENARIO
 
 SEEDS_AS_WRITTEN = range(10_000)
 SMALL, SMALL_SEEDS = ["--nodes", "4", "--option", "storm_s=2"], range(900)

@@ -1,7 +1,7 @@
 """R27: after all nodes were switched off, a plain `join` brings everything back.
 
 Short form: 1, 2 and 5 nodes with 3 seeds each, off for 10 s, 3 min and 5 days; and 32 nodes once.
-Full form: 20 seeds each. `tests/cluster/features/test_full_shutdown.py` does the same with real
+Full form: 20 seeds each. `tests/cluster/stories/test_full_shutdown.py` does the same with real
 processes.
 """
 
@@ -14,10 +14,10 @@ import pytest
 from many_seeds import failed, play, total, values
 from scale import cases, parts
 
-from p2pnet.features.sim import swarm_builder
-from p2pnet.features.sim.scenario import quantile
-from p2pnet.features.sim.scenarios.blackout import READY_S, SCENARIO
 from p2pnet.gossip import snapshot
+from p2pnet.sim import swarm_builder
+from p2pnet.sim.scenario import quantile
+from p2pnet.sim.scenarios.blackout import READY_S, SCENARIO
 
 OFF_S = 10, 180, 5 * 24 * 3600
 

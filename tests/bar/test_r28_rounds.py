@@ -14,16 +14,16 @@ from collections.abc import Callable, Mapping
 import pytest
 from scale import parts
 
-from p2pnet.features.diloco.open_swarm.round import (
+from p2pnet.rounds.open_swarm.round import (
     Effect,
     Event,
     Failed,
     OuterStepDone,
     Round,
 )
-from p2pnet.features.diloco.open_swarm.verification import RoundVerification
-from p2pnet.features.diloco.planning import sample_shares
-from p2pnet.features.sim.scenarios.diloco import SCENARIO
+from p2pnet.rounds.open_swarm.verification import RoundVerification
+from p2pnet.rounds.planning import sample_shares
+from p2pnet.sim.scenarios.diloco import SCENARIO
 
 FAULTY_HOSTS = {"liars": 0.1}
 
@@ -62,7 +62,7 @@ def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch
 
 
 def test_r28_mutant_that_waits_for_stragglers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pnet.features.diloco.open_swarm.round.STRAGGLER_PATIENCE", 1e6)
+    monkeypatch.setattr("p2pnet.rounds.open_swarm.round.STRAGGLER_PATIENCE", 1e6)
     failures = SCENARIO.play(100, 0).failures
     assert any("a round takes" in failure for failure in failures), failures
 

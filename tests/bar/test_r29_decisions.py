@@ -19,8 +19,8 @@ import pytest
 from governors import DAY_MS, START_MS, Person, initial_charter, key_of, sync_all
 from memory_wire import keypair_of
 
+from p2pnet.community.charters.charter_actions import Governed
 from p2pnet.errors import P2PNetError, UsageError
-from p2pnet.features.governance.charters.charter_actions import Governed
 from p2pnet.records import list_store
 from p2pnet.records.charter import Changes
 from p2pnet.records.proposals import merge_signatures

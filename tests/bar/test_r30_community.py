@@ -7,7 +7,7 @@ community.
 
 Short form: 10 untrusted nodes and 3 rounds with one verifier; 24 and 6 with three. Full form: 200
 untrusted nodes, at least 9 rounds. Each mutant lacks one rule, and runs only until that shows. The
-form with real processes is tests/cluster/features/test_community_among_strangers.py.
+form with real processes is tests/cluster/stories/test_community_among_strangers.py.
 """
 
 from __future__ import annotations
@@ -22,38 +22,38 @@ import pytest
 from scale import Scale
 
 from p2pnet.client.inference.recipients import Recipients
-from p2pnet.features.diloco.community.orchestrator import verification_queue, verifier_draw
-from p2pnet.features.diloco.community.orchestrator.aggregation import Aggregation
-from p2pnet.features.diloco.community.orchestrator.coordinator import CommunityTraining
-from p2pnet.features.diloco.community.orchestrator.penalties import Penalties
-from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound
-from p2pnet.features.diloco.community.orchestrator.referee_record import (
-    RefereeRecord,
-)
-from p2pnet.features.diloco.community.orchestrator.round_clock import RoundClock
-from p2pnet.features.diloco.community.orchestrator.trials import Trials
-from p2pnet.features.diloco.community.orchestrator.trust import Trust
-from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
-from p2pnet.features.diloco.community.orchestrator.verification_queue import (
-    VerificationQueue,
-)
-from p2pnet.features.diloco.community.orchestrator.verification_task import (
-    Ruling,
-    Task,
-)
-from p2pnet.features.diloco.planning import trainer_slots
-from p2pnet.features.governance.migration import migration, succession
-from p2pnet.features.sim.community.colluders import Tactic
-from p2pnet.features.sim.community.odds import Rounds
-from p2pnet.features.sim.scenarios import community, standing
-from p2pnet.features.verification.standings import Standings
+from p2pnet.community.migration import migration, succession
 from p2pnet.graph.draft import ALL
 from p2pnet.log import history
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records import observed_addresses
 from p2pnet.records.community import Community
+from p2pnet.rounds.community.orchestrator import verification_queue, verifier_draw
+from p2pnet.rounds.community.orchestrator.aggregation import Aggregation
+from p2pnet.rounds.community.orchestrator.coordinator import CommunityTraining
+from p2pnet.rounds.community.orchestrator.penalties import Penalties
+from p2pnet.rounds.community.orchestrator.pending_round import PendingRound
+from p2pnet.rounds.community.orchestrator.referee_record import (
+    RefereeRecord,
+)
+from p2pnet.rounds.community.orchestrator.round_clock import RoundClock
+from p2pnet.rounds.community.orchestrator.trials import Trials
+from p2pnet.rounds.community.orchestrator.trust import Trust
+from p2pnet.rounds.community.orchestrator.verification import CommunityVerification
+from p2pnet.rounds.community.orchestrator.verification_queue import (
+    VerificationQueue,
+)
+from p2pnet.rounds.community.orchestrator.verification_task import (
+    Ruling,
+    Task,
+)
+from p2pnet.rounds.planning import trainer_slots
+from p2pnet.sim.community.colluders import Tactic
+from p2pnet.sim.community.odds import Rounds
+from p2pnet.sim.scenarios import community, standing
 from p2pnet.v1.pnode_pb2 import Inspected
+from p2pnet.verification.standings import Standings
 
 Figure = Callable[[str], None]
 

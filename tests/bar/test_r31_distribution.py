@@ -14,7 +14,7 @@ import pytest
 from scale import SCALE
 
 from p2pnet.base.keys import sha256
-from p2pnet.features.sim.scenarios.distribution import SCENARIO
+from p2pnet.sim.scenarios.distribution import SCENARIO
 from p2pnet.storage import chunk_download, chunk_file, chunk_picker, transfers
 
 SHORT = 16

@@ -13,7 +13,7 @@ import pytest
 from real_size_jobs import drawn_job
 from scale import SCALE
 
-from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound
+from p2pnet.rounds.community.orchestrator.pending_round import PendingRound
 from p2pnet.v1.pnode_pb2 import Inspected
 
 FEW_VOLUNTEERS = 6

@@ -4,7 +4,7 @@ Each asks a random one of three trusted nodes, which restart and are partitioned
 machine is banned, and the invitation is revoked, each while one trusted node is off.
 
 Short form: 9 machines and 4 seats. Full form: 80 machines and 60 seats. The form with real
-processes is tests/cluster/features/test_private_community.py.
+processes is tests/cluster/stories/test_private_community.py.
 """
 
 from __future__ import annotations

@@ -14,16 +14,16 @@ from job_swarm import FedSwarm
 from objective_jobs import Owner, write_model
 
 from p2pnet.errors import RefusedError
-from p2pnet.features.diloco.algorithm import outer_step, update_weights
-from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_of, ranges_of
-from p2pnet.features.diloco.algorithm.buckets import buckets_of
-from p2pnet.features.diloco.algorithm.inner_loop import Progress
-from p2pnet.features.diloco.community.member.weights import RoundWeights
-from p2pnet.features.diloco.host.round_trainer import RoundTrainer
-from p2pnet.features.diloco.orchestrator.round_ledger import WholeBatches
-from p2pnet.features.diloco.orchestrator.round_strategy import opened
 from p2pnet.hops.refusals import DRAINING
 from p2pnet.orchestrator.training.journal import Journal
+from p2pnet.rounds.algorithm import outer_step, update_weights
+from p2pnet.rounds.algorithm.assignments import Assignment, assignment_of, ranges_of
+from p2pnet.rounds.algorithm.buckets import buckets_of
+from p2pnet.rounds.algorithm.inner_loop import Progress
+from p2pnet.rounds.community.member.weights import RoundWeights
+from p2pnet.rounds.host.round_trainer import RoundTrainer
+from p2pnet.rounds.orchestrator.round_ledger import WholeBatches
+from p2pnet.rounds.orchestrator.round_strategy import opened
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = [pytest.mark.runs_on("virtual asyncio"), pytest.mark.more]

@@ -24,11 +24,11 @@ from http_caller import OTHER_USER, OWNER, TUNNEL, Request, send, send_as
 from scripted_model import published
 from swarm import Figure, Swarm
 
-from p2pnet.features.dashboard.launch import with_ticket
-from p2pnet.features.dashboard.server import Dashboard
-from p2pnet.features.language.api import server as api_server
-from p2pnet.features.language.api.access import Access
-from p2pnet.features.language.api.guests.server import GuestServer
+from p2pnet.dashboard.launch import with_ticket
+from p2pnet.dashboard.server import Dashboard
+from p2pnet.http_api import server as api_server
+from p2pnet.http_api.access import Access
+from p2pnet.http_api.guests.server import GuestServer
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="its callers need Linux")
 

@@ -34,7 +34,7 @@ from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.bootstrap.link import parse_any_link
 from p2pnet.client import datasets
 from p2pnet.client.connection import raise_refusal
-from p2pnet.client.inspection.explain import history_of
+from p2pnet.client.log_reading import history_of
 from p2pnet.client.tickets import own_keys
 from p2pnet.data.arrays import Samples
 from p2pnet.data.shards import encode_shards

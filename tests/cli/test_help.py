@@ -8,7 +8,6 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from p2pnet import wiring
 from p2pnet.cli import cli
 from p2pnet.cli.options import CommandGroup, Integer, option
 
@@ -88,14 +87,3 @@ def test_help_has_one_line_for_each_command() -> None:
 
 def test_help_all_lists_each_command_once() -> None:
     assert sorted(listed_commands("--help-all")[1]) == sorted(cli.commands)
-
-
-def test_commands_of_missing_features_are_unlisted_and_refused(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(wiring, "find_spec", lambda package: None)
-    lines, commands = listed_commands("--help-all")
-    assert "join" in commands
-    assert "chat" not in commands
-    assert "Governance:" not in lines
-    assert "p2pnet.features.language" in str(CliRunner().invoke(cli, ["chat"]).exception)

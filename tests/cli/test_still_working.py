@@ -8,7 +8,6 @@ from itertools import pairwise
 import click
 import pytest
 from click.testing import CliRunner
-from needs import needs
 
 from p2pnet.base import current_work
 from p2pnet.base.current_work import WorkStatus, current_status, doing
@@ -130,8 +129,8 @@ def test_bar_gives_its_count_and_a_prompt_is_quiet():
     [
         "train x",
         "export x --output o.npz",
-        pytest.param("chat x", marks=needs("language")),
-        pytest.param("propose", marks=needs("governance")),
+        pytest.param("chat x"),
+        "propose",
     ],
 )
 def test_commands_are_watched_unless_they_print_json(monkeypatch, command, flags):

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from memory_client import InMemory
 from memory_swarm import MemorySwarm
-from needs import needs
 from small_network import SMALL
 
 from p2pnet.client.auto_settings import explain
@@ -26,7 +25,7 @@ WEIGHTED = {"loss": {**SMALL["loss"], "config": {"weight": [1.0, 2.0, 3.0]}}}
         ({}, 2, ""),
         ({"micro_batches": 4}, 2, ""),
         ({"lanes": 1}, 1, ""),
-        pytest.param({"check": "auto"}, 1, "", marks=needs("verification")),
+        pytest.param({"check": "auto"}, 1, ""),
         ({"micro_batches": 3}, 1, "micro_batches=3 cannot be divided"),
         ({"replicas": "auto"}, 1, "set `lanes: 2`"),
         (WEIGHTED, 1, "may change its results"),

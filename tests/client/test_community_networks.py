@@ -19,10 +19,10 @@ from small_network import SMALL, small_graph, submit
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.client import auto_settings, ownership, submission
-from p2pnet.client.inspection.network_json import status_json
 from p2pnet.client.networks import NetworkInfo, access_of
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.graph.compiler import from_json
+from p2pnet.inspection.network_json import status_json
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.governed import governed
 from p2pnet.records import credentials

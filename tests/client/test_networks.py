@@ -14,11 +14,11 @@ from memory_swarm import MemorySwarm, Records
 from memory_wire import PendingCall, keypair_of
 from small_network import batch, plain, plain_output, small_graph, submit, train
 
+from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import ownership, submission
 from p2pnet.client import session as module
 from p2pnet.client.inference.batched import infer_all
 from p2pnet.client.inference.routing import InferenceRouter
-from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.orchestrator.controller_shell import (
     CLOSED_TTL_S,

@@ -15,7 +15,6 @@ from memory_wire import contact_of, keypair_of
 from restricted_requests import requests
 from small_network import batch, small_graph, train
 
-from p2pnet import wiring
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import sha256
 from p2pnet.client import submission
@@ -58,7 +57,6 @@ NEVER_SUCCEED = {
     "Orchestrator/Unload",
     "VNode/Compare",
     *(f"{HOPS}:{kind}" for kind in ("follow", "stated", "gradient", "parts", "part", "collect")),
-    *(() if wiring.is_installed("diloco") else ("PNode/Round",)),
 }
 
 

@@ -16,7 +16,7 @@ from small_network import SNAPSHOT_EVERY, submit, train
 
 from p2pnet.base.keys import sha256
 from p2pnet.client import ownership, submission
-from p2pnet.client.inspection.explain import history_of
+from p2pnet.client.log_reading import history_of
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec

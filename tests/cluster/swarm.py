@@ -57,15 +57,11 @@ def until(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
     return value
 
 
-def _installed(slot: str) -> list[str]:
-    return [wiring.TABLE[slot][name] for name in wiring.Slot(slot)]
-
-
 @functools.cache
 def preloaded_fork_server() -> ForkServer:
     """A fork server with the modules of nodes, hosts and clients preloaded."""
-    wired = [target for slot in wiring.TABLE for target in _installed(slot)]
-    wired += [target for name, target in wiring.HOOKS.items() if wiring.Hook(name).is_installed]
+    wired = [target for slot in wiring.TABLE.values() for target in slot.values()]
+    wired += wiring.HOOKS.values()
     return ForkServer(
         *(target.partition(":")[0] for target in wired),
         *(

@@ -88,7 +88,7 @@ def test_the_program_of_the_readme_makes_a_release(tmp_path: Path) -> None:
     [table] = blocks(DOCS / "start/tutorial.md", "text")
     [program] = blocks(ROOT / "README.md", "python")
     (tmp_path / "club.csv").write_text(table)
-    fewer = "from p2pnet.features.language.quality import rehearsal_data\n"
+    fewer = "from p2pnet.training.quality import rehearsal_data\n"
     fewer += "rehearsal_data.OWN_CONVERSATIONS_MAX = 4\n"
     program = fewer + program.replace("HuggingFaceTB/SmolLM2-135M-Instruct", "published")
     with Swarm(tmp_path) as swarm:

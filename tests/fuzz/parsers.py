@@ -37,9 +37,6 @@ from p2pnet.base.keys import parse_canonical, parse_message
 from p2pnet.base.versioned_files import seal, unseal
 from p2pnet.bootstrap.link import Link, parse_link
 from p2pnet.bootstrap.sources import parse_list
-from p2pnet.client.inspection.chrome_trace import chrome_trace
-from p2pnet.client.inspection.node_events import fields_text, parse_event
-from p2pnet.client.inspection.timeline import mentioned, out_of_order, timeline_of
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import snapshot, wire
 from p2pnet.dht.kademlia import Kademlia
@@ -64,6 +61,9 @@ from p2pnet.gossip.statements import (
     open_member_record,
 )
 from p2pnet.gossip.vivaldi import Coordinate
+from p2pnet.inspection.chrome_trace import chrome_trace
+from p2pnet.inspection.node_events import fields_text, parse_event
+from p2pnet.inspection.timeline import mentioned, out_of_order, timeline_of
 from p2pnet.log.tickets import new_ticket, open_ticket
 from p2pnet.net import libp2p, multiaddr, streams
 from p2pnet.net.identity import make_certificate, pem_of

@@ -20,14 +20,12 @@ import trio
 
 from p2pnet.base.datadir import DataDir
 from p2pnet.client import Client
-from p2pnet.errors import CancelledByUs, UsageError
+from p2pnet.errors import CancelledByUs
 from p2pnet.node import roles as roles_module
 from p2pnet.node.context import NodeContext
 from p2pnet.node.node_config import NodeConfig
-from p2pnet.node.policy_source import load_source
 from p2pnet.node.roles import Role, Roles
 from p2pnet.v1 import control_pb2
-from p2pnet.wiring import TABLE, is_installed
 
 HEAVY = ("torch", "numpy", "aiohttp")
 # Runs `p2pnet`. For each line of input, prints the modules that are loaded.
@@ -99,7 +97,6 @@ def test_an_idle_node_stays_small_until_a_role_is_needed(
         for idle in (first, node):
             modules = idle.loaded_modules()
             assert set(modules).isdisjoint(HEAVY)
-            assert not [name for name in modules if name.startswith("p2pnet.features.")]
 
         assert client.networks() == []  # lists the logs of every member
         assert "p2pnet.log.role" in first.loaded_modules()
@@ -108,7 +105,6 @@ def test_an_idle_node_stays_small_until_a_role_is_needed(
 
 
 @pytest.mark.more
-@pytest.mark.skipif(not is_installed("dashboard"), reason="needs the dashboard feature")
 def test_an_idle_node_stays_small_with_status_rows_in_a_terminal(
     tmp_path: Path, no_peers: tuple[str, str]
 ) -> None:
@@ -257,11 +253,3 @@ def test_a_failed_import_creates_no_role_and_is_retried(
 
     asyncio.run(main())
     assert wiring.calls == BOTH_STARTED_ONCE
-
-
-def test_a_service_restriction_is_refused_without_governance(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setitem(TABLE["host policy"], "service", "p2pnet.features.deleted.policy:make")
-    with pytest.raises(UsageError, match="install a complete p2pnet"):
-        load_source("0" * 32)

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pnet.base import source_code
-from p2pnet.client.inspection.doctor import of_reach
+from p2pnet.inspection.doctor import of_reach
 from p2pnet.node.torch_check import cannot_load
 from p2pnet.platforms import system
 from p2pnet.v1.control_pb2 import CheckReachReply

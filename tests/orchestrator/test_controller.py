@@ -20,16 +20,15 @@ from small_network import Trained, batch, plain, small_graph, submit, train
 
 from p2pnet.base.keys import MANIFEST
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training.feeder_shell import TrainingRun
-from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageError
+from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.graph.memory import host_bytes
 from p2pnet.log.cache import open_log
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim
 from p2pnet.log.stores import open_store
+from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2, vnode_pb2
-from p2pnet.wiring import HOOKS, TABLE
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -551,23 +550,6 @@ async def test_invalid_submission_is_refused(tmp_path: Path, wrong: str) -> None
         code = common_pb2.RefusalCode.Value(f"REFUSAL_CODE_{expected[wrong]}")
         assert reply.refusal.code == code
         assert not [call for call in swarm.sent_calls if call.method == "PNode/Allocate"]
-
-
-@pytest.mark.parametrize(
-    ("table", "name", "spec"),
-    [
-        (HOOKS, "verifier", {"check": "auto"}),
-        (TABLE["training strategy"], "diloco", {"cut_every": 4, "rounds": {"steps": 4}}),
-    ],
-)
-async def test_network_that_needs_a_missing_feature_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: Any, name: str, spec: dict[str, Any]
-) -> None:
-    monkeypatch.setitem(table, name, "p2pnet.features.absent.module:Class")
-    async with MemorySwarm(tmp_path) as swarm:
-        with pytest.raises(P2PNetError, match="install a complete p2pnet"):
-            await submit(MemorySession(swarm), swarm["a"].peer_id, **spec)
-        assert not swarm["a"].orchestrator.names()
 
 
 async def test_submission_is_idempotent(tmp_path: Path) -> None:

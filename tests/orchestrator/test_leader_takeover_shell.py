@@ -20,11 +20,11 @@ from small_network import Trained, batch, plain, small_graph, submit, train
 
 from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.new_entries import new_cancellation
 from p2pnet.records.manifest import Terms
+from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import orchestrator_pb2 as pb
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -30,7 +30,7 @@ SOURCES = (
     "pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE", "bootstrap_peers.txt",
     "proto", "p2pnet",
 )  # fmt: skip
-REMOVED_MODULE = "p2pnet/features/removed.py"
+REMOVED_MODULE = "p2pnet/training/removed.py"
 LIGHT_BYTES_MAX = 150_000_000
 RUN_S = 120.0  # only a bug reaches this deadline
 
@@ -107,9 +107,9 @@ def test_the_wheel_contains_the_runtime_files_and_nothing_else(wheel: Path) -> N
         "p2pnet/v1/vnode_pb2.py",
         "p2pnet/bootstrap_peers.txt",
         "p2pnet/py.typed",
-        "p2pnet/features/dashboard/static/dashboard.html",
-        "p2pnet/features/dashboard/static/dashboard.css",
-        "p2pnet/features/dashboard/static/dashboard.js",
+        "p2pnet/dashboard/static/dashboard.html",
+        "p2pnet/dashboard/static/dashboard.css",
+        "p2pnet/dashboard/static/dashboard.js",
     ):
         assert needed in names
     assert not [name for name in names if name.endswith("_pb2_grpc.py")]

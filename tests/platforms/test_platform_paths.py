@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pnet.client.training.language_data import is_checkpoint
 from p2pnet.data import corpus_files, token_cache
 from p2pnet.data.datasets import open_data
 from p2pnet.data.downloads import name_in
 from p2pnet.data.shards import DiskDataset
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import path_of
+from p2pnet.training.data.language_data import is_checkpoint
 
 
 def test_references_take_drives_spaces_and_any_letters(tmp_path: Path) -> None:

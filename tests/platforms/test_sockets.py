@@ -12,7 +12,7 @@ import pytest
 import trio
 from aiohttp import web
 
-from p2pnet.client.http_server import listen, run_app, url_of
+from p2pnet.http_api.http_server import listen, run_app, url_of
 from p2pnet.net import connections
 from p2pnet.platforms import sockets
 

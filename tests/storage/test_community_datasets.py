@@ -16,9 +16,9 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import sha256
 from p2pnet.client import datasets
 from p2pnet.client.connection import raise_refusal
-from p2pnet.client.inspection.dataset_contents import list_rows
 from p2pnet.data.arrays import Samples
 from p2pnet.errors import LocalError, RefusedError, UnreachableError, UsageError
+from p2pnet.inspection.dataset_listing import list_rows
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset, sign_dataset, sign_drop
 from p2pnet.storage import community_datasets, contributions

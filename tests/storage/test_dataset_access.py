@@ -17,23 +17,22 @@ from memory_wire import keypair_of
 from node_users import public_swarm
 from small_network import small_graph
 
-from p2pnet import AsyncNetwork, wiring
+from p2pnet import AsyncNetwork
 from p2pnet.base.clock import wall_ms
 from p2pnet.client import datasets, names, submission
-from p2pnet.client.training import jobs
 from p2pnet.data.labels import Names
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.jobs import DONE, sign_job
 from p2pnet.records.datasets import OpenDataset, sign_dataset
 from p2pnet.storage.dataset_service import UPKEEP_S
+from p2pnet.training import jobs
 from p2pnet.v1 import common_pb2, data_pb2, log_pb2, records_pb2
 from p2pnet.v1.vnode_pb2 import BlobChunk, ChunksRequest, TrackRequest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 ROUNDS: dict[str, Any] = {"rounds": {"steps": 2}, "cut_every": 2}
-needs_rounds = pytest.mark.skipif(not wiring.is_installed("diloco"), reason="it trains in rounds")
 
 
 async def register(swarm: MemorySwarm, user: str, name: str, seed: int = 0) -> OpenDataset:
@@ -188,7 +187,6 @@ async def test_members_get_the_files_and_weights_of_the_communitys_models(tmp_pa
         ]
 
 
-@needs_rounds
 @pytest.mark.medium
 async def test_a_volunteer_reads_a_jobs_data_only_while_it_takes_part(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ax") as swarm:
@@ -264,9 +262,7 @@ async def test_a_stranger_cannot_have_holders_read_for_him(tmp_path: Path) -> No
         assert await senders(swarm, "e", staff, info.network_id) == ""
 
 
-@pytest.mark.parametrize(
-    "spec", [{}, pytest.param(ROUNDS, marks=needs_rounds)], ids=["fed", "rounds"]
-)
+@pytest.mark.parametrize("spec", [{}, ROUNDS], ids=["fed", "rounds"])
 @pytest.mark.medium
 async def test_a_job_in_a_public_swarm_gets_its_owners_data(tmp_path: Path, spec: Any) -> None:
     async with public_swarm(tmp_path, "abcde") as swarm:

@@ -18,7 +18,6 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 
 from p2pnet.base.keys import sha256
-from p2pnet.client import session
 from p2pnet.client.state_upload import StateUpload, held_state
 from p2pnet.errors import RefusedError
 from p2pnet.hops.refusals import BAD_REQUEST, NO_ACCESS, STATE_LOST
@@ -130,7 +129,6 @@ async def test_a_repaired_replica_gets_the_patch(tmp_path: Path) -> None:
 async def test_a_client_merges_with_its_nodes_base(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session, "can_merge", lambda: True)
     monkeypatch.setattr(patches, "apply_patch", add)
     async with a_club(tmp_path) as club:
         await club.give_base("x")

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.features.demo.faulty_hosts import HELD, OUTPUTS, RETURNED, Fault, FaultyRunner
+from p2pnet.demo.faulty_hosts import HELD, OUTPUTS, RETURNED, Fault, FaultyRunner
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import to_array, to_tensor
 

@@ -14,9 +14,9 @@ from memory_wire import keypair_of
 from small_network import batch, train
 from torch import nn
 
+from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import submission
-from p2pnet.client.from_torch.models import spec_of, states_of
-from p2pnet.client.weights import fetch_weights
+from p2pnet.from_torch.models import spec_of, states_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms

@@ -8,8 +8,8 @@ from typing import Any
 from memory_wire import keypair_of
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.features.governance.charters import charter_actions
-from p2pnet.features.governance.charters.charter_actions import Governed, Stage
+from p2pnet.community.charters import charter_actions
+from p2pnet.community.charters.charter_actions import Governed, Stage
 from p2pnet.records.charter import Changes
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.proposals import open_list_or_proposal, version_id

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
+from p2pnet.training.data.data_sources import TrainingData
 
 
 def open_data(ref: str, graph: CompiledGraph) -> tuple[Any, Any]:

@@ -15,14 +15,14 @@ from benchmarks.community import costs, simulated
 from benchmarks.community.swarm import Computer, Setup, Swarm
 from benchmarks.processes import Failed
 from p2pnet.api.async_network import AsyncNetwork
-from p2pnet.client.inspection.explain import history_of
+from p2pnet.client.log_reading import history_of
+from p2pnet.community.releases import releases
 from p2pnet.errors import P2PNetError, UsageError
-from p2pnet.features.diloco.community.orchestrator.backoff import Backoffs
-from p2pnet.features.diloco.community.orchestrator.pending_round import PendingRound
-from p2pnet.features.governance.releases import releases
-from p2pnet.features.sim.sample_networks import OWNER_KEY
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import frozen_bytes, trusted_needs
+from p2pnet.rounds.community.orchestrator.backoff import Backoffs
+from p2pnet.rounds.community.orchestrator.pending_round import PendingRound
+from p2pnet.sim.sample_networks import OWNER_KEY
 from p2pnet.v1.pnode_pb2 import Inspected
 
 ROUNDS, VALIDATIONS, BATCH, TOKENS = 40, 5, 8, 1024

@@ -12,11 +12,11 @@ import numpy as np
 from tokenizers import Tokenizer as Model
 from tokenizers import decoders, models, pre_tokenizers
 
-from p2pnet.features.language.models.families import design
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
+from p2pnet.language.models.families import design
+from p2pnet.language.text.tokenizer import PretrainedTokenizer
 
 END = "<|im_end|>"
 SPECIAL = ("<|endoftext|>", "<|im_start|>", END)

@@ -12,16 +12,16 @@ from typing import Any
 import numpy as np
 from memory_wire import keypair_of
 
+from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training.feeder_events import StepResult
-from p2pnet.client.training.feeder_shell import TrainingRun
-from p2pnet.client.weights import fetch_weights
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.orchestrator.placement.partitioning import units_of
 from p2pnet.records.manifest import Terms
+from p2pnet.training.feeder.feeder_events import StepResult
+from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import orchestrator_pb2
 from p2pnet.vnode.state import model_digest
 

@@ -9,7 +9,7 @@ import pytest
 from job_swarm import data
 
 from p2pnet import AsyncNetwork
-from p2pnet.client.training import job_feeder, runs
+from p2pnet.training import job_feeder, runs
 from p2pnet.v1 import log_pb2
 
 ROUNDS: dict[str, Any] = {"rounds": {"steps": 5}, "cut_every": 5}

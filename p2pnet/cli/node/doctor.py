@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from p2pnet import wiring
 from p2pnet.cli.options import Command, CommonOptions, client_options, query
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 
 if TYPE_CHECKING:
-    from p2pnet.client.inspection.doctor import Finding
-
-MACHINE_BENCHMARK: wiring.Hook[Callable[[], list[Finding]]] = wiring.Hook("machine benchmark")
+    from p2pnet.inspection.doctor import Finding
 
 
 @click.command(cls=Command, example="doctor")
@@ -37,6 +33,7 @@ def doctor(common: CommonOptions, benchmark: bool) -> None:
     JSON: a list of {"check", "ok", "fatal", "detail", "advice"}. With --benchmark, the checks
     "training", "update" and "kernels" also have a "value": tokens/s, a relative distance, a digest.
     """
+
     found = _benchmark() if benchmark else _examine(common)
     lines = (
         f"{'✗' if finding.fatal else '!' if finding.advice else '✓'} "
@@ -53,12 +50,14 @@ def _benchmark() -> list[Finding]:
 
     if why := why_cannot_compute(thorough=True):
         raise UsageError(why)
-    return MACHINE_BENCHMARK.load()()
+    from p2pnet.cli.node.machine_benchmark import benchmark
+
+    return benchmark()
 
 
 def _examine(common: CommonOptions) -> list[Finding]:
-    from p2pnet.client.inspection import doctor as examine
-    from p2pnet.client.inspection.describe import member_json
+    from p2pnet.inspection import doctor as examine
+    from p2pnet.inspection.describe import member_json
     from p2pnet.node.private_swarm import read_key
     from p2pnet.v1.control_pb2 import CheckReachReply, CheckReachRequest
 

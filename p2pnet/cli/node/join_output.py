@@ -10,16 +10,15 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
-from p2pnet import wiring
 from p2pnet.base.keys import short
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import AUTO_DEVICE, CPU
 from p2pnet.bootstrap.link import ADDRS_CHOSEN, Link, SwarmLink
 from p2pnet.cli import still_working
 from p2pnet.cli.node.join_flags import JoinFlags
+from p2pnet.cli.node.status_rows import LiveView
 from p2pnet.cli.options import Debug
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last
@@ -35,30 +34,6 @@ logger = logging.getLogger(__name__)
 REPORT_END_S = 2.0
 NAMES_SHOWN = 20
 _BY_INVITATION = "A governor's `p2pnet invite` makes a link with the current addresses."
-
-COMMUNITY_INTRODUCTION: wiring.Hook[Callable[[Path], tuple[dict[str, Any], list[str]]]] = (
-    wiring.Hook("introduction")
-)
-COMMUNITY_REPORT: wiring.Hook[Callable[[Path, JoinOutput], None]] = wiring.Hook("community report")
-LICENSE_REPORT: wiring.Hook[Callable[[Path, threading.Event], None]] = wiring.Hook("licence report")
-LIVE_VIEW: wiring.Hook[Callable[[TextIO], LiveView]] = wiring.Hook("live view")
-
-
-class LiveView:
-    """Status rows below the messages, at the bottom of the terminal. This base class shows none."""
-
-    def begin(self, socket: Path, peer_id: str) -> None:
-        """Starts showing the status of the node that has this control socket and peer id."""
-
-    def show_community(self, rows: Sequence[tuple[str, str]]) -> bool:
-        """Replaces the rows about the community. Returns whether it shows rows. Thread-safe."""
-        return False
-
-    def end(self) -> None:
-        """Stops updating the rows, and leaves them on the screen."""
-
-    def close(self) -> None:
-        """Stops querying the node."""
 
 
 class JoinOutput(NodeListener):
@@ -79,6 +54,8 @@ class JoinOutput(NodeListener):
         as_json: bool,
         log_event: Callable[[str, str], None] | None,
     ) -> None:
+        from p2pnet.cli.node.live_view import live_view
+
         self._config, self._flags, self._as_json = config, flags, as_json
         self._log_event = log_event
         self._invitation: Sequence[str] = ()
@@ -88,8 +65,8 @@ class JoinOutput(NodeListener):
         self.closed = threading.Event()
         self._reporting = threading.Thread(target=self._report, name="p2pnet-report", daemon=True)
         self._held: list[Callable[[], None]] | None = []  # None once the node is ready
-        is_live = sys.stdout.isatty() and not (as_json or Debug.on) and LIVE_VIEW.is_installed
-        self.live: LiveView = LIVE_VIEW.load()(sys.stdout) if is_live else LiveView()
+        is_live = sys.stdout.isatty() and not (as_json or Debug.on)
+        self.live: LiveView = live_view(sys.stdout) if is_live else LiveView()
 
     def ready(self, info: NodeInfo) -> None:
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
@@ -117,32 +94,38 @@ class JoinOutput(NodeListener):
 
     def charter_found(self, community_id: str) -> None:
         """See `NodeListener`. Asks the node on a thread, as any command would."""
-        if self._service_link is None and not self._as_json and COMMUNITY_REPORT.is_installed:
+        from p2pnet.cli.community.community import introduce
+
+        if self._service_link is None and not self._as_json:
             self._reporting.start()
-        if self._service_link is None and LICENSE_REPORT.is_installed:
+        if self._service_link is None:
             threading.Thread(target=self._licenses, name="p2pnet-licences", daemon=True).start()
         self._service_link = Link(community_id)
 
-        def introduce() -> None:
+        def show_introduction() -> None:
             try:
-                row, lines = COMMUNITY_INTRODUCTION.load()(self._config.data_dir)
+                row, lines = introduce(self._config.data_dir)
             except P2PNetError as error:
                 logger.info("could not describe the community: %s", error)
                 return
             if not self.closed.is_set():
                 print_result({"event": "community", **row}, self._as_json, lines)
 
-        threading.Thread(target=introduce, name="p2pnet-introduction", daemon=True).start()
+        threading.Thread(target=show_introduction, name="p2pnet-introduction", daemon=True).start()
 
     def _report(self) -> None:
+        from p2pnet.cli.node.community_report import report
+
         try:
-            COMMUNITY_REPORT.load()(self._config.data_dir, self)
+            report(self._config.data_dir, self.live, self.print_line, self.closed)
         except P2PNetError as error:
             logger.info("could not follow the community: %s", error)
 
     def _licenses(self) -> None:
+        from p2pnet.cli.node.license_report import report_licenses
+
         if self._config.memory_bytes != 0 and has_torch():  # other nodes get no weights
-            LICENSE_REPORT.load()(self._config.data_dir, self.closed)
+            report_licenses(self._config.data_dir, self.closed)
 
     def print_line(self, text: str) -> None:
         if not self.closed.is_set():

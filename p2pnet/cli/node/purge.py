@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import click
 
-from p2pnet import wiring
 from p2pnet.cli.node.config_file import CONFIG_FILE, read_config
 from p2pnet.cli.node.join import join
 from p2pnet.cli.node.leave import confirm, membership_or_warn, warn, yes_option
 from p2pnet.cli.options import Command, data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
-
-GATEWAY_CHECK: wiring.Hook[Callable[[Path], None]] = wiring.Hook("gateway check")
 
 
 @click.command(cls=Command, example="purge")
@@ -34,6 +30,7 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     from p2pnet.base.datadir import DataDir
     from p2pnet.base.owned_files import delete, find_owned_files
     from p2pnet.base.units import format_size
+    from p2pnet.hivemind.datadir import check_stopped
     from p2pnet.platforms.permissions import why_inaccessible
 
     data = DataDir(data_dir)
@@ -49,8 +46,8 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     if files:
         data.open()  # raises if a node is running
         try:
-            if (data.path / "gateway").is_dir() and GATEWAY_CHECK.is_installed:
-                GATEWAY_CHECK.load()(data.path)  # raises if a gateway still runs
+            if (data.path / "gateway").is_dir():
+                check_stopped(data.path)  # raises if a gateway still runs
             if member := membership_or_warn(data.path):
                 warn(member.losses(with_keys=True))
             if not yes:

@@ -2,7 +2,7 @@
 
 `TrainingStrategy` has what all strategies share: the feeder's session, commits, metrics and the
 handling of failures. Subclasses decide steps: `SynchronousTraining` one by one, and
-`p2pnet.features.diloco` in rounds. Part of `Controller`. Sans-I/O.
+`p2pnet.rounds` in rounds. Part of `Controller`. Sans-I/O.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Interfaces for verifying hosts' results, which `p2pnet.features.verification` implements."""
+"""Interfaces for verifying hosts' results, which `p2pnet.verification` implements."""
 
 from __future__ import annotations
 

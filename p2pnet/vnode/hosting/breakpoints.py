@@ -1,6 +1,6 @@
 """Fault injection: a VNode stops at a chosen point, so that a test can kill its node there.
 
-Breakpoints work only with `p2pnet join --faults`; see `p2pnet.features.demo.faults`.
+Breakpoints work only with `p2pnet join --faults`; see `p2pnet.demo.faults`.
 """
 
 from __future__ import annotations

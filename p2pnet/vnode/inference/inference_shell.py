@@ -44,7 +44,6 @@ from p2pnet.vnode.inference.batching import (
     RunBatch,
     VNodesDropped,
 )
-from p2pnet.vnode.inference.decoder import HostGeneration, SessionChunk, evicted
 from p2pnet.vnode.inference.outputs import Outputs
 from p2pnet.vnode.inference.recent_sessions import RecentSessions
 from p2pnet.vnode.inference.request_validation import (
@@ -53,6 +52,7 @@ from p2pnet.vnode.inference.request_validation import (
     validate_request,
     wanted,
 )
+from p2pnet.vnode.inference.session_chunks import HostGeneration, SessionChunk, evicted
 from p2pnet.vnode.inference.sessions import (
     LACKS_MEMORY,
     SESSION_NETWORKS_MAX,

@@ -22,7 +22,8 @@ from p2pnet.vnode.layers.buffers import Buffers
 from p2pnet.vnode.layers.devices import CPU_DEVICE, is_out_of_memory, moved
 from p2pnet.vnode.layers.frozen_weights import load_frozen, unfilled
 from p2pnet.vnode.layers.input_validation import InputValidator, dtype_and_shape
-from p2pnet.vnode.layers.modules import Embedding, module_factory
+from p2pnet.vnode.layers.module_factory import module_factory
+from p2pnet.vnode.layers.modules import Embedding
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, to_array, to_tensor
 from p2pnet.vnode.streaming.disk_state import DiskState
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -11,26 +11,11 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from p2pnet import wiring
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode.language_layers.layer_types import load_quantized
 from p2pnet.vnode.quantization import quantized_parts
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
 from p2pnet.vnode.streaming.disk_state import DiskState
-
-QUANTIZED_LAYERS: wiring.Hook[
-    Callable[
-        [
-            nn.Module,
-            dict[str, dict[str, Array]],
-            dict[str, Array],
-            torch.device,
-            bool,
-            bool,
-            DiskState | None,
-        ],
-        nn.Module,
-    ]
-] = wiring.Hook("quantized layers")
 
 
 class _Unfilled(TorchFunctionMode):
@@ -80,7 +65,7 @@ def load_frozen(
     rest = {name: array for name, array in tensors.items() if name not in taken}
     check_state(rest, {name: expected[name] for name in expected if name not in quantized})
     if quantized:
-        module = QUANTIZED_LAYERS.load()(module, quantized, rest, device, kernels, exact, on_disk)
+        module = load_quantized(module, quantized, rest, device, kernels, exact, on_disk)
     for name, array in rest.items():
         path, _, last = name.removeprefix(PARAM).removeprefix(BUFFER).rpartition(".")
         tensor = torch.from_numpy(np.array(array)).to(device)

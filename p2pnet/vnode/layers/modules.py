@@ -6,7 +6,7 @@ Importing this module imports torch, which only compute workers do (`p2pnet.vnod
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial, reduce
 from typing import Any
 
@@ -14,7 +14,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet import wiring
 from p2pnet.graph.catalogue.components import ADAPTER, LOCAL_HEAD
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
@@ -34,8 +33,6 @@ from p2pnet.vnode.layers.functions import (
 )
 from p2pnet.vnode.layers.lora import Adapter, Linear
 from p2pnet.vnode.layers.recurrent import GRU, LSTM
-
-LANGUAGE_LAYERS: wiring.Hook[Mapping[str, Callable[..., nn.Module]]] = wiring.Hook("layer types")
 
 
 class Add(nn.Module):
@@ -226,8 +223,3 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
     "NLLLoss": partial(ClassLoss, F.nll_loss),
     "BCEWithLogitsLoss": BinaryLoss,
 }
-
-
-def module_factory(type: str) -> Callable[..., nn.Module]:
-    """The constructor for a type in the catalogue; raises UsageError if its feature is missing."""
-    return (MODULES if type in MODULES else LANGUAGE_LAYERS.load())[type]

@@ -10,27 +10,17 @@ from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from p2pnet import wiring
 from p2pnet.hops.tensors import Array
 from p2pnet.v1.pnode_pb2 import RolloutTotals
 from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.step_events import Metrics
 
 if TYPE_CHECKING:
-    from p2pnet.graph.compiled import CompiledGraph
-    from p2pnet.v1 import log_pb2
     from p2pnet.vnode.training.local_trainer import LocalTrainer
     from p2pnet.vnode.training.stage_runner import StageRunner
 
 # Returns the `Samples` of a dataset by its id, if it has at most so many bytes.
 Download = Callable[[str, int], Awaitable[tuple[Array, Array, object]]]
-
-OBJECTIVE: wiring.Hook[
-    Callable[
-        [CompiledGraph, log_pb2.JobBegin, Mapping[str, bytes] | None, Download],
-        Awaitable[Objective],
-    ]
-] = wiring.Hook("objective")
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,8 @@ from p2pnet.graph.tiles import is_tiled
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
-from p2pnet.vnode.inference.runner import InferenceRunner, as_received
+from p2pnet.vnode.inference.evaluator import as_received
+from p2pnet.vnode.inference.runner import InferenceRunner
 from p2pnet.vnode.parallel import in_parallel, tiling
 from p2pnet.vnode.preemption import preemption_point
 from p2pnet.vnode.quantization import plain

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from p2pnet.errors import MalformedError
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.runner import finite
+from p2pnet.vnode.inference.evaluator import finite
 from p2pnet.vnode.state import HeldGradients, to_tensor
 
 if TYPE_CHECKING:

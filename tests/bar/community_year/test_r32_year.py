@@ -20,23 +20,21 @@ from scale import SCALE
 from year_story import SLOWER_MAX, Calendar, Year, job_seconds
 
 from benchmarks.community.swarm import Computer
-from p2pnet.features.diloco.community.orchestrator import (
-    verification,
-)
-from p2pnet.features.diloco.community.orchestrator.backoff import Backoff, Backoffs
-from p2pnet.features.diloco.community.orchestrator.compatibility import Compatibility
-from p2pnet.features.diloco.community.orchestrator.results import Result
-from p2pnet.features.diloco.community.orchestrator.verification_queue import (
+from p2pnet.graph.draft import ALL, SOME
+from p2pnet.log import compaction, history, loss_curve
+from p2pnet.rounds.community.orchestrator import verification
+from p2pnet.rounds.community.orchestrator.backoff import Backoff, Backoffs
+from p2pnet.rounds.community.orchestrator.compatibility import Compatibility
+from p2pnet.rounds.community.orchestrator.results import Result
+from p2pnet.rounds.community.orchestrator.verification_queue import (
     VerificationQueue,
 )
-from p2pnet.features.diloco.community.orchestrator.verification_task import (
+from p2pnet.rounds.community.orchestrator.verification_task import (
     Outcome,
     Task,
 )
-from p2pnet.features.diloco.orchestrator import job_timeline
-from p2pnet.features.sim.scenario import Report
-from p2pnet.graph.draft import ALL, SOME
-from p2pnet.log import compaction, history, loss_curve
+from p2pnet.rounds.orchestrator import job_timeline
+from p2pnet.sim.scenario import Report
 
 Figure = Callable[[str], None]
 

@@ -17,12 +17,12 @@ from year_community import DAY_S, Club, seldom_polls
 from year_workers import CPUS
 
 from p2pnet.base.versions import TRAINING_VERSION
-from p2pnet.features.diloco.community.orchestrator.screens import Screens
-from p2pnet.features.diloco.community.orchestrator.trust import Trust
-from p2pnet.features.diloco.community.orchestrator.verification import CommunityVerification
-from p2pnet.features.diloco.community.orchestrator.verification_queue import VerificationQueue
-from p2pnet.features.diloco.community.orchestrator.verification_task import Kind, Task
 from p2pnet.graph.draft import SOME
+from p2pnet.rounds.community.orchestrator.screens import Screens
+from p2pnet.rounds.community.orchestrator.trust import Trust
+from p2pnet.rounds.community.orchestrator.verification import CommunityVerification
+from p2pnet.rounds.community.orchestrator.verification_queue import VerificationQueue
+from p2pnet.rounds.community.orchestrator.verification_task import Kind, Task
 
 pytestmark = pytest.mark.more
 

@@ -24,13 +24,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.submission import new_manifest
-from p2pnet.features.diloco.algorithm.assignments import samples_of
-from p2pnet.features.diloco.community.orchestrator import coordinator, polls, roster
-from p2pnet.features.diloco.orchestrator import participants
-from p2pnet.features.governance.charters import charter_actions
-from p2pnet.features.verification.reputation import Reputation
-from p2pnet.features.verification.standings import Standings
-from p2pnet.features.verification.verifier_shell import NodeVerifier
+from p2pnet.community.charters import charter_actions
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import ALL
 from p2pnet.graph.spec import load_spec
@@ -44,9 +38,15 @@ from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.records.service import open_service, service_id_of
+from p2pnet.rounds.algorithm.assignments import samples_of
+from p2pnet.rounds.community.orchestrator import coordinator, polls, roster
+from p2pnet.rounds.orchestrator import participants
 from p2pnet.testing.environment.machine import WALL_MS
 from p2pnet.testing.environment.scheduler import Scheduler
 from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2, records_pb2, vnode_pb2
+from p2pnet.verification.reputation import Reputation
+from p2pnet.verification.standings import Standings
+from p2pnet.verification.verifier_shell import NodeVerifier
 
 HOUR_S, DAY_S = 3600.0, 86_400.0
 BATCH = 8

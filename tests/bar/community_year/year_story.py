@@ -11,11 +11,11 @@ from typing import Any
 from year_community import DAY_S, FIRST, HOUR_S, Club, seldom_polls
 from year_workers import CPUS, Software, Worker
 
-from p2pnet.features.sim.footprint import table_sizes
-from p2pnet.features.sim.scenario import Report, share
 from p2pnet.graph.draft import ALL
 from p2pnet.log.jobs import STOPPED
 from p2pnet.orchestrator.controller import RETAIN_AGAIN_S
+from p2pnet.sim.footprint import table_sizes
+from p2pnet.sim.scenario import Report, share
 
 SUSPENDED_MAX, COUNTED_MIN, SLOWER_MAX = 3, 0.85, 1.05
 # The first changes only last bits. The second changes results, by mistake.

@@ -13,12 +13,12 @@ from typing import Any, Protocol
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, sha256
-from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.algorithm.assignments import Assignment, assignment_in, assignment_of
 from p2pnet.hops.refusals import DRAINING
 from p2pnet.log.history import History
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.records.observed_addresses import sign_observed_address
+from p2pnet.rounds import rounds
+from p2pnet.rounds.algorithm.assignments import Assignment, assignment_in, assignment_of
 from p2pnet.testing.environment.scheduler import Scheduler
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.pnode_pb2 import Inspected, Inspection, RoundReply, RoundRequest, RoundStart, Unit

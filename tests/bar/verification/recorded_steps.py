@@ -21,8 +21,6 @@ import torch
 from three_models import batches, graph_of
 from virtual_time import InlineCompute
 
-from p2pnet.features.verification.comparison import Task, do_recompute, input_names
-from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.graph.attestations import SHORT_DIGEST_BYTES, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
@@ -30,6 +28,8 @@ from p2pnet.graph.draft import TARGET
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.tensors import Array, digest_of, encode
 from p2pnet.v1 import vnode_pb2
+from p2pnet.verification.comparison import Task, do_recompute, input_names
+from p2pnet.verification.comparison_shell import Comparison
 from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING
 import pytest
 from verified_network import SNAPSHOT_EVERY, Behaviour, Outcome, VerifiedNetwork
 
-from p2pnet.features.verification import step_verification
-from p2pnet.features.verification.arbiter import Arbiter
-from p2pnet.features.verification.attempts import TensorOrder
-from p2pnet.features.verification.reputation import Reputation
-from p2pnet.features.verification.step_verification import Approve, StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.orchestrator.training.journal import Statement
+from p2pnet.verification import step_verification
+from p2pnet.verification.arbiter import Arbiter
+from p2pnet.verification.attempts import TensorOrder
+from p2pnet.verification.reputation import Reputation
+from p2pnet.verification.step_verification import Approve, StepVerification
 
 if TYPE_CHECKING:
     from scale import Scale

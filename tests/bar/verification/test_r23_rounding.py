@@ -25,8 +25,8 @@ from recorded_steps import Computed, differing, record_steps
 from rounding_emulation import MACHINES
 from virtual_time import InlineCompute
 
-from p2pnet.features.verification import comparison
 from p2pnet.hops.tensors import Array
+from p2pnet.verification import comparison
 
 if TYPE_CHECKING:
     from scale import Scale

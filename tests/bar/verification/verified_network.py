@@ -1,7 +1,7 @@
 """A network on partly faulty hosts, with hashes for tensors and the real `StepVerification`.
 
 The controller and the hosts are reduced to a few lines here, so that 100,000 steps take a minute.
-`tests/features/verification/test_verified_steps.py` runs the real shells.
+`tests/verification/test_verified_steps.py` runs the real shells.
 """
 
 from __future__ import annotations
@@ -11,16 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from p2pnet.features.verification.arbiter import Arbiter
-from p2pnet.features.verification.reputation import Reputation
-from p2pnet.features.verification.step_verification import (
-    Approve,
-    Disputed,
-    Repeat,
-    StepPoint,
-    StepVerification,
-    Unverifiable,
-)
 from p2pnet.graph.attestations import gradient_name, output_name, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
@@ -28,6 +18,16 @@ from p2pnet.graph.draft import TARGET
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2
+from p2pnet.verification.arbiter import Arbiter
+from p2pnet.verification.reputation import Reputation
+from p2pnet.verification.step_verification import (
+    Approve,
+    Disputed,
+    Repeat,
+    StepPoint,
+    StepVerification,
+    Unverifiable,
+)
 
 Stated = dict[str, dict[str, bytes]]  # by host and name
 

@@ -13,7 +13,6 @@ import click
 import pytest
 import trio
 from click.testing import CliRunner, Result
-from needs import needs
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.owned_files import find_owned_files
@@ -273,7 +272,6 @@ def test_a_member_changes_over_only_when_told_to(join: Join) -> None:
         (["--bootstrap", OTHER_LINK], OTHER_LINK), (["--forget", "community"], None),
     ],
 )  # fmt: skip
-@needs("governance")
 def test_after_leaving_only_the_command_line_starts_the_node(
     join: Join, tmp_path: Path, flags: list[object], joins: Link | None
 ) -> None:

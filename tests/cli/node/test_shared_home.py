@@ -4,7 +4,6 @@ from contextlib import closing
 
 import pytest
 from click.testing import CliRunner
-from needs import needs
 
 from p2pnet.base.datadir import DataDir, DataDirInUseError
 from p2pnet.cli import cli
@@ -28,8 +27,6 @@ def test_an_invitation_is_not_passed_to_another_machine(shared, may_be_running):
         accept_invitation(shared, None, may_be_running=may_be_running)
 
 
-@pytest.mark.parametrize(
-    "command", [pytest.param("status", marks=needs("dashboard")), "leave", "members"]
-)
+@pytest.mark.parametrize("command", ["status", "leave", "members"])
 def test_other_commands_give_the_same_advice(shared, command):
     assert ADVICE in str(CliRunner().invoke(cli, [command, "--data-dir", str(shared)]).exception)

@@ -10,11 +10,11 @@ from community_answers import X, a_club, factor, graph_of
 from memory_client import MemorySession
 from own_node import SIZE_BYTES, asking, loaded, session_of, stored
 
+from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client.inference.own_node import OWN_NODE_RETRY_S
 from p2pnet.client.inference.prompt_choice import store_choice
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.release_checks import committed
-from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import ForgedError, ResourceError
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.hosting.reservations import Use

@@ -15,9 +15,9 @@ from memory_swarm import NOTICE_S
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.recipients import CHARTER_FRESH_S, Recipients
 from p2pnet.client.inference.routing import TransientError
-from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.errors import UnreachableError
 from p2pnet.hops.refusals import STALE_TERM
+from p2pnet.training.subgraphs import SubgraphCalls
 from p2pnet.v1 import control_pb2, vnode_pb2
 from p2pnet.v1.common_pb2 import Refusal
 from p2pnet.vnode import router as hop_router

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from homes import Homes
 
-from p2pnet.features.demo.virtual_internet import Internet
+from p2pnet.demo.virtual_internet import Internet
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from swarm import (
     run,
 )
 
-from p2pnet.features.demo.virtual_internet import Internet
+from p2pnet.demo.virtual_internet import Internet
 from p2pnet.node.event_bus import read_lines
 from p2pnet.node.hardware import CACHE_NAME
 

@@ -18,7 +18,7 @@ from swarm import PYTHON, START_S, until
 from tokenizer_files import KINDS, files
 
 from p2pnet.bootstrap.link import parse_link
-from p2pnet.features.demo.virtual_internet import missing_requirement
+from p2pnet.demo.virtual_internet import missing_requirement
 
 pytestmark = pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())
 

@@ -10,7 +10,7 @@ import pytest
 from homes import Homes
 from swarm import START_S, until
 
-from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
+from p2pnet.demo.virtual_internet import Internet, missing_requirement
 from p2pnet.node.contribution import METERED
 
 pytestmark = pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from swarm import START_S, until
 
-from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
+from p2pnet.demo.virtual_internet import Internet, missing_requirement
 
 DAEMON = os.environ.get("P2PNET_TEST_MINIUPNPD") or shutil.which("miniupnpd")
 pytestmark = [

@@ -29,8 +29,8 @@ from benchmarks.community.machines import blob_bytes
 from benchmarks.processes import Processes
 from benchmarks.runtime.home_links import HomeLinks, Speed, why_no_homes
 from p2pnet.base.units import format_size
-from p2pnet.features.language.checkpoints import hub
 from p2pnet.graph.round_needs import PROCESS_BYTES
+from p2pnet.language.checkpoints import hub
 from p2pnet.node.event_bus import read_lines
 
 pytestmark = [

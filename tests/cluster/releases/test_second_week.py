@@ -24,8 +24,8 @@ from swarm import Swarm, until
 from terminals import Person, repeated
 from versions import SLOW_S
 
+from p2pnet.demo.invented_facts import write_conversations
 from p2pnet.errors import P2PNetError
-from p2pnet.features.demo.invented_facts import write_conversations
 
 pytestmark = pytest.mark.release
 

@@ -29,7 +29,7 @@ from three_models import (
 )
 
 import p2pnet
-from p2pnet.client.from_torch.models import states_of
+from p2pnet.from_torch.models import states_of
 
 pytestmark = pytest.mark.more
 

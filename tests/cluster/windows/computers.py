@@ -15,7 +15,7 @@ from typing import Any
 
 from swarm import COMMAND, Process, Result, Swarm, preloaded_fork_server, run, until
 
-from p2pnet.features.demo.virtual_internet import Internet
+from p2pnet.demo.virtual_internet import Internet
 
 ROOT = Path(__file__).parents[3]
 WINE = str(ROOT / "tools" / "wine.sh")

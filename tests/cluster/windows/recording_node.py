@@ -13,8 +13,8 @@ import numpy as np
 
 from p2pnet.base import keys
 from p2pnet.cli import main
-from p2pnet.features.diloco.algorithm import outer_step
-from p2pnet.features.diloco.host.round_trainer import RoundTrainer
+from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.host.round_trainer import RoundTrainer
 
 FOLDER = Path(sys.argv.pop(1))
 publish = RoundTrainer.publish

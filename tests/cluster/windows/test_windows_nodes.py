@@ -17,9 +17,9 @@ from safetensors.numpy import load_file
 from scripted_model import published
 from swarm import Figure, Swarm, until
 
-from p2pnet.features.demo.invented_facts import write_conversations
-from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
-from p2pnet.features.diloco.algorithm.outer_step import COMMUNITY_DISTANCE_MAX
+from p2pnet.demo.invented_facts import write_conversations
+from p2pnet.demo.virtual_internet import Internet, missing_requirement
+from p2pnet.rounds.algorithm.outer_step import COMMUNITY_DISTANCE_MAX
 
 pytestmark = [
     pytest.mark.release,

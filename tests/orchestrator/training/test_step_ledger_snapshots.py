@@ -11,10 +11,10 @@ from memory_swarm import MemorySwarm, commits_of
 from memory_wire import PendingCall
 from small_network import batch, plain, submit, train
 
-from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import UnreachableError
 from p2pnet.orchestrator.training.snapshots import BLOB_COPIES, Snapshots, States
 from p2pnet.orchestrator.training.step_ledger import Decide
+from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import common_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

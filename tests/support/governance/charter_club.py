@@ -17,7 +17,7 @@ from small_network import SMALL
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import AsyncClient, AsyncNetwork
 from p2pnet.client.session import Session
-from p2pnet.features.governance.charters import charters
+from p2pnet.community.charters import charters
 from p2pnet.records.charter import Changes
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import ListStore

@@ -14,8 +14,8 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from p2pnet.api.async_client import AsyncClient
-from p2pnet.client.http_owner import new_token
-from p2pnet.features.dashboard import server
+from p2pnet.dashboard import server
+from p2pnet.http_api.http_owner import new_token
 from p2pnet.net import identity
 
 on_asyncio, in_virtual_time = pytest.mark.runs_on("asyncio"), pytest.mark.runs_on("virtual asyncio")

@@ -14,8 +14,8 @@ from job_swarm import FedSwarm
 
 from p2pnet import AsyncClient
 from p2pnet.base.clock import wall_ms
-from p2pnet.features.language.feedback import contributing
-from p2pnet.features.language.feedback.saved_examples import example_id, new_example
+from p2pnet.language.feedback import contributing
+from p2pnet.language.feedback.saved_examples import example_id, new_example
 from p2pnet.records.community import Community
 
 

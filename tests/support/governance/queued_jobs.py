@@ -9,8 +9,8 @@ import pytest
 
 from p2pnet import AsyncNetwork
 from p2pnet.cli.jobs import _jobs_text
-from p2pnet.client.training.job_feeder import _JobFeeder
 from p2pnet.errors import BatchError
+from p2pnet.training.job_feeder import _JobFeeder
 
 
 @pytest.fixture

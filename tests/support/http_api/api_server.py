@@ -13,11 +13,11 @@ from lazy_imports import lazy_import
 from pydantic import BaseModel
 from scripted_model import Script
 
-from p2pnet.client.http_server import listen, url_of
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.language.api.access import Access
-from p2pnet.features.language.api.server import serve
-from p2pnet.features.language.generation.generator import TextGenerator
+from p2pnet.http_api.access import Access
+from p2pnet.http_api.http_server import listen, url_of
+from p2pnet.http_api.server import serve
+from p2pnet.language.generation.generator import TextGenerator
 from p2pnet.records.policy import OPEN_SWARM, Policy
 
 openai = lazy_import("openai")

@@ -10,8 +10,8 @@ from memory_swarm import MemorySwarm
 from memory_wire import PendingCall, keypair_of
 
 from p2pnet.bootstrap.link import parse_link
+from p2pnet.community.membership import bans, invitations
 from p2pnet.errors import RemoteError, UnreachableError
-from p2pnet.features.governance.membership import bans, invitations
 from p2pnet.node.community.seat_claim import claim_seat
 from p2pnet.records.invitations import sign_proof
 from p2pnet.v1.invitations_pb2 import ClaimSeatReply, ClaimSeatRequest

@@ -12,8 +12,8 @@ from memory_wire import keypair_of
 from small_network import submit
 
 from p2pnet import AsyncNetwork
-from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.log.jobs import DONE, FAILED, STOPPED
+from p2pnet.training.job_feeder import Feeding
 
 SAMPLES, EPOCHS, BATCH = 50, 2, 8
 STEPS = 14

@@ -7,9 +7,9 @@ from typing import Any
 from memory_client import MemorySession
 from small_network import batch
 
+from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training.feeder_shell import TrainingRun
-from p2pnet.client.weights import fetch_weights
+from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.vnode.state import model_digest
 
 

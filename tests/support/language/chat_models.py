@@ -13,14 +13,14 @@ from scripted_model import config, tokenizer_files
 from tokenizers import Tokenizer as Model
 
 from p2pnet.errors import UnreachableError
-from p2pnet.features.language.generation.generator import Piece, TextGenerator
-from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.models.families import design
-from p2pnet.features.language.text.channels import GEMMA_TOKENS, HARMONY_TOKENS
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
+from p2pnet.language.generation.generator import Piece, TextGenerator
+from p2pnet.language.models.families import design
+from p2pnet.language.text.channels import GEMMA_TOKENS, HARMONY_TOKENS
+from p2pnet.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.vnode.inference.sampling import Sampling
 
 CONTEXT = 4096
 VOCABULARY = 272

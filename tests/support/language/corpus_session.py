@@ -10,10 +10,10 @@ import pytest
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets
-from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.data import token_shards
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.policy import OPEN_SWARM
+from p2pnet.training.data.data_sources import TrainingData
 
 OWNER = KeyPair.from_seed(bytes(32))
 SPEC = {

@@ -10,11 +10,11 @@ from model_families import LLAMA3, LONGROPE, MINISTRAL_ROPE, MODELS, saved
 from tokenizer_files import KINDS, files
 from tokenizers import normalizers
 
-from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
-from p2pnet.features.language.export.model_card import ModelCard, TrainingSummary
-from p2pnet.features.language.export.provenance import Provenance
-from p2pnet.features.language.import_export import States, network_of
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.community.releases.model_card import ModelCard, TrainingSummary
+from p2pnet.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.language.export.provenance import Provenance
+from p2pnet.language.import_export import States, network_of
+from p2pnet.language.text.tokenizer import PretrainedTokenizer
 
 FILES = {"config.json": '{"_name_or_path": "ann/tiny"}'}
 SIZES = {"vocab_size": 384, "intermediate_size": 64}

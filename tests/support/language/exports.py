@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Mapping
 from pathlib import Path
 
-from p2pnet.client.weights import Exported
-from p2pnet.features.language.export.checkpoint_writer import write_checkpoint
-from p2pnet.features.language.export.weight_stream import WeightStream
+from p2pnet.client.exported_files import Exported
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.language.export.checkpoint_writer import write_checkpoint
+from p2pnet.language.export.weight_stream import WeightStream
 
 
 def stream_of(states: Mapping[str, bytes]) -> WeightStream:

@@ -13,10 +13,10 @@ from scripted_model import END
 from template_shapes import Shape, files_with
 
 from p2pnet.data.token_samples import Sample
-from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.quality.chat_format import ChatFormat, Example
-from p2pnet.features.language.quality.reply_cache import ReplyCache
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.training.quality.chat_format import ChatFormat, Example
+from p2pnet.training.quality.reply_cache import ReplyCache
+from p2pnet.vnode.inference.sampling import Sampling
 
 
 class FakeNetwork:

@@ -6,10 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from decoding import decoder_of
 
-from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
-from p2pnet.features.language.import_export import States, network_of
+from p2pnet.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.language.import_export import States, network_of
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 LLAMA = {
@@ -172,4 +171,4 @@ def runner(path: Path, weights: str = "", context: int = 0) -> StageRunner:
 def outputs(lm: StageRunner, tokens: torch.Tensor, caches: Any = None, last: bool = False) -> Any:
     nodes = [node.id for node in lm.graph.nodes]
     given = {end: tokens.numpy() for end in lm.graph.consumers("tokens")}
-    return decoder_of(lm).do_infer(nodes, given, [lm.graph.output], caches, last=last)[0]
+    return lm.decoder.do_infer(nodes, given, [lm.graph.output], caches, last=last)[0]

@@ -17,14 +17,14 @@ import torch
 from exports import export
 
 from p2pnet.data.packing import pack, sample_lengths, trained_tokens
-from p2pnet.features.language.adapters import write_adapter
-from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
-from p2pnet.features.language.import_export import States, network_of
 from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph, Optimizer
 from p2pnet.graph.compiler import changed
 from p2pnet.hops.tensors import Array
+from p2pnet.language.adapters import write_adapter
+from p2pnet.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.language.import_export import States, network_of
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.state import PARAM, decode_state, encode_state, weights_of
 from p2pnet.vnode.training.local_trainer import LocalTrainer
@@ -201,8 +201,8 @@ def main(model: str, weights: str = "") -> int:
     """Prints the differences on the text of Python's `argparse`; returns 1 if one is too large."""
     import argparse
 
-    from p2pnet.features.language.checkpoints import hub
-    from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
+    from p2pnet.language.checkpoints import hub
+    from p2pnet.language.text.tokenizer import PretrainedTokenizer
 
     path = hub.download(model) if hub.is_name(Path(model)) else Path(model)
     checkpoint = open_checkpoint(path)

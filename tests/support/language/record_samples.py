@@ -8,11 +8,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from p2pnet.features.language.data.replies import Sample
-from p2pnet.features.language.data.report import Place
-from p2pnet.features.language.data.rows import Row
-from p2pnet.features.language.data.whole_samples import RecordEncoder
-from p2pnet.features.language.text.tokenizer import Tokenizer
+from p2pnet.language.data.replies import Sample
+from p2pnet.language.data.report import Place
+from p2pnet.language.data.rows import Row
+from p2pnet.language.data.whole_samples import RecordEncoder
+from p2pnet.language.text.tokenizer import Tokenizer
 
 CHATML = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"

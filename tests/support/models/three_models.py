@@ -15,7 +15,7 @@ import torch
 from models_zoo import EXAMPLES, SkipMLP, Transformer
 from torch import Tensor, nn
 
-from p2pnet.client.from_torch.models import spec_of
+from p2pnet.from_torch.models import spec_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array

@@ -14,10 +14,10 @@ from round_jobs import BATCH, EPOCHS, ROUND, ROUNDS, data
 
 from p2pnet import AsyncNetwork
 from p2pnet.base import keys
-from p2pnet.client.inspection.network_json import status_json
-from p2pnet.features.demo.faults import Faults
-from p2pnet.features.diloco.worker import DilocoWorker
+from p2pnet.demo.faults import Faults
+from p2pnet.inspection.network_json import status_json
 from p2pnet.log.jobs import DONE
+from p2pnet.rounds.worker import DilocoWorker
 from p2pnet.v1 import pnode_pb2
 
 Request, Reply = pnode_pb2.RoundRequest, pnode_pb2.RoundReply

@@ -16,10 +16,10 @@ from virtual_time import InlineCompute
 from p2pnet import AsyncNetwork
 from p2pnet.base.keys import peer_id_of
 from p2pnet.data.token_samples import write_samples
-from p2pnet.features.diloco.algorithm.assignments import assignment_of, first, samples_of
-from p2pnet.features.diloco.planning import round_sizes
-from p2pnet.features.verification import audit
 from p2pnet.orchestrator.training.journal import Journal
+from p2pnet.rounds.algorithm.assignments import assignment_of, first, samples_of
+from p2pnet.rounds.planning import round_sizes
+from p2pnet.training.audit import audit
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 ROUND, BATCH, SAMPLES = 4, 2, 48

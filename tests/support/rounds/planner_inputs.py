@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from tiny_language import CONTEXT, language_graph
 
-from p2pnet.features.diloco.algorithm.assignments import Assignment
-from p2pnet.features.diloco.orchestrator.round_ledger import WholeBatches
-from p2pnet.features.diloco.planning.round_planner import Assignments, plan_round
-from p2pnet.features.diloco.planning.round_sizes import Conditions
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import Job
+from p2pnet.rounds.algorithm.assignments import Assignment
+from p2pnet.rounds.orchestrator.round_ledger import WholeBatches
+from p2pnet.rounds.planning.round_planner import Assignments, plan_round
+from p2pnet.rounds.planning.round_sizes import Conditions
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
 GRAPH = language_graph(max_length=CONTEXT, rounds={"steps": 30})

@@ -9,7 +9,7 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm, commits_of
 from small_network import SNAPSHOT_EVERY, batch, plain, submit, train
 
-from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.training.feeder.feeder_shell import TrainingRun
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

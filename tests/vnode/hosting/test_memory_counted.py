@@ -11,7 +11,7 @@ import pytest
 from models_zoo import TOKENS, Transformer
 from torch import Tensor, nn
 
-from p2pnet.client.from_torch.models import spec_of
+from p2pnet.from_torch.models import spec_of
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.spec import load_spec
 

@@ -16,7 +16,6 @@ from memory_swarm import MemorySwarm
 from memory_wire import PendingCall
 from small_network import plain, plain_output, small_graph, submit, train
 
-from p2pnet import wiring
 from p2pnet.client.inference import batched as client
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
@@ -388,15 +387,3 @@ async def test_client_with_stale_allocations_is_redirected(tmp_path: Path) -> No
         output = (await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})).output
         np.testing.assert_allclose(output, plain_output(0, x), rtol=1e-5, atol=1e-6)
         assert swarm.loop.time() - before < 0.3, "it had to try again"
-
-
-async def test_generation_is_refused_without_the_language_feature(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with MemorySwarm(tmp_path, "a") as swarm:
-        await place(swarm, GRAPH, HERE)
-        monkeypatch.setattr(wiring, "find_spec", lambda package: None)
-        request = forward("fc1", "x", samples(1), b"id", writing=vnode_pb2.Writing(tokens=1))
-        refused = await give(swarm, "a", request)
-        assert refused.code == BAD_REQUEST
-        assert "needs the package p2pnet.features.language" in refused.detail

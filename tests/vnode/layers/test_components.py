@@ -21,8 +21,7 @@ from component_cases import (
 )
 from torch import Tensor, nn
 
-from p2pnet import wiring
-from p2pnet.errors import MalformedError, ResourceError, SpecError, UsageError
+from p2pnet.errors import MalformedError, ResourceError, SpecError
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
 from p2pnet.vnode.layers.components import draw_seed, init_seed
@@ -631,9 +630,3 @@ def test_other_layers_have_no_gradient_bound() -> None:
     output, _ = norm.forward(0, [torch.randn(2, 6)])
     norm.backward(0, [torch.ones_like(output)])
     assert norm.bound == float("inf")
-
-
-def test_language_layers_are_refused_without_their_feature(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wiring, "find_spec", lambda package: None)
-    with pytest.raises(UsageError, match=r"needs the package p2pnet\.features\.language"):
-        make_component("RotaryAttention")

@@ -8,8 +8,8 @@ import pytest
 import torch
 from three_models import MODELS, batches, graph_of, one_thread, parts
 
-from p2pnet.client.from_torch.torch_settings import described_optimizer
 from p2pnet.errors import SpecError
+from p2pnet.from_torch.torch_settings import described_optimizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.muon import hidden_matrices, muon_flops
 from p2pnet.graph.spec import load_spec

@@ -12,11 +12,11 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from small_network import batch, plain, submit, train
 
+from p2pnet.api.network_weights import fetch_weights
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training.feeder_shell import TrainingRun
-from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import UsageError
 from p2pnet.hops.tensors import Array
+from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import orchestrator_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

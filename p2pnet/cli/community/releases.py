@@ -1,0 +1,159 @@
+"""The commands `p2pnet releases` and `prune`, and what governors see before they sign a release."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, TypeVar
+
+import click
+
+from p2pnet.base.clock import date_text
+from p2pnet.base.text import listed, printable
+from p2pnet.cli.community.charter import charter_option
+from p2pnet.cli.fingerprints import is_interactive
+from p2pnet.cli.options import Command, CommonOptions, client_options
+from p2pnet.community.charters.charter_text import score_text
+
+T = TypeVar("T")
+
+CONTRIBUTORS_SHOWN = 5
+
+
+@click.command(cls=Command, example="releases")
+@click.argument("name", default="")
+@client_options
+def releases(name: str, common: CommonOptions) -> None:
+    """List a community's releases. NAME@v3 names the third wherever a model is named.
+
+    NAME is the community's name or a charter's id; by default yours. With @v3, only that release
+    is listed.
+
+    \b
+    JSON: a list, the oldest first, of
+    number, current: `propose --release v2` makes an earlier one current again
+    network, step: the commit that it was made from
+    name, digest: its own network, and its model digest
+    date, proposed_at_ms, why: of its first proposal; date is in ISO 8601
+    score: {"loss", "accuracy"} on its job's validation data, or null; after grpo also
+        "reward", and "evaluate": the {"data", "reward", "reply_length"} with which a governor
+        reproduces it
+    comparison: of its replies with its predecessor's, or null: {"against", "new", "earlier",
+        "ordinary", "drift", "worse"} as for `evaluate --against`, without "total", and "text"
+    data: what that network's jobs trained on, each {"id", "name"}; either may be null
+    contributors: {"peer_id", "name", "steps", "samples", "replays"}, the most work first
+    verification: {"method", "unverified_updates", "text"} for that network's training, or null if
+        unknown. method: all (of volunteers' updates were replayed), registered (such machines
+        were sampled), auto (all were sampled; the count is null) or trusted (no volunteers)
+    pruned: whether its weights are deleted; null if no online peer knows
+    """
+    with common.connect() as client:
+        rows = client.releases(name)
+    lines = [line for row in rows for line in _release_text(row)]
+    common.print(rows, lines or "There is no release yet: see `p2pnet propose --release`.")
+
+
+def _release_text(row: Mapping[str, Any]) -> Iterator[str]:
+    from p2pnet.base.keys import short
+
+    note = {True: "  (pruned)", None: "  (no online peer has it)", False: ""}[row["pruned"]]
+    score = score_text(row["score"]) if row["score"] else "no score"
+    yield (
+        f"v{row['number']}  {date_text(row['proposed_at_ms'])}  {row['network']} after step "
+        f"{row['step']}, {score}{'  (current)' if row['current'] else ''}{note}"
+    )
+    if row["why"]:
+        yield f"    {row['why']}"
+    if row["comparison"]:
+        yield f"    {row['comparison']['text']}"
+    if row["data"]:
+        yield f"    data: {', '.join(each['name'] or each['id'] for each in row['data'])}"
+    if names := [each["name"] or short(each["peer_id"]) for each in row["contributors"]]:
+        yield f"    contributors: {listed(names, CONTRIBUTORS_SHOWN)}"
+    if row["verification"]:
+        yield f"    verification: {row['verification']['text']}"
+    if options := (row["score"] or {}).get("evaluate"):
+        words = [
+            row["name"],
+            "--data",
+            options["data"],
+            f"--reply-length={options['reply_length']}",
+        ]
+        words += [f"--reward={term}" for term in options["reward"]]
+        yield f"    a governor can reproduce it: p2pnet evaluate {shlex.join(words)}"
+    yield f"    digest: {row['digest']}"
+
+
+@click.command(cls=Command, example="prune v1")
+@click.argument("numbers", metavar="[vNUMBER]...", nargs=-1)
+@charter_option
+@client_options
+def prune(numbers: tuple[str, ...], charter_id: str, common: CommonOptions) -> None:
+    """Delete the weights of superseded releases, permanently.
+
+    Only the governor who proposed a release can. It keeps its number, and weights that another
+    network shares stay on disk. Without numbers, this deletes the releases that you have made in a
+    community but that no proposal can decide any more.
+
+    JSON: a list of {"number", "name"}; number is null for an undecided release.
+    """
+    with common.connect() as client:
+        rows = client.prune(numbers, charter_id)
+    lines = [
+        f"v{row['number']} ({row['name']}) is pruned."
+        if row["number"]
+        else f"{row['name']}, which was never decided, is deleted."
+        for row in rows
+    ]
+    common.print(rows, lines or "There is nothing to delete: name superseded releases, such as v1.")
+
+
+def comparison_options(command: Callable[..., T]) -> Callable[..., T]:
+    """Adds --validate and --no-compare."""
+    command = click.option(
+        "--compare/--no-compare", default=True,
+        help="Compare a new release with the current one, and ask on a terminal if it is worse.",
+    )(command)  # fmt: skip
+    return click.option(
+        "--validate", "validation", multiple=True, metavar="DATA",
+        help="The held-out data on which a new release is compared with the current one; "
+        "repeatable. Default: the validation data of the job that trained it.",
+    )(command)  # fmt: skip
+
+
+class WorseReleaseError(Exception):
+    """Interrupts a command before it signs, so that the main thread can ask the user."""
+
+    def __init__(self, step: int) -> None:
+        self.step = step
+
+
+def shown_comparison(common: CommonOptions) -> Callable[[Mapping[str, Any]], None]:
+    """Returns a function that prints a comparison, and on a terminal raises WorseReleaseError."""
+
+    def show(row: Mapping[str, Any]) -> None:
+        click.echo("\n".join(map(printable, _comparison_text(row))), err=True)
+        # A task with held-out data need not be learned word for word.
+        is_unproven = row["replies"] and row["replies"]["learned_little"] and not row["samples"]
+        if (row["worse_than"] or is_unproven) and not common.as_json and is_interactive():
+            raise WorseReleaseError(row["step"])
+
+    return show
+
+
+def _comparison_text(row: Mapping[str, Any]) -> Iterator[str]:
+    from p2pnet.api.community.release_comparison import warnings_of
+    from p2pnet.training.quality.comparison_text import comparison_lines
+
+    if row["samples"]:
+        yield f"On {row['data']} ({row['samples']} samples):"
+    for key, role in (("candidate", "proposed"), ("current", "current "), ("base", "base    ")):
+        if row[key] and row["samples"]:
+            yield f"    {role}  {score_text(row[key], 6)}  {row[key]['name']}"
+    if row["replies"]:
+        yield from comparison_lines(row["replies"])
+    if row["problem"]:
+        what = "on held-out data" if row["replies"] else "with the current release or its base"
+        yield f"warning: it is not compared {what}: {row['problem']}"
+    for warning in warnings_of(row):
+        yield f"warning: {warning}"

@@ -1,0 +1,213 @@
+"""`p2pnet doctor --benchmark`: this machine's training speed, and whether others could verify it.
+
+Models and data are derived from hashes, so they are the same everywhere and need no download.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import math
+import platform
+from collections.abc import AsyncIterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from importlib import metadata
+from typing import Any
+
+import numpy as np
+import trio
+
+from p2pnet import __version__
+from p2pnet.base import clock
+from p2pnet.base.units import CPU, Device
+from p2pnet.data.packing import pack
+from p2pnet.errors import P2PNetError, ResourceError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.tensors import Array
+from p2pnet.inspection.doctor import Finding
+from p2pnet.language.checkpoints.random_weights import RandomWeights
+from p2pnet.language.import_export import States, network_of
+from p2pnet.node import hardware
+from p2pnet.platforms import system
+from p2pnet.rounds.algorithm import outer_step
+from p2pnet.rounds.algorithm.assignments import Assignment
+from p2pnet.rounds.algorithm.inner_loop import InnerLoop, RoundStart
+from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.language_layers.kv_cache import KVCacheBatch
+from p2pnet.vnode.language_layers.quantized_kernels import has_kernels
+from p2pnet.vnode.quantization import KINDS
+from p2pnet.vnode.state import PARAM, decode_state
+from p2pnet.vnode.training.local_trainer import LocalTrainer
+from p2pnet.vnode.training.stage_runner import StageRunner
+
+PROBE_S, TOTAL_S, SPEED_S = 40.0, 100.0, 8.0  # limits; a step in progress still ends
+STEPS, BATCH, TOKENS = 30, 2, 128  # of the inner loop
+SPEED_WIDTH = 512
+REPORT = "report this output: other machines could not verify this one"
+# What an x86 CPU with AVX2 gets: `kernels_digest`, and the `sketch` of `inner_loop_update`.
+DIGEST = "1cb2a8bf773b3142"
+SKETCH = (
+    -1.12287, -0.30043, -0.12043, -0.96579, 0.25716, 1.21425, 1.43199, -1.34962, -0.18581, -0.11185,
+    -0.25683, 0.02901, 0.55744, -0.03680, 0.45817, -1.01356, 0.85928, 0.52862, 0.09645, 0.45927,
+    -0.24776, 1.05885, -1.37350, -0.25035, -0.91110, -0.04068, 1.40777, 0.60276, 1.18889, -0.20704,
+    0.13438, -0.83596, -0.88349, -0.09245, 0.12629, -0.76461, 0.06114, -0.90686, 0.08350, 0.66449,
+    0.45293, -0.46464, 0.51240, 1.12393, 0.16844, 0.50764, -0.42742, 0.62673,
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Measured(Finding):
+    """A finding with its figure."""
+
+    value: float | str = ""
+
+    def json(self) -> dict[str, Any]:
+        return Finding.json(self) | {"value": self.value}
+
+
+def benchmark() -> list[Finding]:
+    """Measures the CPU, and the GPU that a node would choose. The findings hold nothing private."""
+    about = (
+        f"p2pnet {__version__}, torch {metadata.version('torch')}, "
+        f"{system.NAME} {platform.machine()}, {hardware.cpu_model()}"
+    )
+    found, devices, began = [Finding("machine", about)], [Device()], clock.now()
+    for title in hardware.find_devices()[1:2]:
+        try:
+            choose = partial(hardware.choose_device, timeout_s=PROBE_S)
+            devices.append(trio.run(choose, title.split()[0], ()))
+        except ResourceError as error:
+            why = str(error).partition("; ")[0]  # the advice that may follow has a private path
+            advice = "a node here computes on the CPU; see `p2pnet doctor`"
+            found.append(Finding("device", why, advice))
+
+    async def measure() -> None:
+        async with asyncio.timeout(began + TOTAL_S - clock.now()):
+            for device in devices:
+                async for finding in _findings(device):
+                    found.append(finding)
+
+    try:
+        asyncio.run(measure())
+    except (TimeoutError, P2PNetError) as error:
+        why = str(error) or f"not finished within {TOTAL_S:g} s"
+        found.append(Finding("benchmark", why, "close other programs, and try again"))
+    return found
+
+
+async def _findings(device: Device) -> AsyncIterator[Finding]:
+    cores, limit = hardware.offered_cores(None), outer_step.COMMUNITY_DISTANCE_MAX
+    with closing(ComputePool(device=device.name, cpus=cores)) as compute:
+        if device.name == CPU:
+            digest = await compute.run(kernels_digest)
+            detail = f"digest {digest}, {'as' if digest == DIGEST else 'unlike'} on other CPUs"
+            advice = "" if digest == DIGEST else "report this: its answers may differ from theirs"
+            yield Measured("kernels", detail, advice, value=digest)
+        distance = distance_of(await inner_loop_update(compute))
+        detail = (
+            f"after {STEPS} steps on {device.title}, about {distance:.3%} from a reference CPU's; "
+            f"a community tolerates {limit:.0%}"
+        )
+        yield Measured("update", detail, "" if distance <= limit else REPORT, value=distance)
+        speed, parameters = await _tokens_per_s(compute)
+        where = f"{cores} CPU core(s)" if compute.device == CPU else device.title
+        detail = f"{speed:,.0f} tokens/s on {where}, with {parameters / 1e6:.0f}M parameters"
+        yield Measured("training", detail, value=speed)
+
+
+def kernels_digest() -> str:
+    """A hash of the logits that the CPU kernels compute for a model in each weight format."""
+    if not has_kernels():
+        return "none"
+    digest = hashlib.sha256()
+    for kind in KINDS:
+        graph, states = _model(64, 1, weights=kind)
+        runner = StageRunner(graph, graph.vnodes())
+        for vnode in graph.vnodes():
+            runner.do_make(vnode, states.get(vnode))
+        given = dict.fromkeys(graph.consumers("tokens"), _samples(1)[0][:, :20])
+        decoder, nodes = runner.decoder, [node.id for node in graph.nodes]
+        caches = {node: KVCacheBatch([each]) for node, each in decoder.do_new_caches(nodes).items()}
+        (logits,) = decoder.do_infer(nodes, given, [graph.output], caches)
+        digest.update(logits.tobytes())
+    return digest.hexdigest()[:16]
+
+
+async def inner_loop_update(compute: ComputePool) -> Array:
+    """The update of a volunteer that pre-trains a small model for a round."""
+    graph, states = _model(128, 2, train=["*"], rounds={"steps": STEPS})
+    trainer = await compute.run(LocalTrainer, outer_step.local_graph(graph, "", 0), states, 0)
+    initial = await compute.run(trainer.states)
+    assignment = Assignment.of((range(STEPS * BATCH),), STEPS, STEPS)
+    start = RoundStart(graph, 0, initial)
+    update, _ = await InnerLoop(compute).train(start, "", _samples(STEPS * BATCH), assignment)
+    return change(graph, initial, update)
+
+
+def change(graph: CompiledGraph, states: Mapping[str, bytes], update: bytes) -> Array:
+    """An update as one vector, after quantization."""
+    after, _ = outer_step.apply_outer_step(graph, states, {"": (1, update)}, 1)
+    parts = []
+    for vnode, state in after.items():
+        old, new = decode_state(states[vnode])[0], decode_state(state)[0]
+        parts += [(new[name] - old[name]).ravel() for name in new if name.startswith(PARAM)]
+    return np.concatenate(parts)
+
+
+def sketch(vector: Array, size: int = 48) -> Array:
+    """A count sketch (Charikar et al., 2002), which keeps distances to within about a tenth."""
+    buckets, signs = _noise("sketch", 2, len(vector)).astype(np.int64)
+    return np.bincount(buckets % size, vector * np.sign(signs + 0.5), size)
+
+
+def distance_of(update: Array) -> float:
+    """Estimates an update's distance from the reference, relative to its norm."""
+    return float(np.linalg.norm(sketch(update) - SKETCH) / np.linalg.norm(update))
+
+
+async def _tokens_per_s(compute: ComputePool) -> tuple[float, int]:
+    """The speed of the fastest step of one full pack, and the model's parameters."""
+    graph, states = await compute.run(lambda: _model(SPEED_WIDTH, 4, train=["*"]))
+    trainer = await compute.run(LocalTrainer, graph, states, 0, compute.device)
+    trainer.runner.recomputation.spare_bytes = 1 << 30
+    trainer.runner.recomputation.helpers = compute.workers - 1
+    batch, ends = pack(graph, *_samples(8)), [clock.now()]
+    while len(ends) < 2 or ends[-1] - ends[0] < SPEED_S:
+        await compute.run(trainer.step, batch)  # reads the gradients' norms, so a GPU has finished
+        ends.append(clock.now())
+    return 8 * TOKENS / float(np.diff(ends).min()), sum(map(graph.gradient_values, graph.vnodes()))
+
+
+class _HashedWeights(RandomWeights):
+    """Independent of numpy's random numbers, which may change between its versions."""
+
+    def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
+        shape = self._shapes[tensor]
+        return _noise(tensor, *shape) * np.float32(2**-12) + np.float32(len(shape) == 1)
+
+
+def _model(width: int, layers: int, **settings: Any) -> tuple[CompiledGraph, dict[str, bytes]]:
+    config = {
+        "model_type": "llama", "vocab_size": 256, "max_position_embeddings": TOKENS,
+        "hidden_size": width, "intermediate_size": 3 * width, "num_hidden_layers": layers,
+        "num_attention_heads": width // 64,
+    }  # fmt: skip
+    if "train" in settings:
+        settings |= {"training_version": 2, "optimizer": {"type": "AdamW", "lr": 1e-3}}
+    weights = _HashedWeights({"config.json": json.dumps(config)}, 0)
+    graph, plan = network_of(weights, "benchmark", **settings)
+    return graph, dict(States(graph, weights, plan))
+
+
+def _samples(count: int) -> tuple[Array, Array]:
+    """Random walks through the vocabulary, which a model can learn, and their next tokens."""
+    tokens = (_noise("tokens", count, TOKENS + 1) % 8).cumsum(1, np.int64) % 256
+    return tokens[:, :-1], tokens[:, 1:]
+
+
+def _noise(name: str, *shape: int) -> Array:
+    data = hashlib.shake_128(name.encode()).digest(math.prod(shape))
+    return np.frombuffer(data, np.int8).reshape(shape)

@@ -1,0 +1,104 @@
+"""Proposals that change a community's trusted nodes and governors."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+
+from p2pnet.base.keys import KeyPair, peer_id_of
+from p2pnet.client.session import GONE, Session
+from p2pnet.client.signed_lists import revoked_by
+from p2pnet.community.charters.appointments import Appointments, Directory, as_id
+from p2pnet.community.charters.charter_actions import Governed
+from p2pnet.community.migration.community_logs import networks_of
+from p2pnet.community.migration.succession import manifest_of
+from p2pnet.errors import RemoteError
+from p2pnet.records.charter import Changes
+from p2pnet.records.community import Community
+from p2pnet.records.member_keys import check_confirmed
+from p2pnet.records.service import Service, parse_public_key
+from p2pnet.v1.gossip_pb2 import Advert
+
+logger = logging.getLogger(__name__)
+
+
+async def directory_of(session: Session, community: Community) -> Directory:
+    """Returns the community's keys and names, as the local node knows them."""
+    rows = [(Advert.FromString(row.advert.payload), row.state) for row in await session.members()]
+    alive = [member.peer_id for member, state in rows if state not in GONE]
+    return Directory(community, (member for member, _ in rows), alive)
+
+
+async def appoint(
+    session: Session,
+    governor: KeyPair,
+    state: Governed,
+    wanted: Appointments,
+    fingerprints: Sequence[str],
+) -> Changes:
+    """Returns the changes that a governor means.
+
+    A removed governor's networks are listed, so that they remain the community's. They also end,
+    and continue under another owner, since an owner may still train and revert them.
+
+    Raises:
+        UsageError: see `Directory.changes` and `check_confirmed`.
+    """
+    if (community := state.community) is None:
+        check_confirmed((), fingerprints)
+        return Changes(
+            add=tuple(map(parse_public_key, wanted.add_governors)),
+            remove=tuple(map(parse_public_key, wanted.remove_governors)),
+            trust=tuple(wanted.add_trusted),  # which a plain charter refuses
+            distrust=tuple(wanted.remove_trusted),
+        )
+    directory = await directory_of(session, community)
+    changes = directory.changes(wanted)
+    gaining = directory.gaining(changes.trust, map(peer_id_of, changes.add), changes.names or {})
+    typed = map(as_id, (*wanted.add_trusted, *wanted.add_governors))
+    check_confirmed(gaining, fingerprints, (*await _own_ids(session, governor), *typed))
+    if changes.remove:
+        await _warn_of_lapsing_revocations(
+            session, community, list(map(peer_id_of, changes.remove))
+        )
+    logs = await networks_of(session, community) if changes.remove else ()
+    theirs = tuple(log.network_id for log in logs if manifest_of(log).owner in changes.remove)
+    return replace(changes, networks=theirs, new_generation=bool(theirs))
+
+
+async def _warn_of_lapsing_revocations(
+    session: Session, community: Community, removed: Sequence[str]
+) -> None:
+    """Names the hosts that only the removed governors have revoked."""
+    staying = [key for key in community.governors if key not in removed]
+    try:
+        hosts = await revoked_by(session, removed) - await revoked_by(session, staying)
+    except RemoteError as error:  # which must not keep a stolen key in office
+        logger.warning("a removed governor's revocations lapse, and cannot be read now: %s", error)
+        return
+    if hosts:
+        logger.warning(
+            "a removed governor's revocations lapse, so these hosts may see prompts again if they "
+            "have another governor's credential: %s. To prevent that, a remaining governor must "
+            "run `p2pnet trust revoke PEER` for each", ", ".join(sorted(hosts)),
+        )  # fmt: skip
+
+
+async def check_fingerprints(
+    session: Session,
+    governor: KeyPair,
+    community: Community | None,
+    proposal: Service,
+    fingerprints: Sequence[str],
+) -> None:
+    """Raises like `check_confirmed`, for the keys that a community's proposal adds."""
+    after, gaining = Community.of(proposal), []
+    if community is not None and after is not None:
+        directory = await directory_of(session, community)
+        gaining = directory.gaining(after.trusted, after.governors, after.terms.names)
+    check_confirmed(gaining, fingerprints, await _own_ids(session, governor) if gaining else ())
+
+
+async def _own_ids(session: Session, governor: KeyPair) -> tuple[str, str]:
+    return governor.peer_id, (await session.info()).peer_id

@@ -1,0 +1,147 @@
+"""Copies a community's seats, bans and members' datasets from its former trusted nodes.
+
+The charter names none of these, so only a former node can say what there is. Its word counts until
+a governor has finished the move, which the trusted nodes record in their table of seats.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import peer_id_of
+from p2pnet.client.session import Session
+from p2pnet.client.training_version import named_peers
+from p2pnet.community.charters.outdated_members import unable_to_hand_over
+from p2pnet.community.membership.seat_table import ask_trusted, tell_trusted
+from p2pnet.errors import RemoteError
+from p2pnet.records.community import Community
+from p2pnet.records.community_history import CommunityHistory
+from p2pnet.records.seats import Seats
+from p2pnet.v1.invitations_pb2 import ClaimSeatReply, InvitationsRequest
+
+logger = logging.getLogger(__name__)
+
+
+async def warn_before_handover(
+    session: Session, signer: str, before: Community, after: Community
+) -> None:
+    """Tells a signer what becomes of seats and bans, and keeps a resigned governor's in force."""
+    nodes = {*before.trusted, *after.trusted}
+    changes_hands = after.resigned or before.trusted != after.trusted
+    if changes_hands and (outdated := await unable_to_hand_over(session, nodes)):
+        _warn_of_outdated(outdated)
+    removed = {*before.governors} - {*after.governors}
+    if signer not in before.governors or not (removed or before.resigned):
+        return
+    try:
+        # This also makes the nodes record a resignation, which the next charter no longer shows.
+        seats = (await ask_trusted(session, before, InvitationsRequest())).seats
+    except RemoteError as error:  # which must not keep a stolen key in office
+        logger.warning("a removed governor's invitations may end, and cannot be read: %s", error)
+        return
+    for entry in seats.entries.values():
+        if entry.invitation.signer not in removed or not entry.is_in_force(before):
+            continue
+        fate = "ends with all its seats, unless that governor proposes the removal"
+        if entry.is_in_force(after):
+            fate = "keeps its seats, until `p2pnet community revoke` ends it"
+        logger.warning("the removed governor's invitation %s %s", entry.invitation.name, fate)
+
+
+def _warn_of_outdated(nodes: Sequence[str]) -> None:
+    logger.warning(
+        "seats, bans and members' datasets are handed over only with p2pnet 0.5: update it on %s, "
+        "and after the decision run `p2pnet charter migrate`", named_peers(list(nodes)),
+    )  # fmt: skip
+
+
+class Handover:
+    """One attempt of a governor. `online` are the live nodes that are or were trusted."""
+
+    def __init__(
+        self,
+        session: Session,
+        community: Community,
+        history: CommunityHistory,
+        online: Sequence[str],
+    ) -> None:
+        self._session, self._community, self._history = session, community, history
+        self._online = online
+        self._trusted = [peer for peer in online if peer in community.trusted]
+        self._awaits_update = False
+
+    async def copy(self, reached: int) -> list[str]:
+        """Copies from each generation since the last finished move; describes what is missing.
+
+        Args:
+            reached: an earlier generation to which networks have moved. Older nodes may be offline,
+                since versions before 0.5 did not record the end of a move.
+        """
+        if not self._community.generation or await self._has_outdated(self._trusted):
+            return []
+        missing = []
+        try:
+            seats = await self._ask(InvitationsRequest())
+            for generation, nodes in self._history.trusted_by_generation().items():
+                if not seats.generation <= generation < self._community.generation:
+                    continue
+                if online := [peer for peer in nodes if peer in self._online]:
+                    missing += await self._copy_datasets(online)
+                    seats = await self._copy_seats(online)
+                elif generation >= reached:
+                    names = " or ".join(map(self._history.name_of, nodes))
+                    missing.append(f"all networks, data, seats and bans (start {names})")
+        except RemoteError as error:
+            return [*missing, f"the seats and bans ({error})"]
+        self._warn_of_closed(seats)
+        return missing
+
+    async def finish(self) -> None:
+        """Ends the move, and with it the former nodes' access to a private community."""
+        if self._community.generation and not self._awaits_update:
+            moved = InvitationsRequest(moved_to=self._community.generation)
+            await tell_trusted(self._session, self._community, moved)
+
+    async def _ask(self, request: InvitationsRequest) -> Seats:
+        return (await ask_trusted(self._session, self._community, request)).seats
+
+    async def _has_outdated(self, nodes: Sequence[str]) -> bool:
+        if outdated := await unable_to_hand_over(self._session, nodes):
+            self._awaits_update = True
+            _warn_of_outdated(outdated)
+        return bool(outdated)
+
+    async def _copy_seats(self, nodes: Sequence[str]) -> Seats:
+        """A removed node could have changed its table since, so it counts only if none remains."""
+        for peer in [peer for peer in nodes if peer in self._trusted] or nodes:
+            if not await self._has_outdated([peer]):
+                await self._ask(InvitationsRequest(copy_from=peer))
+        return await self._ask(InvitationsRequest())
+
+    async def _copy_datasets(self, nodes: Sequence[str]) -> list[str]:
+        """Copies what the charter does not accept, within the limit for members' datasets."""
+        from p2pnet.client.datasets import held_for_community  # numpy, which a light install lacks
+        from p2pnet.community.migration.dataset_copies import copy_dataset
+
+        session, missing = self._session, []
+        held, statuses = await held_for_community(session, nodes)
+        if statuses is None:
+            return [f"the datasets of {named_peers(list(nodes))} (no answer)"]
+        for dataset, holders in held.values():
+            if not self._community.accepts(dataset):
+                is_inherited = self._history.has_resigned(peer_id_of(dataset.about.owner))
+                why = await copy_dataset(
+                    session, dataset, holders, self._trusted, is_contribution=not is_inherited
+                )
+                missing += [why] if why else []
+        return missing
+
+    def _warn_of_closed(self, seats: Seats) -> None:
+        for entry in seats.entries.values():
+            if entry.outcome(self._community, wall_ms()) == ClaimSeatReply.CLOSED:
+                logger.warning(
+                    "the machines of the invitation %s keep their seats, but further ones need a "
+                    "new link from `p2pnet invite --machines N`", entry.invitation.name,
+                )  # fmt: skip

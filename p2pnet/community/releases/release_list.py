@@ -1,0 +1,172 @@
+"""Lists a charter's releases, with what the logs say about their training."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+from p2pnet.client import datasets
+from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
+from p2pnet.client.session import Session
+from p2pnet.community.charters.charters import (
+    find_charter,
+    find_releases,
+    release_json,
+    versions_of,
+)
+from p2pnet.community.membership.credits import credited_names
+from p2pnet.community.migration.succession import age_of, manifest_of
+from p2pnet.community.releases import stored_comparisons
+from p2pnet.community.releases.release_verification import release_verification
+from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.graph.compiler import from_json
+from p2pnet.log.credits import credits
+from p2pnet.log.history import History
+from p2pnet.log.jobs import descriptors_of
+from p2pnet.log.reward_versions import reward_options
+from p2pnet.log.scores import jobs_before, known_entries, reward_job
+from p2pnet.records.charter import is_release
+from p2pnet.records.dataset_sources import has_source, is_source_truncated
+from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.release_numbers import NumberedRelease, numbered
+from p2pnet.records.service import Service
+from p2pnet.training.data.data_sources import MEM_SCHEME
+from p2pnet.v1.log_pb2 import JobBegin
+from p2pnet.v1.records_pb2 import Dataset, Release
+
+_STORED_PART = re.compile(rf"(?:{MEM_SCHEME})?([0-9a-f]{{32}})\b")
+
+
+async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any]]:
+    """Returns what `p2pnet releases --json` prints.
+
+    Raises:
+        NotFoundError: no online peer knows the charter, or all of its versions.
+    """
+    versions = await versions_of(session, await find_charter(session, charter_id))
+    releases = numbered(versions)
+    logs = await read_logs(session, [each.release for each in releases]) if releases else []
+    known: dict[str, Dataset] = {}
+    if logs and (community := await session.community()) is not None:
+        held, _ = await datasets.held_by_trusted(session, community)
+        known = {dataset_id: dataset.about for dataset_id, (dataset, _) in held.items()}
+    rows = [_row(each, logs, known, versions) for each in releases]
+    peers = dict.fromkeys(peer["peer_id"] for row in reversed(rows) for peer in row["contributors"])
+    names = await credited_names(session, list(peers))
+    compared = await stored_comparisons.find(session, versions, (row["digest"] for row in rows))
+    for row in rows:
+        row["comparison"] = compared.get(row["digest"])
+        found = (peer | {"name": names.get(peer["peer_id"])} for peer in row["contributors"])
+        row["contributors"] = [peer for peer in found if peer["name"] != ""]  # "" has opted out
+    return rows
+
+
+async def trained_on(session: Session, charter_id: str, data: Sequence[OpenDataset]) -> list[int]:
+    """Returns the numbers of the releases whose jobs read any of these datasets, or their copies.
+
+    Raises like `list_releases`.
+    """
+    releases = await find_releases(session, charter_id)
+    logs = await read_logs(session, [each.release for each in releases])
+    numbers = []
+    for found in releases:
+        trained = (log for log in logs if found.release.of in log.lineage)
+        jobs = (job for log in trained for job in jobs_before(log, found.release.step))
+        if any(_may_have_read(job, dataset) for job in jobs for dataset in data):
+            numbers.append(found.number)
+    return numbers
+
+
+def _may_have_read(job: JobBegin, dataset: OpenDataset) -> bool:
+    """A job with more sources than its log names may have read any dataset that existed then."""
+    if job.dataset == dataset.dataset_id:
+        return True
+    about = descriptors_of(job).get(job.dataset, Dataset())
+    existed = dataset.about.created_at_ms <= about.created_at_ms
+    return has_source(about, dataset) or (existed and is_source_truncated(about))
+
+
+async def read_logs(session: Session, releases: Sequence[Release]) -> list[History]:
+    """Reads all logs of a community, since its networks move; elsewhere only the releases'."""
+    found = await find_logs(session) | await find_logs(session, closed=True)
+    if await session.community() is None:
+        wanted = {each for release in releases for each in (release.network_id, release.of)}
+        found = {network_id: log for network_id, log in found.items() if network_id in wanted}
+    return await read_replicated_logs(session, found)
+
+
+def training_log(release: Release, logs: Sequence[History]) -> History | None:
+    """The earliest known log of the network that a release was made from."""
+    return min((log for log in logs if release.of in log.lineage), key=age_of, default=None)
+
+
+def _row(
+    found: NumberedRelease,
+    logs: Sequence[History],
+    known: Mapping[str, Dataset],
+    versions: Sequence[Service],
+) -> dict[str, Any]:
+    release, row = found.release, release_json(found)
+    trained = training_log(release, logs)
+    own = [log for log in logs if log.manifest and is_release(release, log.manifest)]
+    name = release.name.removesuffix(f"-{release.step}")
+    date = datetime.fromtimestamp(found.decision.version // 1000, UTC)
+    score = row.get("score")
+    if score and trained and (job := reward_job(trained, release.step)):
+        options = {
+            "data": MEM_SCHEME + job.validation,
+            "reward": reward_options(job.objective.reward),
+            "reply_length": job.objective.reply_tokens,
+        }
+        score = score | {"reward": 1 - score["loss"], "evaluate": options}
+    return {
+        "number": found.number,
+        "network": name if trained is None else manifest_of(trained).name,
+        "step": release.step,
+        "digest": release.model_digest,
+        "current": found.is_current,
+        "name": release.name,
+        "date": date.isoformat(),
+        "proposed_at_ms": row["proposed_at_ms"],
+        "why": row["why"],
+        "score": score,
+        "data": [] if trained is None else data_of(trained, release.step, known),
+        "contributors": [] if trained is None else contributors_of(trained, release.step),
+        "verification": release_verification(found, trained, versions),
+        "pruned": max(own, key=age_of).closing is not None if own else None,
+    }
+
+
+def descriptor_of(job: JobBegin, known: Mapping[str, Dataset]) -> Dataset:
+    """The descriptor of a job's training data; empty if it is lost."""
+    return descriptors_of(job).get(job.dataset) or known.get(job.dataset) or Dataset()
+
+
+def data_of(trained: History, step: int, known: Mapping[str, Dataset]) -> list[dict[str, Any]]:
+    """The sources of the jobs up to a step. A job's dataset expires, but the log describes it."""
+    found: dict[str, dict[str, Any]] = {}
+    for job in jobs_before(trained, step):
+        about = descriptor_of(job, known)
+        source = token_info(about).source if holds_tokens(about) else about.source
+        parts = source.split(" + ") if source and not about.name else []
+        if is_source_truncated(about) and len(parts) > 1:
+            parts.pop()  # it is cut off
+        for part in parts:
+            dataset_id = match[1] if (match := _STORED_PART.match(part)) else None
+            name = part if dataset_id is None else known.get(dataset_id, Dataset()).name
+            found[dataset_id or part] = {"id": dataset_id, "name": name or None}
+        if about.name or not source:
+            found[job.dataset] = {"id": job.dataset, "name": about.name or None}
+    return list(found.values())
+
+
+def contributors_of(trained: History, step: int) -> list[dict[str, Any]]:
+    """The work up to a step, the most first; after log compaction, up to the checkpoint."""
+    assert trained.genesis is not None
+    entries = [entry for entry in known_entries(trained) if entry.commit.step <= step]
+    found = credits(entries, from_json(trained.genesis.graph))
+    found.sort(key=lambda credit: -credit.flops_per_sample)
+    keys = "peer_id", "steps", "samples", "replays"
+    return [{key: getattr(credit, key) for key in keys} for credit in found]

@@ -1,0 +1,467 @@
+"""The actions behind the dashboard's buttons. Each has a command, and makes that command's call.
+
+`forms.js` has a form for each, whose fields are the attributes here.
+"""
+
+from __future__ import annotations
+
+import re
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, field_validator
+
+from p2pnet.api.async_client import AsyncClient
+from p2pnet.base.units import format_size
+from p2pnet.dashboard import community_view
+from p2pnet.dashboard.governing.comparison_view import comparison_of
+from p2pnet.dashboard.governing.files import Files
+from p2pnet.dashboard.local_view import pick
+from p2pnet.data.references import with_choice
+from p2pnet.training.fine_tuning import USUAL_ADAPTER
+
+# These patterns exclude paths and URLs, which the commands would read, and flags.
+Id = Annotated[str, Field(pattern=r"^[0-9A-Za-z]{1,128}$")]
+Name = Annotated[str, Field(pattern=r"^\w[\w.-]{0,127}$")]
+Text = Annotated[str, Field(max_length=200)]
+Column = Annotated[str, Field(min_length=1, max_length=2000)]  # a form's is its whole question
+Count = Annotated[int, Field(ge=1, lt=2**31)]
+Result = dict[str, Any]
+
+PROGRESS_LISTENER: ContextVar[Callable[[str, float], None]] = ContextVar("progress listener")
+_HUB_MODEL = re.compile(r"\w[\w.-]*/\w[\w.-]*((/\w[\w.-]*)+\.gguf)?(@\w[\w.-]*)?", re.ASCII)
+
+
+class Action(BaseModel):
+    """The values of a form.
+
+    Attributes:
+        signs: whether it may sign a version of the charter.
+        uses_default_charter: whether it is only for a governor whose commands mean this community.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True, str_strip_whitespace=True)
+    signs: ClassVar[bool] = False
+    uses_default_charter: ClassVar[bool] = True
+
+    @abstractmethod
+    def command(self) -> list[str]:
+        """The arguments of `p2pnet` that do the same."""
+
+    @abstractmethod
+    async def run(self, client: AsyncClient) -> Result:
+        """Makes the call, and returns what the page shows of its result."""
+
+
+class FileAction(Action):
+    """An action of any member, whose validation context is the dashboard's `Files`."""
+
+    uses_default_charter = False
+    _files: Files
+
+    def model_post_init(self, context: Files, /) -> None:
+        self._files = context
+
+
+def _progress(what: str, unit: Callable[[int], str]) -> Callable[[int, int], None]:
+    """A client's callback for the done and total amounts, which any thread may call."""
+    listener = PROGRESS_LISTENER.get(None)
+
+    def report(done: int, total: int) -> None:
+        if listener is not None:
+            listener(f"{what}: {unit(done)} of {unit(total)}", done / max(total, 1))
+
+    return report
+
+
+def _flags(**values: object) -> list[str]:
+    given = {name: value for name, value in values.items() if value not in (None, "")}
+    return [word for name in given for word in (f"--{name.replace('_', '-')}", str(given[name]))]
+
+
+def _outcome(proposal: Mapping[str, Any]) -> Result:
+    return pick(proposal, "stage missing") | {"number": proposal.get("release_number")}
+
+
+# The community and its model
+
+
+class Found(Action):
+    """Founds a community on this node."""
+
+    signs = True
+    uses_default_charter = False
+    name: Name
+    by: Text = ""
+    private: bool = True
+
+    def command(self) -> list[str]:
+        public = [] if self.private else ["--public"]
+        return ["community", "create", self.name, *_flags(by=self.by), *public]
+
+    async def run(self, client: AsyncClient) -> Result:
+        row = await client.create_community(self.name, by=self.by, private=self.private)
+        shown = pick(row, "name outsiders private scope") | {"invitation": row.get("invitation")}
+        return shown | {"join": community_view.join_command(row)}
+
+
+class Import(Action):
+    """Imports a model from the Hugging Face Hub."""
+
+    source: Text
+    name: Name
+    context: Count | None = None
+
+    @field_validator("source")
+    @classmethod
+    def _on_hub(cls, source: str) -> str:
+        if not _HUB_MODEL.fullmatch(source):
+            raise ValueError(
+                "name the model as Hugging Face does, such as HuggingFaceTB/SmolLM2-360M-Instruct"
+            )
+        return source
+
+    def command(self) -> list[str]:
+        return ["import", self.source, *_flags(name=self.name, context=self.context)]
+
+    async def run(self, client: AsyncClient) -> Result:
+        network = await client.import_model(
+            self.source,
+            name=self.name,
+            context=self.context or 0,
+            downloaded=_progress("downloading the model", format_size),
+            stored=_progress("storing its weights", format_size),
+        )
+        return {"network": network.name}
+
+
+class Export(FileAction):
+    """Writes a release as GGUF, for the browser to download. Its hosts enforce the charter."""
+
+    community: Name
+    release: Count
+
+    def command(self) -> list[str]:
+        return ["export", self._model(), "--output", self._file_name()]
+
+    async def run(self, client: AsyncClient) -> Result:
+        network = await client.network(self._model())
+        self._files.exports.close()  # the disk need not have room for two
+        with self._files.exports.new() as (folder_id, folder):
+            progress = _progress("writing the model's tensors", str)
+            await network.export(folder / self._file_name(), progress=progress)
+            sizes = {file.name: file.stat().st_size for file in folder.iterdir()}
+        names = sorted(sizes, key=lambda name: (name != self._file_name(), name))
+        files = [{"name": name, "size_bytes": sizes[name]} for name in names]
+        return {"folder": folder_id, "files": files}
+
+    def _model(self) -> str:
+        return f"{self.community}@v{self.release}"
+
+    def _file_name(self) -> str:
+        return f"{self.community}-v{self.release}.gguf"
+
+
+# Data
+
+
+class Contribute(FileAction):
+    """Registers some columns of an uploaded spreadsheet."""
+
+    model_config = ConfigDict(str_strip_whitespace=False)  # a column's name is the file's
+    upload: Id
+    file: Name
+    inputs: Annotated[tuple[Column, ...], Field(min_length=1, max_length=200)]
+    reply: Column
+
+    def command(self) -> list[str]:
+        chosen = with_choice(self.file, self.reply, self.inputs)
+        return ["data", "register", chosen, "--name", self._name()]
+
+    async def run(self, client: AsyncClient) -> Result:
+        chosen = with_choice(str(self.path()), self.reply, self.inputs)
+        row = await client.register_data(self._name(), chosen)
+        self._files.uploads.delete(self.upload)
+        return pick(row, "name samples")
+
+    def path(self) -> Path:
+        """The uploaded file; raises NotFoundError."""
+        return self._files.uploads.file(self.upload, self.file)
+
+    def _name(self) -> str:
+        return f"{community_view.UPLOAD_PREFIX}{Path(self.file).stem}-{self.upload[:6]}"
+
+
+class Accept(Action):
+    """Adds a contribution to the training mix, `without` some examples, counted from 0."""
+
+    signs = True
+    dataset: Id
+    without: Annotated[tuple[NonNegativeInt, ...], Field(max_length=100_000)] | None = None
+
+    def command(self) -> list[str]:
+        return ["propose", "--add-data", self._reference()]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return _outcome(await client.propose(add_data=(self._reference(),)))
+
+    def _reference(self) -> str:
+        if self.without is None:
+            return self.dataset
+        return f"{self.dataset}#without={','.join(map(str, self.without)) or 'none'}"
+
+
+class Reject(Action):
+    """Deletes a contribution that is not in the mix."""
+
+    dataset: Id
+
+    def command(self) -> list[str]:
+        return ["data", "drop", self.dataset]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return await client.drop_data(self.dataset)
+
+
+class Remove(Action):
+    """Takes a dataset out of the mix."""
+
+    signs = True
+    dataset: Id
+
+    def command(self) -> list[str]:
+        return ["propose", "--remove-data", self.dataset]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return _outcome(await client.propose(remove_data=(self.dataset,)))
+
+
+# Training
+
+
+class Train(Action):
+    """Starts a job on the mix: for a new adapter if that has a `name`, or else for `model`."""
+
+    model: Name
+    name: Name | None = None
+    adapter: Text = USUAL_ADAPTER
+    epochs: Count | None = None
+    batch_size: Annotated[int, Field(ge=1, le=1024)] | None = None
+    rehearsal: Annotated[int, Field(ge=0, lt=2**31)] | None = None
+
+    def command(self) -> list[str]:
+        adapter = _flags(adapter=self.adapter, name=self.name) if self.name else []
+        options = _flags(epochs=self.epochs, batch_size=self.batch_size, rehearsal=self.rehearsal)
+        return ["train", self.model, *adapter, *options, "--detach"]
+
+    async def run(self, client: AsyncClient) -> Result:
+        tuned = await (await client.network(self.model)).fine_tune(
+            name=self.name or "",
+            adapter=self.adapter if self.name else "",
+            epochs=self.epochs,
+            batch_size=self.batch_size,
+            rehearsal=self.rehearsal,
+            detach=True,
+        )
+        job = await tuned.job()
+        return {"network": tuned.name, "steps": job and job["steps"]}
+
+
+class Stop(Action):
+    """Stops a job."""
+
+    model: Name
+
+    def command(self) -> list[str]:
+        return ["stop", self.model]
+
+    async def run(self, client: AsyncClient) -> Result:
+        await (await client.network(self.model)).stop_job()
+        return {}
+
+
+# Releases and proposals
+
+
+class Compare(Action):
+    """Compares a trained network with the current release."""
+
+    model: Name
+    release: Literal["best", "latest"]
+
+    def command(self) -> list[str]:
+        return ["propose", *_flags(release=self.release, of=self.model), "--compare-only"]
+
+    async def run(self, client: AsyncClient) -> Result:
+        compared = await client.propose(release=self.release, of=self.model, compare_only=True)
+        return comparison_of(compared)
+
+
+class Release(Action):
+    """Releases the step that was compared, or goes back to a release or an imported model."""
+
+    signs = True
+    release: Count | Annotated[str, Field(pattern=r"^(latest|v[0-9]{1,9})$")]
+    model: Name = ""
+    why: Text = ""
+
+    def command(self) -> list[str]:
+        flags = _flags(release=self.release, of=self.model, why=self.why)
+        return ["propose", *flags, "--no-compare"]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return _outcome(
+            await client.propose(release=self.release, of=self.model, why=self.why, compare=False)
+        )
+
+
+class CompareProposal(Action):
+    """Compares a release that another governor has proposed."""
+
+    proposal: Id
+
+    def command(self) -> list[str]:
+        return ["sign", self.proposal, "--compare-only"]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return comparison_of(await client.sign(self.proposal, compare_only=True))
+
+
+class Sign(Action):
+    """Signs a proposal. Commas separate the `fingerprints` of the keys that it adds."""
+
+    signs = True
+    proposal: Id
+    fingerprints: Text = ""
+
+    def command(self) -> list[str]:
+        flags = (word for each in self._confirmed() for word in ("--fingerprint", each))
+        return ["sign", self.proposal, *flags, "--no-compare"]
+
+    async def run(self, client: AsyncClient) -> Result:
+        confirmed = self._confirmed()
+        return _outcome(await client.sign(self.proposal, fingerprints=confirmed, compare=False))
+
+    def _confirmed(self) -> tuple[str, ...]:
+        return tuple(filter(None, map(str.strip, self.fingerprints.split(","))))
+
+
+class Object(Action):
+    """Objects to a proposal."""
+
+    signs = True
+    proposal: Id
+    why: Text
+
+    def command(self) -> list[str]:
+        return ["object", self.proposal, "--why", self.why]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return _outcome(await client.object_to(self.proposal, self.why))
+
+
+# Members
+
+
+class Invite(Action):
+    """Makes an invitation with seats."""
+
+    signs = True  # the charter must allow registered machines
+    machines: Count
+    name: Text = ""
+    registered: bool = False
+
+    def command(self) -> list[str]:
+        registered = ["--registered"] if self.registered else []
+        return ["invite", *_flags(machines=self.machines, name=self.name), *registered]
+
+    async def run(self, client: AsyncClient) -> Result:
+        row = await client.invite(
+            machines=self.machines, name=self.name, registered=self.registered
+        )
+        join = community_view.join_command(row)
+        return pick(row, "invitation scope share proposal") | {"join": join}
+
+
+class MakePrivate(Action):
+    """Makes a public community private, with seats for its present members."""
+
+    signs = True
+
+    def command(self) -> list[str]:
+        return ["propose", "--private"]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return _outcome(await client.propose(private=True))
+
+
+class Revoke(Action):
+    """Ends an invitation and its seats."""
+
+    invitation: Id
+
+    def command(self) -> list[str]:
+        return ["community", "revoke", self.invitation]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return await client.revoke_invitation(self.invitation)
+
+
+class Ban(Action):
+    """Bans a machine, or lifts its ban."""
+
+    machine: Id
+    lift: bool = False
+
+    def command(self) -> list[str]:
+        return ["community", "ban", *(["--lift"] if self.lift else []), self.machine]
+
+    async def run(self, client: AsyncClient) -> Result:
+        return await client.ban(self.machine, lift=self.lift)
+
+
+class Appoint(Action):
+    """Makes a machine's owner a governor."""
+
+    signs = True
+    machine: Id
+    fingerprint: Text
+    threshold: Count
+
+    def command(self) -> list[str]:
+        flags = _flags(fingerprint=self.fingerprint, threshold=self.threshold)
+        return ["propose", "--add-governor", self.machine, *flags]
+
+    async def run(self, client: AsyncClient) -> Result:
+        proposal = await client.propose(
+            add_governors=(self.machine,),
+            fingerprints=(self.fingerprint,),
+            threshold=self.threshold,
+        )
+        return _outcome(proposal)
+
+
+ACTIONS: dict[str, type[Action]] = {
+    "found": Found,
+    "import": Import,
+    "export": Export,
+    "contribute": Contribute,
+    "accept": Accept,
+    "reject": Reject,
+    "remove": Remove,
+    "train": Train,
+    "stop": Stop,
+    "compare": Compare,
+    "release": Release,
+    "compare-proposal": CompareProposal,
+    "sign": Sign,
+    "object": Object,
+    "invite": Invite,
+    "make-private": MakePrivate,
+    "revoke": Revoke,
+    "ban": Ban,
+    "appoint": Appoint,
+}

@@ -1,0 +1,105 @@
+"""Receives a spreadsheet from `upload.js`, and shows what a choice of its columns would share."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import unicodedata
+from collections.abc import Sequence
+from itertools import islice
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from aiohttp import StreamReader
+
+from p2pnet.base.tasks import cancellable, check_cancelled
+from p2pnet.base.units import format_size
+from p2pnet.dashboard.governing.files import SPREADSHEET_BYTES_MAX, TemporaryFolders
+from p2pnet.dashboard.record_view import fields_json
+from p2pnet.data.column_selection import Selection
+from p2pnet.data.references import Reference
+from p2pnet.data.table_rows import FIRST_ROWS, TABLE_ROW_SUFFIXES, Table
+from p2pnet.errors import UsageError, file_errors
+from p2pnet.language.data.columns import Columns, guess_columns
+from p2pnet.language.data.table_records import has_text_inputs, open_table, table_names
+
+SPREADSHEET_COLUMNS_MAX = 200
+SPREADSHEET_IDLE_S = 60.0
+PREVIEWED_ROWS = 5
+_STEM_CHARS_MAX = 40
+
+
+async def receive(folders: TemporaryFolders, name: str, body: StreamReader) -> dict[str, Any]:
+    """Stores a file. Returns its columns, with a guess of the inputs and the reply.
+
+    Raises:
+        UsageError: it is too large, or is not a table. Nothing is kept then.
+    """
+    name = _file_name(name)
+    with folders.new() as (upload, folder):
+        await _write(folder / name, body)
+        try:
+            return {"upload": upload, "file": name} | await cancellable(_describe, folder / name)
+        except UsageError as error:  # the user does not know the temporary folder
+            raise UsageError(str(error).replace(str(folder / name), name)) from None
+
+
+def _file_name(given: str) -> str:
+    """A name that means nothing special in a path or a reference."""
+    path = PurePosixPath(unicodedata.normalize("NFC", given))
+    if (suffix := path.suffix.lower()) not in TABLE_ROW_SUFFIXES:
+        raise UsageError("this file is not a spreadsheet: save your table as .xlsx, .ods or .csv")
+    return (re.sub(r"\W+", "-", path.stem).strip("-")[:_STEM_CHARS_MAX] or "table") + suffix
+
+
+async def _write(path: Path, body: StreamReader) -> None:
+    data = bytearray()
+    while chunk := await asyncio.wait_for(body.readany(), SPREADSHEET_IDLE_S):
+        data += chunk
+        if len(data) > SPREADSHEET_BYTES_MAX:
+            raise UsageError(
+                f"the page takes files of up to {format_size(SPREADSHEET_BYTES_MAX)}: split this "
+                "one, or use `p2pnet data register`"
+            )
+    if not data:
+        raise UsageError("this file is empty: save it again, or choose another")
+    with file_errors("there is no space for this file"):
+        await asyncio.to_thread(path.write_bytes, data)
+
+
+def _describe(path: Path) -> dict[str, Any]:
+    table = Table(path, path.name)
+    if len(table.columns) > SPREADSHEET_COLUMNS_MAX:
+        raise UsageError(
+            f"this table has over {SPREADSHEET_COLUMNS_MAX} columns: delete those that you do "
+            "not need"
+        )
+    rows = [row.cells for row in islice(table.rows(), FIRST_ROWS)]
+    if len(table.columns) < 2 or not rows:
+        raise UsageError(
+            "this table needs a column of inputs and one of replies, with their names in the "
+            "first row and the examples below"
+        )
+    guess = guess_columns(rows) or Columns(())
+    return {"columns": table.columns, "inputs": guess.inputs, "reply": guess.reply}
+
+
+def preview(path: Path, inputs: Sequence[str], reply: str) -> dict[str, Any]:
+    """Reads the rows as registering them will. Blocks, and raises UsageError."""
+    chosen = Reference(path.name, choice=Selection(reply, tuple(inputs)), files={path.name: path})
+    source = open_table(chosen)
+    if source is None or not has_text_inputs(chosen):
+        raise UsageError("this input has only numbers or empty cells: choose a column with text")
+    total, incomplete, shown = 0, 0, list[dict[str, Any]]()
+    for row in source.rows():
+        check_cancelled()
+        total += 1
+        if not all(json.loads(row.text).values()):
+            incomplete += 1
+        elif len(shown) < PREVIEWED_ROWS:
+            shown.append({"place": f"Row {row.place.number}", "fields": fields_json(row.text)})
+    if not shown:
+        raise UsageError("no row has both an input and a reply: choose other columns")
+    (names,) = table_names([source])
+    return {"total": total, "incomplete": incomplete, "shown": shown, "is_task": names.is_task}

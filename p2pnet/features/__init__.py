@@ -1,1 +1,0 @@
-"""Features built on the core, one package each. The core finds them in `p2pnet.wiring`."""

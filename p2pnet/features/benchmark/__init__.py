@@ -1,1 +1,0 @@
-"""`p2pnet doctor --benchmark`, which trains a language model as a volunteer would."""

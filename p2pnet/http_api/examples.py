@@ -1,0 +1,99 @@
+"""The routes by which the chat page saves, lists, deletes and contributes training examples.
+
+They read private conversations, and publish under the user's key. So the API's key, which other
+people and programs may have, is not enough: they also need the token of the data dir's owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Literal
+
+from aiohttp import web
+from pydantic import BaseModel
+
+from p2pnet.api.async_client import AsyncClient
+from p2pnet.errors import UsageError
+from p2pnet.http_api.http_owner import Owner
+from p2pnet.language.feedback import contributing
+from p2pnet.language.feedback.saved_examples import SavedExamples, new_example
+
+
+class _Turn(BaseModel):
+    role: Literal["system", "user", "assistant"]
+    content: str
+
+
+class _SaveRequest(BaseModel):
+    prompt: list[_Turn]
+    reply: str
+    rejected: str | None = None
+    original: str | None = None  # see `SavedExamples.save`
+
+
+class _ContributeRequest(BaseModel):
+    reviewed: set[str]
+
+
+class ExampleRoutes:
+    """The request handlers, for the owner of `data_dir`."""
+
+    def __init__(self, client: AsyncClient, data_dir: Path, owner: Owner) -> None:
+        self._client = client
+        self._saved = SavedExamples(data_dir)
+        self._owner = owner
+        self._contributing = asyncio.Lock()
+
+    def add_to(self, app: web.Application) -> None:
+        """Adds the routes to a server."""
+        app.router.add_get("/examples", self.examples)
+        app.router.add_post("/examples", self.save)
+        app.router.add_delete("/examples/{id}", self.delete)
+        app.router.add_get("/contribution", self.contribution)
+        app.router.add_post("/contribution", self.contribute)
+
+    async def examples(self, request: web.Request) -> web.Response:
+        """GET /examples: the saved examples, oldest first. This needs no peers."""
+        self._owner.check_token(request)
+        found = await asyncio.to_thread(self._saved.read)
+        rows = [{"id": name, **example} for name, example in found.items()]
+        return web.json_response({"folder": str(self._saved.folder), "examples": rows})
+
+    async def save(self, request: web.Request) -> web.Response:
+        """POST /examples: saves a reply, or with `rejected` a preference pair."""
+        self._owner.check_token(request)
+        given = _SaveRequest.model_validate_json(await request.read())
+        prompt = [turn.model_dump() for turn in given.prompt]
+        example = new_example(prompt, given.reply, given.rejected)
+        name = await asyncio.to_thread(self._saved.save, example, given.original)
+        return web.json_response({"id": name})
+
+    async def delete(self, request: web.Request) -> web.Response:
+        """DELETE /examples/{id}."""
+        self._owner.check_token(request)
+        await asyncio.to_thread(self._saved.delete, request.match_info["id"])
+        return web.json_response({})
+
+    async def contribution(self, request: web.Request) -> web.Response:
+        """GET /contribution: who could read one, and the user's last one."""
+        self._owner.check_token(request)
+        session = self._client.session
+        last = await contributing.last_contribution(session, self._client.owner())
+        return web.json_response({"readers": await contributing.who_reads(session), "last": last})
+
+    async def contribute(self, request: web.Request) -> web.Response:
+        """POST /contribution: contributes the saved examples, if `reviewed` has just their ids."""
+        self._owner.check_token(request)
+        given = _ContributeRequest.model_validate_json(await request.read())
+        if self._contributing.locked():
+            raise UsageError("your examples are being contributed already: wait for that")
+        async with self._contributing:
+            examples = await asyncio.to_thread(self._saved.read)
+            if given.reviewed != set(examples):
+                raise UsageError("the saved examples have changed: review them again")
+            if not examples:
+                raise UsageError("there are no saved examples: keep or edit a reply first")
+            client, dates = self._client, await asyncio.to_thread(self._saved.dates)
+            row = await contributing.contribute(client.session, client.owner(), examples, dates)
+        return web.json_response(row)

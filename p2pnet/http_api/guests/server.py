@@ -1,0 +1,175 @@
+"""The HTTP server that guests reach. It has its own listener, and only the routes that they need.
+
+It stores no conversation, and no route returns what anybody has saved or suggested.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from time import monotonic
+from typing import Annotated, Any
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from pydantic import BaseModel, Field
+
+from p2pnet.api.async_client import AsyncClient
+from p2pnet.base import waits
+from p2pnet.base.core import add_count
+from p2pnet.base.units import format_size
+from p2pnet.dht.request_handler import SenderRates
+from p2pnet.errors import NotFoundError
+from p2pnet.http_api.errors import Failure, failure_of
+from p2pnet.http_api.guests.link import GuestLink
+from p2pnet.http_api.http_owner import has_secret
+from p2pnet.http_api.markdown import MarkdownRoute
+from p2pnet.http_api.openai import ChatRequest
+from p2pnet.http_api.page import PAGE_PATHS, add_page
+from p2pnet.http_api.request_waits import RequestWaits
+from p2pnet.http_api.server import Api
+from p2pnet.language.feedback.suggestions import GuestTurn, Suggestion, Suggestions
+from p2pnet.net.multiaddr import is_loopback
+
+GUEST_BODY_BYTES_MAX = 64 << 10
+GUEST_REPLY_TOKENS_MAX = 1024
+GUEST_REQUEST_S = 600.0
+GUEST_REPLIES_MAX = 8  # that are generated at once; further questions wait
+# For each IP address:
+GUEST_OPEN_QUESTIONS_MAX = 4
+GUEST_QUESTIONS_PER_MINUTE = 20
+GUEST_SUGGESTIONS_PER_MINUTE = 10
+GUEST_REQUESTS_PER_MINUTE = 900  # a page has a growing reply rendered several times a second
+
+_INVALID_LINK = "this link is incomplete, has expired or was revoked: ask for a new one"
+
+
+class _Question(BaseModel):
+    """All that a guest may set of a chat request."""
+
+    model: str
+    messages: Annotated[list[GuestTurn], Field(min_length=1)]
+
+
+class GuestServer:
+    """The request handlers for one link."""
+
+    def __init__(
+        self, api: Api, client: AsyncClient, suggestions: Suggestions, link: GuestLink
+    ) -> None:
+        self._api = api
+        self._client = client
+        self._suggestions = suggestions
+        self._link = link
+        self._rates = {
+            what: SenderRates(per_s=per_minute / 60, burst=per_minute)
+            for what, per_minute in (
+                ("questions", GUEST_QUESTIONS_PER_MINUTE),
+                ("suggestions", GUEST_SUGGESTIONS_PER_MINUTE),
+                ("requests", GUEST_REQUESTS_PER_MINUTE),
+            )
+        }
+        self._open_questions: dict[str, int] = {}  # by IP address
+        self._generating = asyncio.Semaphore(GUEST_REPLIES_MAX)
+
+    def app(self) -> web.Application:
+        """The server's routes."""
+        request_waits = RequestWaits()
+        app = web.Application(
+            client_max_size=GUEST_BODY_BYTES_MAX, middlewares=[self._guard, request_waits.track]
+        )
+        add_page(app, for_guests=True)
+        MarkdownRoute().add_to(app)
+        app.router.add_get("/v1/models", self.models)
+        app.router.add_post("/v1/chat/completions", self.chat)
+        app.router.add_get("/waits/{id}", request_waits.read)
+        app.router.add_post("/suggestions", self.suggest)
+        return app
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Checks the link's secret and the limits, and turns every error into one sentence."""
+        try:
+            self._spend(request, "requests")
+            is_invited = has_secret(request, self._link.token) and not self._link.has_expired
+            if request.path not in PAGE_PATHS and not is_invited:
+                raise web.HTTPUnauthorized(reason=_INVALID_LINK)
+            async with asyncio.timeout(GUEST_REQUEST_S):
+                return await handler(request)
+        except web.HTTPRequestEntityTooLarge:
+            limit = format_size(GUEST_BODY_BYTES_MAX)
+            why = f"a guest's conversation has up to {limit}: shorten it, or start a new chat"
+            failure = Failure(413, why)
+        except web.HTTPException as error:
+            failure = Failure(error.status, error.reason)
+        except TimeoutError:
+            if request.writer.output_size and request.transport:  # too late for a status
+                request.transport.abort()
+            failure = Failure(503, "the model is too busy: try again later")
+        except Exception as error:
+            if request.transport is None:  # the guest has disconnected
+                raise
+            failure = failure_of(error)
+        return web.json_response(failure.for_openai(), status=failure.status)
+
+    async def models(self, request: web.Request) -> web.Response:
+        """GET /v1/models: the community's release, or until there is one, the imported models."""
+        return web.json_response({"object": "list", "data": await self._models()})
+
+    async def chat(self, request: web.Request) -> web.StreamResponse:
+        """POST /v1/chat/completions, always streamed."""
+        self._spend(request, "questions")
+        question = _Question.model_validate_json(await request.read())
+        if question.model not in [row["id"] for row in await self._models()]:
+            raise NotFoundError("guests cannot use that model: reload the page")
+        fixed = {"stream": True, "truncation": "auto", "max_tokens": GUEST_REPLY_TOKENS_MAX}
+        params = ChatRequest.model_validate(question.model_dump() | fixed)
+        sender = self._sender(request)
+        if self._open_questions.get(sender, 0) >= GUEST_OPEN_QUESTIONS_MAX:
+            raise web.HTTPTooManyRequests(reason="wait for the replies to your other questions")
+        add_count(self._open_questions, sender, 1)
+        try:
+            return await self._reply_in_turn(request, params)
+        finally:
+            add_count(self._open_questions, sender, -1)
+
+    async def _reply_in_turn(self, request: web.Request, params: ChatRequest) -> web.StreamResponse:
+        with waits.waiting("the replies to other guests"):
+            await self._generating.acquire()
+        try:
+            return await self._api.reply(request, params)
+        finally:
+            self._generating.release()
+
+    async def suggest(self, request: web.Request) -> web.Response:
+        """POST /suggestions: leaves {"name", "prompt", "reply"} for the node's owner."""
+        self._spend(request, "suggestions")
+        await self._check_community()
+        suggestion = Suggestion.model_validate_json(await request.read())
+        await asyncio.to_thread(self._suggestions.add, suggestion)
+        return web.json_response({})
+
+    async def _models(self) -> list[dict[str, Any]]:
+        await self._check_community()
+        if (community := await self._client.session.community()) and community.release:
+            return [{"id": community.name, "kind": "community", "capabilities": ["chat"]}]
+        return await self._api.imported_models()
+
+    async def _check_community(self) -> None:
+        if await community_id_of(self._client) != self._link.community_id:
+            raise web.HTTPUnauthorized(reason=_INVALID_LINK)
+
+    def _spend(self, request: web.Request, what: str) -> None:
+        if not self._rates[what].spend(self._sender(request), 1, monotonic()):
+            raise web.HTTPTooManyRequests(reason=f"you have sent too many {what}: wait a minute")
+
+    def _sender(self, request: web.Request) -> str:
+        """The guest's IP address. Only a proxy on this machine is believed about it."""
+        if self._link.proxy_url and is_loopback(self._link.host):
+            return request.headers.getall("X-Forwarded-For", [""])[-1].rpartition(",")[2].strip()
+        return request.remote or ""
+
+
+async def community_id_of(client: AsyncClient) -> str:
+    """The id of the node's community, or ""."""
+    community = await client.session.community()
+    return community.community_id if community else ""

@@ -1,0 +1,126 @@
+"""Reads and validates the text files of a checkpoint: configs, tokenizer and chat template."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+from p2pnet.base.text import decode_text
+from p2pnet.errors import MalformedError, SpecError, UsageError
+from p2pnet.language.models.config_json import CONFIG, SETTINGS, parse_object
+from p2pnet.language.models.families import design, text_part
+from p2pnet.language.text.tokenizer import PretrainedTokenizer
+
+TEMPLATE = "chat_template.jinja"
+ADAPTER_CONFIG = "adapter_config.json"  # marks a directory as a LoRA adapter
+# The text files that are stored with the network.
+FILES = (*SETTINGS, "tokenizer.json", TEMPLATE)
+# These are read too, but not stored.
+_INDEX, _TEMPLATES = "model.safetensors.index.json", "additional_chat_templates"
+_MODULES, _PROMPTS = "modules.json", "config_sentence_transformers.json"
+TEXT_FILE_PATTERNS = (*FILES, _INDEX, f"{_TEMPLATES}/*.jinja", _MODULES, _PROMPTS, ADAPTER_CONFIG)
+IGNORED_WEIGHTS = ("consolidated", "adapter_model")  # prefixes of weight files to ignore
+SMALL_FILE_BYTES_MAX = 64 << 20
+_TOKENIZER_CONFIG = "tokenizer_config.json"
+
+
+def read_text_files(path: Path) -> dict[str, str]:
+    """Reads a checkpoint directory's text files, by name; raises UsageError."""
+    found = read_stored_files(path)
+    if CONFIG not in found:
+        if files := sorted(path.glob("*.gguf")):
+            raise UsageError(f"{path} has GGUF files: give the one that you want, {files[0]}")
+        if (path / ADAPTER_CONFIG).exists():
+            raise UsageError(f"{path} is an adapter: name its network with --base-model NETWORK")
+        raise UsageError(f"{path} has no {CONFIG}: give the directory of a complete checkpoint")
+    _check_embedding(path)
+    return found
+
+
+def read_stored_files(path: Path) -> dict[str, str]:
+    """Reads those of `FILES` that a directory has, which may be only a config or a tokenizer."""
+    found = {name: text for name in FILES if (text := read_text(path / name)) is not None}
+    config = parse_object(CONFIG, found.get(CONFIG, "{}"))
+    if (part := text_part(config)) is not config:
+        found[CONFIG] = json.dumps(part, indent=2)
+    paths = sorted((path / _TEMPLATES).glob("*.jinja"))
+    others = {file.stem: text for file in paths if (text := read_text(file)) is not None}
+    if others:  # older peers know only the format with all templates in one file
+        settings = parse_object(_TOKENIZER_CONFIG, found.get(_TOKENIZER_CONFIG, "{}"))
+        templates = {"default": found.pop(TEMPLATE, ""), **others}
+        settings["chat_template"] = [
+            {"name": name, "template": text} for name, text in templates.items() if text
+        ]
+        found[_TOKENIZER_CONFIG] = json.dumps(settings, indent=2, ensure_ascii=False)
+    return found
+
+
+def with_templates_of(files: Mapping[str, str], path: Path) -> dict[str, str]:
+    """A model's text files with the chat templates of a directory, if that has other ones."""
+
+    def templates(files: Mapping[str, str]) -> object:
+        settings = parse_object(_TOKENIZER_CONFIG, files.get(_TOKENIZER_CONFIG, "{}"))
+        return files.get(TEMPLATE) or settings.get("chat_template")
+
+    if not (found := templates(read_stored_files(path))) or found == templates(files):
+        return dict(files)
+    settings = parse_object(_TOKENIZER_CONFIG, files.get(_TOKENIZER_CONFIG, "{}"))
+    kept = {name: text for name, text in files.items() if name != TEMPLATE}
+    return kept | {_TOKENIZER_CONFIG: json.dumps({**settings, "chat_template": found}, indent=2)}
+
+
+def listed_weights(path: Path) -> set[str]:
+    """The weight files of a sharded checkpoint, according to its index."""
+    index = read_text(path / _INDEX)
+    named = parse_object("the index", index).get("weight_map") if index else None
+    return {str(file) for file in named.values()} if isinstance(named, dict) else set()
+
+
+def check_files(files: Mapping[str, str]) -> None:
+    """Raises SpecError if the config or the tokenizer is not supported."""
+    design(parse_object(CONFIG, files[CONFIG]))
+    PretrainedTokenizer(files).check()
+
+
+def _check_embedding(path: Path) -> None:
+    """Raises SpecError if sentence-transformers would apply steps that p2pnet lacks."""
+    modules, usual = read_text(path / _MODULES), read_text(path / _PROMPTS)
+    try:
+        kinds = [str(module["type"]).rpartition(".")[2] for module in json.loads(modules or "[]")]
+    except (ValueError, TypeError, KeyError, RecursionError):
+        raise SpecError(f"{_MODULES} is damaged") from None
+    if others := [kind for kind in kinds if kind not in ("Transformer", "Pooling", "Normalize")]:
+        raise SpecError(
+            f"this model's embeddings go through a layer of the type {others[0]}, which is "
+            "not supported: use a model without it"
+        )
+    prompts = parse_object(_PROMPTS, usual or "{}")
+    name = prompts.get("default_prompt_name")
+    if name and (prompts.get("prompts") or {}).get(name):
+        raise SpecError(
+            f"this model puts a prompt in front of each text that it embeds ({name}), which is not "
+            f"supported: set default_prompt_name in {_PROMPTS} to null, and send it with the texts"
+        )
+
+
+def read_text(path: Path) -> str | None:
+    """A text file's content, or None if it does not exist; raises UsageError."""
+    try:
+        if path.stat().st_size > SMALL_FILE_BYTES_MAX:
+            raise UsageError(f"{path} is larger than {SMALL_FILE_BYTES_MAX >> 20} MiB")
+        return decode_text(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except MalformedError as error:
+        raise UsageError(f"{path} cannot be used: {error}") from None
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
+
+
+def describe(path: Path) -> tuple[dict[str, str], str]:
+    """A directory's text files, and the format that its config gives for the weights."""
+    files = read_text_files(path)
+    config = parse_object(CONFIG, files[CONFIG])
+    is_halved = "bfloat16" in (config.get("dtype"), config.get("torch_dtype"))
+    return files, "bfloat16" if is_halved or "quantization_config" in config else "float32"

@@ -1,0 +1,164 @@
+"""Chooses the columns of a table that are a model's input and its reply. Sans-I/O."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from p2pnet.base.command_advice import UnclearColumnsError
+from p2pnet.base.text import listed
+from p2pnet.data.column_selection import LABELS, Selection
+from p2pnet.data.labels import NAMELESS, Names, normalize_name
+from p2pnet.data.references import with_choice
+from p2pnet.data.table_rows import cell_text, column_key
+from p2pnet.errors import UsageError
+from p2pnet.language.data.records import ANSWER_KEYS
+from p2pnet.language.data.reply_kinds import has_fields, is_number
+
+Cells = Mapping[str, Any]
+
+PROGRAM_DATA = "the data"  # the name of rows that are in no file
+_COLUMNS_SHOWN = 20
+REPLY_NAMES = (*ANSWER_KEYS, *LABELS, "reply", "category", "intent")
+_ID_NAME = re.compile(r"(.*[\W_])?(id|idx|index|nr|no)|unnamed: \d+|__index_level_\d+__")
+_ADDRESS_OR_DATE = re.compile(r"[^@\s]+@[^@\s]+|\d{1,4}[-./]\d\d?[-./]\d{1,4}([ T]\d\d?:\d.*)?")
+
+
+class Columns(NamedTuple):
+    """The columns that make a row a conversation.
+
+    Attributes:
+        is_task: the user's decision, if there is one; see `reply_kinds`.
+    """
+
+    inputs: tuple[str, ...]
+    reply: str = ""
+    is_task: bool | None = None
+
+    def prompt(self, cells: Cells) -> str:
+        """The user's message; "" if all inputs are empty. Trained models depend on its form."""
+        texts = [_text(cells, name) for name in self.inputs]
+        if len(texts) == 1 or not any(texts):
+            return texts[0]
+        lines = (f"{name}: {text}" for name, text in zip(self.inputs, texts, strict=True))
+        return "\n".join(line.rstrip() for line in lines)
+
+    def answer(self, cells: Cells) -> str:
+        """The reply to train on."""
+        return _text(cells, self.reply)
+
+    def record(self, cells: Cells) -> dict[str, str]:
+        """A record that every objective and every earlier release can read."""
+        return {"question": self.prompt(cells), "answer": self.answer(cells)}
+
+    def missing_in(self, present: Sequence[str]) -> list[str]:
+        """Those of the columns that a table lacks."""
+        keys = {"", *map(column_key, present)}
+        return [name for name in (*self.inputs, self.reply) if column_key(name) not in keys]
+
+    @property
+    def key(self) -> tuple[frozenset[str], str]:
+        """What is equal for the same columns in another order or case."""
+        return frozenset(map(column_key, self.inputs)), column_key(self.reply)
+
+
+def _text(cells: Cells, name: str) -> str:
+    if name not in cells:
+        name = next((each for each in cells if column_key(each) == column_key(name)), name)
+    return unicodedata.normalize("NFC", cell_text(cells.get(name))).strip()
+
+
+def columns_in(rows: Sequence[Cells]) -> list[str]:
+    """The names of the columns that some rows have."""
+    return list(dict.fromkeys(normalize_name(name) for row in rows for name in row))
+
+
+def choose_columns(
+    name: str, rows: Sequence[Cells], choice: Selection, remembered: Names = NAMELESS
+) -> Columns:
+    """The user's choice, completed by what a model remembers, given a table's first rows.
+
+    Several columns are never taken unless they are named, since some may be private.
+
+    Raises:
+        UsageError: the table lacks these columns, or there is no choice.
+    """
+    if not (present := columns_in(rows)):
+        raise UsageError(f"{name} has no rows: add some below the columns' names")
+    reply = choice.label or remembered.reply
+    inputs = choice.columns or remembered.columns
+    if Columns(inputs).key == Columns(remembered.columns).key:
+        inputs = remembered.columns  # their order and spelling are part of the prompt
+    if column_key(reply) in map(column_key, inputs):
+        raise UsageError(f"{reply!r} cannot be both an input and the reply: change --columns")
+    others = [column for column in present if column_key(column) != column_key(reply)]
+    if not choice.columns and len(others) == 1 and len(inputs) <= 1:
+        inputs = (others[0],)
+    missing = Columns(inputs, reply if choice.needs_labels else "").missing_in(present)
+    if inputs and not missing and (reply or not choice.needs_labels):
+        return Columns(inputs, reply)
+    problem = f"{name} has the columns {listed(present, _COLUMNS_SHOWN)}"
+    if missing:
+        problem = f"{name} has no column {missing[0]!r}, but {listed(present, _COLUMNS_SHOWN)}"
+    known = Selection(
+        "" if reply in missing else reply,
+        () if {*inputs} & {*missing} else inputs,
+        choice.needs_labels,
+    )
+    if (guess := guess_columns(rows, known)) is None:
+        raise UsageError(
+            f"{problem}: name the input with --columns, and the reply, if it has one, with --label"
+        )
+    raise _unclear(name, problem, guess.inputs, guess.reply if choice.needs_labels else "")
+
+
+def _unclear(name: str, problem: str, inputs: Sequence[str], reply: str) -> UnclearColumnsError:
+    if name == PROGRAM_DATA:
+        in_python = f"columns={list(inputs)!r}" + (f", label={reply!r}" if reply else "")
+    else:
+        in_python = f"{with_choice('FILE', reply, inputs)!r} for just this file"
+    return UnclearColumnsError(problem, inputs, reply, in_python)
+
+
+def guess_columns(rows: Sequence[Cells], known: Selection | None = None) -> Columns | None:
+    """The likeliest input and reply, to suggest to the user; None if there are too few columns."""
+    known = known or Selection()
+    taken = set(map(column_key, (*known.columns, known.label)))
+    texts = {name: cells for name, cells in contents(rows).items() if column_key(name) not in taken}
+    reply = known.label
+    if known.needs_labels and not reply and texts:
+        reply = max(reversed(texts), key=lambda name: _reply_rank(name, texts[name]))
+        del texts[reply]
+    longest = sorted(texts, key=lambda name: -sum(map(len, texts[name])))[:1]
+    inputs = known.columns or tuple(longest if any(map(is_text, texts.values())) else texts)
+    return Columns(inputs, reply) if inputs and (reply or not known.needs_labels) else None
+
+
+def _reply_rank(name: str, cells: Sequence[str]) -> tuple[bool, ...]:
+    return column_key(name) in REPLY_NAMES, all(map(has_fields, cells)), _repeats(cells)
+
+
+def _repeats(cells: Sequence[str]) -> bool:
+    return 2 * len(set(cells)) <= len(cells)
+
+
+def contents(rows: Sequence[Cells]) -> dict[str, list[str]]:
+    """The filled cells of each column, except for columns of ids, e-mail addresses or dates."""
+    return {
+        name: cells
+        for name in columns_in(rows)
+        if not all(map(_ADDRESS_OR_DATE.fullmatch, cells := filled_cells(rows, name)))
+        and not _ID_NAME.fullmatch(column_key(name))
+    }
+
+
+def filled_cells(rows: Sequence[Cells], name: str) -> list[str]:
+    """A column's texts that are not empty."""
+    return [text for row in rows if (text := _text(row, name))]
+
+
+def is_text(cells: Sequence[str]) -> bool:
+    """Whether most cells are neither numbers, nor lists of them."""
+    return 2 * sum(is_number(re.sub(r"[\[\]]", "", cell)) for cell in cells) < len(cells)

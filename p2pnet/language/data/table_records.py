@@ -1,0 +1,140 @@
+"""Reads the chosen columns of a table as questions and answers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any
+
+from p2pnet.base.tasks import check_cancelled
+from p2pnet.data.column_selection import ALL_COLUMNS, Selection
+from p2pnet.data.labels import NAMELESS, Names
+from p2pnet.data.references import Reference
+from p2pnet.data.table_rows import FIRST_ROWS, column_key
+from p2pnet.errors import UsageError
+from p2pnet.language.data.columns import (
+    Cells,
+    Columns,
+    choose_columns,
+    columns_in,
+    contents,
+    filled_cells,
+    guess_columns,
+    is_text,
+)
+from p2pnet.language.data.messages import decoded
+from p2pnet.language.data.questions import CONVERSATION_KEYS
+from p2pnet.language.data.reply_kinds import ReplyCounts
+from p2pnet.language.data.rows import Row
+from p2pnet.language.data.sources import RecordSource, StoredRecords, open_table_files
+
+_AS_RECORD = Columns(("question",), "answer")
+
+
+class TableRecords(RecordSource):
+    """The rows of `table`, reduced to a question and an answer. Raises as `choose_columns`."""
+
+    def __init__(
+        self, table: RecordSource, choice: Selection, remembered: Names = NAMELESS
+    ) -> None:
+        self.name, self.date, self.table, self.choice = table.name, table.date, table, choice
+        first = _first_rows(table, choice, remembered)
+        chosen = choose_columns(table.name, first, choice, remembered)
+        self._columns = chosen._replace(is_task=choice.is_task)
+        used = set(map(column_key, (*chosen.inputs, chosen.reply)))
+        self.left_out = [name for name in columns_in(first) if column_key(name) not in used]
+
+    def columns(self) -> Columns:
+        return self._columns
+
+    def identity(self) -> Any:
+        return [self.table.identity(), self._columns.inputs, self._columns.reply]
+
+    def _all_rows(self) -> Iterator[Row]:
+        columns = self._columns
+        for place, cells in self.table.cells((*columns.inputs, columns.reply), are_needed=True):
+            self.share_read = self.table.share_read
+            yield Row(place, json.dumps(columns.record(cells), ensure_ascii=False))
+
+
+def _first_rows(table: RecordSource, choice: Selection, known: Names = NAMELESS) -> list[Cells]:
+    wanted = (*(choice.columns or known.columns), choice.label or known.reply)
+    return [cells for _, cells in islice(table.cells(wanted), FIRST_ROWS)]
+
+
+def open_table(named: Reference, remembered: Names = NAMELESS) -> RecordSource | None:
+    """Opens the chosen or remembered columns of some files; None if they are not tables.
+
+    Raises:
+        UsageError: they cannot be read, or the columns are unclear.
+    """
+    files = open_table_files(named)
+    return None if files is None else TableRecords(files, named.choice, remembered)
+
+
+def has_text_inputs(named: Reference) -> bool:
+    """Whether a table is plainly meant for a language model, since its inputs are no numbers."""
+    try:
+        files = open_table_files(named)
+        first = [] if files is None else _first_rows(files, named.choice)
+    except UsageError:  # which the caller has met too
+        return False
+    inputs = named.choice.columns
+    if inputs and not Columns(inputs).missing_in(columns_in(first)):
+        return any(is_text(filled_cells(first, name)) for name in inputs)
+    guess = guess_columns(first, Selection(named.choice.label))
+    return guess is not None and all(
+        is_text(cells) or column_key(name) == column_key(guess.reply)
+        for name, cells in contents(first).items()
+    )
+
+
+def has_columns(source: RecordSource) -> bool:
+    """Whether `with_remembered` could read some records differently."""
+    if isinstance(source, StoredRecords):
+        return False
+    first = decoded(next(source.rows()).text)
+    keys = set(map(column_key, first)) if isinstance(first, dict) else set()
+    return len(keys) > 1 and keys.isdisjoint(CONVERSATION_KEYS)
+
+
+def with_remembered(source: RecordSource, remembered: Names) -> RecordSource:
+    """Reads records by the columns that a model was trained on, if they have those."""
+    if isinstance(source, TableRecords):
+        again = TableRecords(source.table, source.choice, remembered)
+        return source if again.columns() == source.columns() else again
+    if not has_columns(source):
+        return source
+    present = columns_in(_first_rows(source, ALL_COLUMNS, remembered))
+    is_missing = Columns(remembered.columns, remembered.reply).missing_in(present)
+    return source if is_missing else TableRecords(source, ALL_COLUMNS, remembered)
+
+
+def table_names(sources: Sequence[RecordSource], remembered: Names = NAMELESS) -> list[Names]:
+    """The columns, labels and kind of each source; NAMELESS unless its columns were chosen.
+
+    Tables with the same columns count as one, so a few more rows belong to the same task.
+    """
+    chosen = [source.columns() for source in sources]
+    counts = {columns.key: ReplyCounts() for columns in chosen if columns}
+    for source, columns in zip(sources, chosen, strict=True):
+        if columns:
+            _count(source, counts[columns.key])
+    return [_names(each, counts[each.key], remembered) if each else NAMELESS for each in chosen]
+
+
+def _count(source: RecordSource, counts: ReplyCounts) -> None:
+    for _, cells in source.cells():
+        check_cancelled()
+        counts.add(_AS_RECORD.prompt(cells), _AS_RECORD.answer(cells))
+
+
+def _names(columns: Columns, counts: ReplyCounts, remembered: Names) -> Names:
+    if columns.key != Columns(remembered.columns, remembered.reply).key:
+        remembered = NAMELESS
+    is_task = columns.is_task
+    if is_task is None:
+        is_task = counts.is_task or remembered.is_task or bool(remembered.classes)
+    is_closed = is_task and (counts.is_closed or remembered.classes)
+    return Names(counts.labels if is_closed else (), columns.inputs, columns.reply, is_task)

@@ -1,0 +1,228 @@
+"""Makes a frozen network from a commit of a trained one, with its adapters merged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import count
+
+from p2pnet.base.keys import KeyPair, sha256
+from p2pnet.client import names, submission
+from p2pnet.client.networks import access_of, has_guarded_states
+from p2pnet.client.release_checks import check_states, committed
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.state_upload import Delta, LazyState, held_state
+from p2pnet.data.labels import NAMELESS
+from p2pnet.graph.adapters import adapters_of
+from p2pnet.graph.compiled import CompiledGraph, Optimizer
+from p2pnet.graph.compiler import changed, draft_of, from_json
+from p2pnet.graph.draft import FORWARD_ONLY, TRAIN, Settings, least_version
+from p2pnet.graph.spec import with_access
+from p2pnet.graph.swarm_defaults import inherited_access
+from p2pnet.language.export.base_model import named
+from p2pnet.language.export.lora_merge import (
+    format_of,
+    merged_format,
+    merged_state,
+    patch_for,
+)
+from p2pnet.language.export.weight_stream import WeightStream
+from p2pnet.language.import_export import files_of, prepare_files
+from p2pnet.log.frozen import Pin, States, states_digest
+from p2pnet.records.manifest import Terms, community_of
+from p2pnet.v1.common_pb2 import BlobRef
+
+_CACHED_ADAPTERS_BYTES_MAX = 256 << 20
+_KEPT = (  # the settings that a frozen network keeps; the others only concern training
+    "learning", "seed", "micro_batches", "batch_max", "codec", "may_train", "may_infer",
+    "may_export", "context", "weights", "tokenizer",
+)  # fmt: skip
+
+
+def frozen(graph: CompiledGraph, name: str) -> CompiledGraph:
+    """Returns the same graph under another name, made untrainable. Raises SpecError."""
+    nodes = [replace(draft_of(node), frozen=False) for node in graph.nodes]
+    return changed(graph, _settings(graph), name=name, nodes=nodes, optimizer=_optimizer(graph))
+
+
+def merged_graph(graph: CompiledGraph, name: str, weights: str = "") -> CompiledGraph:
+    """Like `frozen`, without the adapters, and with weights in `merged_format`."""
+    adapters = {node.id for node in adapters_of(graph).values()}
+    nodes = [
+        replace(
+            draft_of(node),
+            inputs=tuple(ref for ref in node.inputs if ref not in adapters),
+            frozen=False,
+        )
+        for node in graph.nodes
+        if node.id not in adapters
+    ]
+    settings = replace(_settings(graph), weights=merged_format(graph, weights))
+    if graph.context:  # like an imported model, it reserves memory for one sequence at a time
+        settings = replace(settings, batch_max=1, micro_batches=1)
+    return changed(graph, settings, name=name, nodes=nodes, optimizer=_optimizer(graph))
+
+
+def _optimizer(graph: CompiledGraph) -> Optimizer:
+    """A frozen network's optimizer is unused, but earlier versions must be able to parse it."""
+    return graph.optimizer if least_version(graph.optimizer.type) == 1 else Optimizer("SGD", {})
+
+
+def _settings(graph: CompiledGraph) -> Settings:
+    experts = FORWARD_ONLY if graph.experts == TRAIN else graph.experts
+    kept = {name: getattr(graph, name) for name in _KEPT}
+    return Settings(trainable=False, experts=experts, **kept)
+
+
+@dataclass(slots=True)
+class Merge:
+    """The states of a `merged_graph`, each computed on demand.
+
+    Attributes:
+        network, graph, states: the trained network, and one of its commits.
+        weights: the merged network's format; "": `merged_format`.
+    """
+
+    session: Session
+    network: NetworkInfo
+    graph: CompiledGraph
+    states: States
+    weights: str = ""
+    _merged: dict[str, BlobRef] = field(default_factory=dict, init=False)  # by `pin`
+    _pin: Pin | None = field(default=None, init=False)
+    _adapters: dict[str, bytes] = field(default_factory=dict, init=False)
+
+    async def state(self, vnode: str) -> bytes:
+        if self._is_unchanged(vnode):
+            return await self._fetch(vnode)
+        states = await self._fetch(vnode), await self.adapter_state(vnode)
+        return await asyncio.to_thread(merged_state, self.graph, vnode, *states, self.weights)
+
+    async def adapter_state(self, vnode: str) -> bytes:
+        """The state of a VNode's adapter, or b"". A release needs it several times."""
+        if (adapter := adapters_of(self.graph).get(vnode)) is None:
+            return b""
+        state = self._adapters.get(vnode) or await self._fetch(adapter.id)
+        if sum(map(len, self._adapters.values())) + len(state) <= _CACHED_ADAPTERS_BYTES_MAX:
+            self._adapters[vnode] = state
+        return state
+
+    async def pin(self) -> Pin:
+        """The digests of the merged states and weights. Only the first call merges."""
+        if self._pin is not None:
+            return self._pin
+        digests: dict[str, bytes] = {}
+
+        async def hashed(vnode: str) -> bytes:
+            data = await self.state(vnode)
+            digests[vnode] = await asyncio.to_thread(sha256, data)
+            self._merged[vnode] = BlobRef(digest=digests[vnode], size_bytes=len(data))
+            return data
+
+        model_digest = await WeightStream(self._vnodes(), hashed).digest()
+        self._pin = Pin(states_digest(digests), model_digest)
+        return self._pin
+
+    async def files(self, name: str) -> dict[str, str]:
+        """The text files of a merged network. Its adapters will name it as their base model."""
+        return named(await files_of(self.session, self.graph), name)
+
+    async def submit(
+        self,
+        owner: KeyPair,
+        name: str,
+        access: Mapping[str, object],
+        terms: Terms | None = None,
+        progress: Callable[[int, int], object] = lambda done, total: None,
+        files: Mapping[str, str] | None = None,
+        uploads: Sequence[Awaitable[None]] = (),
+    ) -> NetworkInfo:
+        """Submits the merged network, by default with `self.files`; see `submission.submit`.
+
+        After `pin`, a community's trusted nodes get patches, and merge the states themselves.
+        `uploads` are in progress, and must succeed before the network exists.
+        """
+        session, network = self.session, self.network
+        wanted, upload = with_access(merged_graph(self.graph, name, self.weights), access), None
+        if files := files or await self.files(name):
+            dataset, upload = await prepare_files(session, owner, files)
+            wanted = replace(wanted, tokenizer=dataset)
+        # Peers serve restricted states only to the trained network's hosts.
+        shared = not has_guarded_states(await session.status(network), self.graph)
+        vnodes = self._vnodes()
+        kept = {v: self.states[v] for v in vnodes if shared and self._is_unchanged(v)}
+        changing = [vnode for vnode in vnodes if vnode not in kept]
+        new: submission.States = {vnode: partial(self.state, vnode) for vnode in changing}
+        if self._pin and not self.weights and await self._stays_in_community():
+            graph_json = self.graph.to_json()
+            new = {vnode: self._lazy_state(vnode, graph_json) for vnode in changing}
+
+        async def finish_uploads() -> None:
+            if upload is not None:
+                await upload()
+            await asyncio.gather(*uploads)
+
+        done = count(1)
+        return await submission.submit(
+            session, wanted, owner, new, terms=terms, kept=kept, kept_in=network.state_url,
+            state_url=network.state_url or None, after_upload=finish_uploads,
+            stored=lambda vnode: progress(next(done), len(new)),
+        )  # fmt: skip
+
+    async def _stays_in_community(self) -> bool:
+        policy = await self.session.policy()
+        return bool(policy.trusted) and community_of(self.network.manifest) == policy.community_id
+
+    def _lazy_state(self, vnode: str, graph_json: bytes) -> LazyState:
+        base, merged = self.states[vnode], self._merged[vnode]
+
+        async def delta() -> Delta | None:
+            if not self.graph.is_frozen(vnode) or merged.digest == base.digest:
+                return None
+            state = await self.adapter_state(vnode)
+            patch = await asyncio.to_thread(patch_for, graph_json, vnode, state)
+            return Delta(held_state(self.session, base, base.holders), patch)
+
+        return LazyState(merged, partial(self.state, vnode), delta)
+
+    def _vnodes(self) -> list[str]:
+        adapters = {node.id for node in adapters_of(self.graph).values()}
+        nodes = (self.graph.node(vnode) for vnode in self.states if vnode not in adapters)
+        return [node.id for node in nodes if node.param_shapes or node.buffers]
+
+    async def _fetch(self, vnode: str) -> bytes:
+        return await self.session.fetch(self.states[vnode], self.network.state_url)
+
+    def _is_unchanged(self, vnode: str) -> bool:
+        graph, node = self.graph, self.graph.node(vnode)
+        if not graph.is_frozen(vnode) or vnode in adapters_of(graph):
+            return False
+        formats = graph.weights, merged_format(graph, self.weights)
+        return all(
+            len({format_of(node, shape, weights) for weights in formats}) == 1
+            for shape in node.param_shapes.values()
+        )
+
+
+async def merge_network(
+    session: Session,
+    owner: KeyPair,
+    network: NetworkInfo,
+    name: str,
+    step: int | None,
+    weights: str,
+    progress: Callable[[int, int], object],
+) -> NetworkInfo:
+    """Submits the merged network of a commit, with the same access; see `AsyncNetwork.merge`."""
+    status = await session.status(network)
+    graph = from_json(status.graph)
+    _, states = await committed(session, network, graph, step)
+    await check_states(session, network, states)
+    access = inherited_access(await session.policy(), access_of(status, graph))
+    merge = Merge(session, network, graph, states, weights)
+    made = await merge.submit(owner, name, access, progress=progress)
+    if (labels := await names.find(session, network, graph)) != NAMELESS:
+        await names.keep(session, made.network_id, owner, labels)
+    return made

@@ -1,0 +1,1 @@
+"""Audits, which replay a network's commits on the user's machine."""

@@ -1,0 +1,120 @@
+"""Writes a recipe's repetitions into a job's data, so that peers need not know of them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pnet.client.session import Session
+from p2pnet.data.arrays import Samples
+from p2pnet.data.datasets import sample_order
+from p2pnet.data.mixtures import weighted_rows
+from p2pnet.data.references import public_source
+from p2pnet.data.token_samples import TokenSamples, concatenate
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.records.dataset_sources import with_originals
+from p2pnet.training.data.data_sources import TokenizedPart, TrainingData
+from p2pnet.training.recipe import UNREPEATED_SAMPLES, Recipe
+from p2pnet.training.task_recipe import held_out_rows
+
+logger = logging.getLogger(__name__)
+
+
+class JobData(NamedTuple):
+    """What a job trains on, how often, and the rows of its tasks that it only validates on."""
+
+    epoch: TrainingData
+    epochs: int = 1
+    held_out: TrainingData | None = None
+
+
+async def data_by_recipe(
+    session: Session, graph: CompiledGraph, data: TrainingData, recipe: Recipe, *, holds_out: bool
+) -> JobData:
+    """Repeats some data. If it `holds_out`, some rows of its tasks are set aside first."""
+    if not (recipe.weights or holds_out):
+        return JobData(data)
+    parts, held_out = await data.tokenized_parts(session, graph), None
+    weights = recipe.weights or [part.weight for part in parts]
+    if holds_out and any(part.is_task for part in parts):
+        parts, rows = await asyncio.to_thread(_set_aside, parts)
+        held_out = _made_from(data, rows) if rows else None
+    if not (recipe.weights or held_out):
+        return JobData(data)
+    weighted = [(part, weight) for part, weight in zip(parts, weights, strict=True) if part.samples]
+    if whole := await _as_one_epoch(session, graph, data, weighted, is_needed=not recipe.epochs):
+        return JobData(whole, 1, held_out)
+    if held_out:
+        rest = [part.samples[weighted_rows(len(part.samples), part.weight)] for part, _ in weighted]
+        data = _made_from(data, await asyncio.to_thread(_shuffled, concatenate(rest)))
+    return JobData(data, recipe.epochs or 1, held_out)
+
+
+def _set_aside(parts: Sequence[TokenizedPart]) -> tuple[list[TokenizedPart], TokenSamples]:
+    masks = iter(held_out_rows([part.samples for part in parts if part.is_task]))
+    kept, held_out = [], []
+    for part in parts:
+        if part.is_task:
+            mask = next(masks)
+            held_out.append(part.samples[np.flatnonzero(mask)])
+            kept.append(part._replace(samples=part.samples[np.flatnonzero(~mask)]))
+        else:
+            kept.append(part)
+    return kept, concatenate(held_out)
+
+
+async def _as_one_epoch(
+    session: Session,
+    graph: CompiledGraph,
+    data: TrainingData,
+    parts: Sequence[tuple[TokenizedPart, float]],
+    *,
+    is_needed: bool,
+) -> TrainingData | None:
+    """The samples of a whole job, with varied questions; None if plain epochs do the same.
+
+    The repeated conversations come first, once and as written, for rehearsal and comparisons.
+    """
+    from p2pnet.training.data import language_samples
+
+    repeated, others, copies, told = [], [], [], []
+    for part, weight in parts:
+        rows = await asyncio.to_thread(weighted_rows, len(part.samples), weight)
+        told.append(f"{part.name} {'once' if weight == 1 else f'{weight:.3g} times'}")
+        if weight > 1 and len(part.samples) < UNREPEATED_SAMPLES and not part.is_task:
+            repeated.append(part.samples)
+            copies += (np.bincount(rows) - 1).tolist()
+        else:
+            others.append(part.samples[rows])
+
+    originals = concatenate(repeated)
+    varied = await language_samples.varied_copies(session, graph, originals, copies)
+    if varied is None and not is_needed:
+        return None
+    others.append(varied or originals[np.repeat(np.arange(len(originals)), np.array(copies, int))])
+    epoch = concatenate(
+        [_shuffled(originals), await asyncio.to_thread(_shuffled, concatenate(others))]
+    )
+    logger.warning(
+        "to learn the %s, one epoch has %s%s: --epochs trains the data as it is",
+        "task" if all(part.is_task for part, _ in parts) else "conversations",
+        ", ".join(told), ", with varied questions" if varied else "",
+    )  # fmt: skip
+    whole = _made_from(data, epoch)
+    if varied:
+        whole.ref = with_originals(whole.ref, len(originals))
+    return whole
+
+
+def _made_from(data: TrainingData, samples: TokenSamples) -> TrainingData:
+    made = TrainingData("", Samples(samples.x, samples.y))
+    made.ref = public_source(data.ref)  # becomes the stored copy's source
+    return made
+
+
+def _shuffled(samples: TokenSamples) -> TokenSamples:
+    return samples[sample_order(len(samples), 0, 0)]

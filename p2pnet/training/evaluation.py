@@ -1,0 +1,188 @@
+"""Evaluates a network on held-out data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing, closing
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from p2pnet.base.progress_shell import report_progress
+from p2pnet.client.connection import RetryBudget
+from p2pnet.client.inference.batched import samples_per_request
+from p2pnet.client.inference.routing import InferenceRouter, TransientError
+from p2pnet.client.inference.scoring import LIMIT_S, SampleScorer
+from p2pnet.data.fitting import fitted
+from p2pnet.data.packing import sample_lengths
+from p2pnet.errors import UsageError
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.graph.packed import scores_whole_samples
+from p2pnet.hops.tensors import Array
+from p2pnet.training.batches import inputs_by_name
+from p2pnet.v1 import log_pb2
+from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.training.step_events import Metrics
+
+CLASS_LOSSES = ("CrossEntropyLoss", "NLLLoss")
+CONFUSION_CLASSES_MAX = 1000  # for a confusion matrix
+
+
+async def evaluate(
+    router: InferenceRouter,
+    x: Any,
+    y: Array,
+    step: int,
+    errors: ErrorMetrics | None = None,
+    progress: Callable[[int, int], object] = lambda done, total: None,
+    *,
+    reuses_prefix: bool = False,
+) -> log_pb2.JobScore:
+    """Returns the mean loss and the number of correct predictions, with the weights after `step`.
+
+    Args:
+        x: an array, or a dict of arrays by name if there are several inputs.
+        errors: collects further metrics.
+        progress: called with the number of samples done, and their total.
+        reuses_prefix: see `SampleScorer`.
+
+    Raises:
+        UsageError: the data does not fit.
+        RemoteError: the hosts do not answer.
+    """
+    if not len(y):
+        raise UsageError("there is no data to evaluate on")
+    if scores_whole_samples(router.graph):
+        scorer = SampleScorer(router, step, reuses_prefix=reuses_prefix)
+        parts = _score_samples(router.graph, scorer, x, y, errors)
+    else:
+        parts = _score_batches(router, x, y, step, errors)
+    found, total = log_pb2.JobScore(step=step), 0.0
+    progress(0, len(y))
+    async with aclosing(parts):
+        async for done, metrics in parts:
+            total += metrics.loss * metrics.samples
+            found.correct += metrics.correct
+            found.answers += metrics.samples
+            progress(done, len(y))
+            report_progress()
+    if not found.answers:
+        raise UsageError(f"there is nothing to evaluate on: every target is {IGNORED}")
+    found.loss = total / found.answers
+    return found
+
+
+async def _score_samples(
+    graph: CompiledGraph, scorer: SampleScorer, x: Any, y: Array, errors: ErrorMetrics | None
+) -> AsyncGenerator[tuple[int, Metrics], None]:
+    """Yields the number of samples done and the last one's metrics, which the hosts compute."""
+    tokens = next(iter(x.values())) if isinstance(x, Mapping) else x
+    for row in range(len(y)):
+        targets = y[row : row + 1]
+        if not (length := int(sample_lengths(targets)[0])):
+            continue
+        if length > graph.context_tokens:
+            raise UsageError(
+                f"sample {row} has {length} tokens, but the context of {graph.name} is "
+                f"{graph.context_tokens}: shorten it"
+            )
+        scores = await scorer.score(tokens[row : row + 1][0, :length], targets[0, :length])
+        predicted, actual = scores[:, 1].astype(np.int64), targets[targets != IGNORED]
+        if errors is not None:
+            errors.add_classes(predicted, actual)
+            errors.add_reply(row, predicted, targets[0, :length])
+        loss = float(scores[:, 0].mean(dtype=np.float64))
+        yield row + 1, Metrics(loss, int((predicted == actual).sum()), len(actual))
+
+
+async def _score_batches(
+    router: InferenceRouter, x: Any, y: Array, step: int, errors: ErrorMetrics | None
+) -> AsyncGenerator[tuple[int, Metrics], None]:
+    """Like `_score_samples`, by batch. The hosts compute the outputs, and this machine the loss."""
+    graph = router.graph
+    inputs, size = inputs_by_name(graph, x), samples_per_request(graph)
+    with closing(ComputePool()) as compute:
+        from p2pnet.vnode.training.stage_runner import StageRunner  # torch
+
+        runner = StageRunner(graph, (graph.loss.id,))
+        await compute.run(runner.do_make, graph.loss.id, None)
+        sources = [edge.source for edge in runner.stages[0].inputs]
+        for number, first in enumerate(range(0, len(y), size)):
+            part = slice(first, first + size)
+            batch = {name: fitted(graph, name, array[part]) for name, array in inputs.items()}
+            target = fitted(graph, TARGET, y[part])
+            attempt = partial(router.try_once, batch, after_step=step)
+            patience = RetryBudget(f"the hosts of {graph.name}", LIMIT_S)
+            output = await patience.retry(attempt, TransientError)
+            arrays = [target if source == TARGET else output for source in sources]
+            _, metrics = await compute.run(runner.do_forward, 0, number + 1, 0, arrays, len(output))
+            assert metrics is not None
+            if errors is not None:
+                errors.add(output, target)
+            yield first + len(target), metrics
+
+
+def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
+    """A score, as `p2pnet jobs --json` prints it."""
+    accuracy = accuracy_of(graph, score.correct, score.answers)
+    return {"step": int(score.step), "loss": score.loss, "accuracy": accuracy}
+
+
+def accuracy_of(graph: CompiledGraph, correct: int, predictions: int) -> float | None:
+    """Returns the share of correct predictions; None if the network does not classify."""
+    return correct / predictions if graph.loss.type in CLASS_LOSSES and predictions else None
+
+
+class ErrorMetrics:
+    """Metrics besides the loss: confusion matrix and perplexity, or mean absolute error.
+
+    Attributes:
+        verbatim: for each sample with a prompt, whether all tokens of its last reply are predicted.
+    """
+
+    def __init__(self, graph: CompiledGraph) -> None:
+        self.verbatim: dict[int, bool] = {}
+        self._classes = self._values = 0
+        self._absolute_error = 0.0
+        self._axis: int | None = None
+        self._predicts_tokens = False
+        if graph.loss.type in CLASS_LOSSES:
+            self._predicts_tokens = graph.loss.config["class_dim"] == -1
+            self._axis = -1 if self._predicts_tokens else 1
+            shape = graph.tensor(graph.output).shape
+            self._classes = shape[-1 if self._predicts_tokens else 0]
+        few = self._classes if self._classes <= CONFUSION_CLASSES_MAX else 0
+        self._confusion = np.zeros((few, few), np.int64)
+
+    def add(self, output: Array, target: Array) -> None:
+        if self._axis is None:
+            if output.shape == target.shape:
+                self._absolute_error += float(np.abs(output.astype(np.float64) - target).sum())
+                self._values += target.size
+        elif self._confusion.size:
+            self.add_classes(output.argmax(self._axis).reshape(-1), target.reshape(-1))
+
+    def add_classes(self, predicted: Array, actual: Array) -> None:
+        """Adds predicted classes, and the true ones."""
+        if self._confusion.size:
+            known = (actual >= 0) & (actual < self._classes)  # the loss ignores others, too
+            known &= (predicted >= 0) & (predicted < self._classes)
+            np.add.at(self._confusion, (actual[known], predicted[known]), 1)
+
+    def add_reply(self, row: int, predicted: Array, targets: Array) -> None:
+        """Adds a sample's predicted tokens. Its `targets` include the ignored ones of prompts."""
+        if len(prompt := np.flatnonzero(targets == IGNORED)):
+            reply = targets[prompt[-1] + 1 :]
+            self.verbatim[row] = np.array_equal(predicted[-len(reply) :], reply)
+
+    def figures(self, score: log_pb2.JobScore) -> dict[str, Any]:
+        """Returns the metrics by name; None for those that do not apply to this network."""
+        return {
+            "perplexity": math.exp(min(score.loss, 700.0)) if self._predicts_tokens else None,
+            "mean_absolute_error": self._absolute_error / self._values if self._values else None,
+            "confusion": self._confusion.tolist() or None,
+        }

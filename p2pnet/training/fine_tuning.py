@@ -1,0 +1,211 @@
+"""The request behind `train`, `plan --adapter`, the Train button and `fine_tune`.
+
+A new adapter's settings depend on its data, so `resolve` chooses them before it is created. The
+job's own defaults are in `recipe`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Self
+
+from p2pnet.base.versions import TRAINING_VERSION_OF_0_5
+from p2pnet.client import auto_settings
+from p2pnet.client.log_reading import history_of
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training_version import latest_known, outdated_peers
+from p2pnet.data.mixtures import NoSamplesError
+from p2pnet.errors import UsageError
+from p2pnet.graph.adapters import (
+    Adaptation,
+    adapter_name,
+    can_rehearse,
+    parse_adaptation,
+    usual_lr,
+    with_adapters,
+)
+from p2pnet.graph.community_presets import preset_adaptation
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
+from p2pnet.graph.draft import OFF, PLANNED
+from p2pnet.graph.packable import usual_max_length
+from p2pnet.graph.training_mode import mode_of
+from p2pnet.log.frozen import frozen_states
+from p2pnet.log.jobs import DPO
+from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.jobs import terms_of
+from p2pnet.training.small_jobs import (
+    AUTOMATIC,
+    RECIPE_OPTIONS,
+    has_recipe,
+    recipe_for,
+)
+from p2pnet.training.task_recipe import SMALL_TASK_EPOCHS, TASK_BATCH_SIZE, TASK_LR_FACTOR
+
+logger = logging.getLogger(__name__)
+
+USUAL_ADAPTER = "r=8"
+
+
+@dataclass(frozen=True, slots=True)
+class FineTuning:
+    """What a user asks for.
+
+    Attributes:
+        adaptation: None to train the network itself.
+        options: those that were given.
+    """
+
+    adaptation: Adaptation | None
+    options: Mapping[str, Any] = field(default_factory=dict)
+
+    @classmethod
+    def parse(
+        cls, adapter: str, name: str = "", max_length: int | None = None, **options: Any
+    ) -> Self:
+        """Checks the arguments of `fine_tune`. Raises SpecError or UsageError."""
+        options = {key: value for key, value in options.items() if value is not None}
+        terms_of(**options)
+        if not adapter:
+            if name:
+                raise UsageError("--name is the name of a new adapter: add --adapter r=8")
+            return cls(None, options)
+        settings = parse_adaptation(adapter)
+        if name and settings.name not in ("", name):
+            raise UsageError("--name and --adapter give different names: leave out one")
+        return cls(replace(settings, name=name or settings.name, max_length=max_length), options)
+
+    def options_for(self, trained: CompiledGraph) -> dict[str, Any]:
+        """The options of `train` and `begin_job`: the recipe decides whatever was not given."""
+        defaults = RECIPE_OPTIONS if has_recipe(trained, terms_of(**self.options)) else ()
+        return {**dict.fromkeys(defaults, AUTOMATIC), **self.options}
+
+
+@dataclass(frozen=True, slots=True)
+class BaseModel:
+    """The model that gets an adapter; `states` has its states' digests if it is imported."""
+
+    graph: CompiledGraph
+    is_imported: bool = False
+    states: Mapping[str, bytes] = field(default_factory=dict)
+
+    @classmethod
+    async def of(cls, session: Session, network: NetworkInfo) -> Self:
+        """Describes an imported model."""
+        graph = from_json((await session.status(network)).graph)
+        # A commit would make its hosts load the model.
+        states = frozen_states((await history_of(session, network)).genesis)
+        return cls(graph, True, {vnode: ref.digest for vnode, ref in states.items()})
+
+    async def plan(
+        self, session: Session, adaptation: Adaptation, batch_size: int, **data: Any
+    ) -> dict[str, Any]:
+        """Plans an adapter, and the import if that is needed; see `auto_settings.plan`."""
+        graph, base = (
+            with_adapters(self.graph, adaptation),
+            None if self.is_imported else self.graph,
+        )
+        return await auto_settings.plan(
+            session, graph, batch_size, states=self.states, base=base, **data
+        )
+
+
+async def resolve(
+    session: Session, model: BaseModel, request: FineTuning, data: TrainingData
+) -> Adaptation:
+    """The settings of a request's adapter. One that exists keeps those that are not given."""
+    settings, terms = request.adaptation, terms_of(**request.options)
+    assert settings is not None
+    if known := await session.look_up(adapter_name(model.graph, settings)):
+        is_planned = from_json((await session.status(known)).graph).plans_steps
+        is_open = settings.rounds is None and not (await session.policy()).community_id
+        return replace(settings, rounds=PLANNED) if is_planned and is_open else settings
+    if terms.objective.kind == DPO and settings.max_length is None:
+        settings = replace(settings, max_length=await _room_for_pairs(session, model.graph, data))
+    if terms.HasField("objective") or terms.HasField("rehearsal"):
+        is_preset = (await session.policy()).community_id
+        if settings.rounds is None and not is_preset:
+            settings = replace(settings, rounds=PLANNED)
+    elif any(request.options.get(name, AUTOMATIC) == AUTOMATIC for name in RECIPE_OPTIONS):
+        settings = await _with_rounds_for_recipe(session, model, settings, data)
+    if settings.lr is None and not terms.HasField("objective"):
+        settings = await _with_task_lr(session, model.graph, settings, data)
+    return settings
+
+
+async def _with_task_lr(
+    session: Session, base: CompiledGraph, given: Adaptation, data: TrainingData
+) -> Adaptation:
+    if not base.tokenizer or not (await data.table_names(session)).is_task:
+        return given
+    if await outdated_peers(session, TRAINING_VERSION_OF_0_5):
+        return given
+    preset = preset_adaptation(await session.policy(), base, given)
+    version = given.training_version or TRAINING_VERSION_OF_0_5
+    graph = with_adapters(base, replace(preset, training_version=version))
+    return replace(given, lr=TASK_LR_FACTOR * usual_lr(graph)) if can_rehearse(graph) else given
+
+
+async def _room_for_pairs(session: Session, base: CompiledGraph, data: TrainingData) -> int | None:
+    """A higher `max_length`, if preference pairs need it."""
+    from p2pnet.training.data.preview import preview
+
+    if base.is_packed:
+        return None
+    for part, _ in data.parts:
+        try:
+            found = await preview(session, base, part.given_ref, None, 0, (), None, DPO)
+        except UsageError:  # it is in memory or tokenized, or training will report the error
+            continue
+        if found["lengths"]["max"] > usual_max_length(base):
+            logger.warning(
+                "both answers of a pair share one sample, so the adapter gets a --max-length of "
+                "%d: a lower one needs less memory, but skips long pairs", found["max_length"],
+            )  # fmt: skip
+            return int(found["max_length"])
+    return None
+
+
+async def _with_rounds_for_recipe(
+    session: Session, model: BaseModel, given: Adaptation, data: TrainingData
+) -> Adaptation:
+    """Has a new adapter for conversations train in rounds, or warns that it cannot."""
+    policy = await session.policy()
+    graph = with_adapters(model.graph, preset_adaptation(policy, model.graph, given))
+    is_outdated = bool(await outdated_peers(session, TRAINING_VERSION_OF_0_5))
+    if not (graph.is_packed and graph.tokenizer) or (graph.rounds and not is_outdated):
+        return given
+    is_task = (await data.table_names(session)).is_task
+    batch_size = TASK_BATCH_SIZE if is_task else mode_of(graph).default_batch_size
+    for part, _ in data.parts:  # mixing depends on the result
+        with suppress(NoSamplesError):
+            if await recipe_for(session, graph, part, batch_size) is not None:
+                break
+    else:
+        return given
+    is_checked = given.check not in ("", OFF)
+    if is_outdated:
+        why = "some hosts run an earlier p2pnet"
+    elif given.rounds is not None or is_checked or given.replicas or given.training_version:
+        why = "its settings make it train as a pipeline"
+    else:
+        version = await latest_known(session, graph.name, TRAINING_VERSION_OF_0_5)
+        in_rounds = replace(given, rounds=PLANNED, training_version=version)
+        if "error" not in await model.plan(session, in_rounds, batch_size):
+            return in_rounds
+        why = "no machine has room to train it in rounds"
+    if is_task:
+        logger.warning(
+            "%s learns a task, and will no longer chat. It does not get a task's defaults, since "
+            "%s: give --epochs, such as %.0f", graph.name, why, SMALL_TASK_EPOCHS,
+        )  # fmt: skip
+        return given
+    logger.warning(
+        "%s cannot rehearse, since %s. Repeating conversations makes a model forget: check the "
+        "result with `p2pnet evaluate %s --against %s`",
+        graph.name, why, graph.name, model.graph.name,
+    )  # fmt: skip
+    return given

@@ -1,0 +1,137 @@
+"""Puts the result of `compare_replies` into words. Sans-I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from p2pnet.training.quality.paired_counts import SIGNIFICANCE
+from p2pnet.training.tasks.exact_match import wilson_interval
+
+Comparison = Mapping[str, Any]
+
+LEARNED_SHARE_MIN = 0.5  # of the new examples
+QUESTION_KINDS = {
+    "new": "new examples",
+    "earlier": "earlier examples",
+    "ordinary": "ordinary questions",
+}
+TASK_ROWS = "held_out"  # a kind that only the comparison of a task's release has
+_TITLES = {TASK_ROWS: "held-out rows", **QUESTION_KINDS}
+
+
+def kinds_asked(row: Comparison) -> dict[str, str]:
+    """The kinds of questions that a comparison has, with their titles."""
+    return {kind: title for kind, title in _TITLES.items() if kind in row and row[kind]["asked"]}
+
+
+def is_only_held_out(row: Comparison) -> bool:
+    """Whether the models were not compared as chat models."""
+    return list(kinds_asked(row)) == [TASK_ROWS]
+
+
+def share_text(counts: Comparison) -> str:
+    """The later model's share of right replies, with its uncertainty."""
+    right, asked = counts["after"], counts["asked"]
+    low, high = wilson_interval(right, asked)
+    return f"{right / asked:.1%} (95% confidence interval: {low:.1%} to {high:.1%})"
+
+
+def comparison_lines(row: Comparison) -> Iterator[str]:
+    """The counts, the changed replies, and any warnings."""
+    yield f"{row['model']} against {row['against']}:"
+    for kind, title in kinds_asked(row).items():
+        yield f"    {title:<20}{_counts_text(kind, row[kind])}"
+    if row["drift"] is not None:
+        yield f"    {'drift':<20}{row['drift']:.2f} (KL divergence per token, on other subjects)"
+    yield from remarks(row)
+    for change in row["changes"]:
+        yield f"{change['kind'].capitalize()}: {_one_line(change['question'])}"
+        yield f"    before  {_one_line(change['before'])}"
+        yield f"    now     {_one_line(change['after'])}"
+    yield from (f"warning: {warning}" for warning in reply_warnings(row))
+
+
+def may_be_chance(kind: str, counts: Comparison) -> bool:
+    """No model writes an example's reply word for word by chance."""
+    return kind in ("ordinary", TASK_ROWS) and bool(counts["p_value"] >= SIGNIFICANCE)
+
+
+def _counts_text(kind: str, counts: Comparison) -> str:
+    text = f"{counts['after']} of {counts['asked']} right, {counts['before']} before"
+    if counts["gained"] or counts["lost"]:
+        text += f": {counts['gained']} gained, {counts['lost']} lost"
+        if may_be_chance(kind, counts):
+            text += " (may be chance)"
+        elif counts["p_value"] < SIGNIFICANCE:
+            text += " (more than chance)"
+    if counts["asked"] < counts["total"]:
+        text += f"; a sample of {counts['total']}"
+    return text
+
+
+def remarks(row: Comparison) -> Iterator[str]:
+    """What the counts mean, and what they leave out."""
+    if TASK_ROWS in row:
+        yield f"Whole replies right: {share_text(row[TASK_ROWS])}. The accuracy is per token."
+    if is_only_held_out(row):
+        yield "The model does a task and no longer chats, so it got no other questions."
+        return
+    yield "An example's reply must be word for word. Ordinary questions are model-labelled."
+    if row["shortened"]:
+        yield "The model is large, so it got fewer questions, and a small loss may go unnoticed."
+    if not (row["ordinary"]["before"] or row["ordinary"]["after"]):
+        yield "Neither model answers the easiest ordinary questions, so the rest were left out."
+    if row["drift"] is None:
+        yield "Examples and drift need models with the same vocabulary, and room in their context."
+
+
+def has_learned_little(new: Comparison) -> bool:
+    """Whether these counts of the new examples deserve a warning."""
+    return bool(new["after"] < LEARNED_SHARE_MIN * new["asked"])
+
+
+def reply_warnings(row: Comparison) -> Iterator[str]:
+    """What whoever releases the model should know."""
+    if has_learned_little(new := row["new"]):
+        yield (
+            f"{row['model']} may have learned little: it has {new['after']} of {new['asked']} new "
+            "examples right. Facts need a longer job, with rehearsal; judge a style or a task by "
+            "held-out data instead"
+        )
+    if row["worse"]:
+        yield _worse_text(row)
+
+
+def _worse_text(row: Comparison) -> str:
+    """Why a model is worse."""
+    reasons = []
+    for reason in row["worse"]:
+        if reason == "drift":
+            reasons.append(f"its replies on other subjects changed much (drift {row[reason]:.2f})")
+        else:
+            counts, title = row[reason], _TITLES[reason]
+            reasons.append(f"it has {counts['after']} {title} right instead of {counts['before']}")
+    return f"{row['model']} {_verdict(row)} than {row['against']}: {', and '.join(reasons)}"
+
+
+def summary_text(row: Comparison) -> str:
+    """One line of the counts, for lists of releases."""
+    figures = [
+        f"{row[kind]['after']} of {row[kind]['asked']} {title} ({row[kind]['before']} before)"
+        for kind, title in kinds_asked(row).items()
+    ]
+    start = f"It {_verdict(row)} than" if row["worse"] else "Against"
+    drift = "" if row["drift"] is None else f"; drift {row['drift']:.2f}"
+    return f"{start} {row['against']}: right on {', '.join(figures)}{drift}"
+
+
+def _verdict(row: Comparison) -> str:
+    """Drift shows a change, which may be meant."""
+    if row["worse"] == [TASK_ROWS] and may_be_chance(TASK_ROWS, row[TASK_ROWS]):
+        return "may be worse"
+    return "may be worse" if row["worse"] == ["drift"] else "is worse"
+
+
+def _one_line(text: str) -> str:
+    return " ".join(text.split())

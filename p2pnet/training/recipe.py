@@ -1,0 +1,132 @@
+"""Decides how often an adapter's job repeats conversations, and how much it rehearses. Sans-I/O.
+
+A few conversations must be repeated to be learned, and that alone makes a model forget much else.
+Each dataset is repeated by its own size, so a small one is learned beside a large one too.
+
+One more row never lowers a job's steps by over a tenth. Only two things can lower them at all: a
+long row, by `SAMPLE_TOKENS_COUNTED_MAX / REPEATED_TOKENS`, and rounding, by `_ROUNDED_UP_MAX`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pnet.training.task_recipe import task_epochs
+
+REPLY_REPETITIONS = 16
+WORDING_REPETITIONS_MIN = 4  # which question has which reply must be learned too
+RECIPE_STEPS_MIN = 60
+# Short jobs need more repetitions: of 30 facts, SmolLM2-135M learns 25 in 60 steps, all in 90.
+_SHORT_JOB_STEPS, _SHORT_JOB_FACTOR = 90, 1.5
+# A larger dataset is repeated less, in proportion. So it takes no longer, until it has one epoch.
+REPEATED_SAMPLES, REPEATED_TOKENS = 500, 50_000
+UNREPEATED_SAMPLES = REPLY_REPETITIONS * REPEATED_SAMPLES
+SAMPLE_TOKENS_COUNTED_MAX = 2048
+REHEARSED_PER_STEP = 4  # or half a batch, if that is more
+_FULL_REHEARSAL_FROM = 4  # repetitions
+_ROUNDED_UP_MAX = 16 / 15  # of the steps, to get whole epochs
+# A rehearsed conversation takes as long as this many trained tokens, with the reference's pass.
+_REHEARSED_COST_TOKENS = 80
+
+
+class DatasetSize(NamedTuple):
+    """What a recipe depends on, for one dataset of a job.
+
+    Attributes:
+        replies: the distinct ones of its conversations.
+        tokens: see `unshared_tokens`.
+        weight: the user's, which multiplies its repetitions.
+        are_corrections: they were saved in chats, and each is repeated however many there are.
+        is_task: see `task_recipe`.
+    """
+
+    samples: int
+    replies: int = 0
+    tokens: int = 0
+    weight: float = 1.0
+    are_corrections: bool = False
+    is_task: bool = False
+
+    @property
+    def repetitions_max(self) -> float:
+        """How often a dataset of this size is repeated, if all its replies differ."""
+        if self.are_corrections:
+            return REPLY_REPETITIONS
+        size = max(1.0, self.samples / REPEATED_SAMPLES, self.tokens / REPEATED_TOKENS)
+        return max(1.0, REPLY_REPETITIONS / size) if self.replies else 1.0
+
+    @property
+    def repetitions(self) -> float:
+        """How often each sample is trained. Several wordings of a question share their reply's."""
+        if self.is_task:
+            return task_epochs(self.samples)
+        distinct = 1.0 if self.are_corrections else self.replies / self.samples
+        wanted = max(WORDING_REPETITIONS_MIN, REPLY_REPETITIONS * distinct)
+        return min(self.repetitions_max, wanted)
+
+
+class Recipe(NamedTuple):
+    """The defaults of a job on conversations.
+
+    Attributes:
+        weights: how often the job trains each dataset; empty if it is one plain epoch.
+        epochs: whole ones that do about the same; None if no number does.
+        rehearsal: conversations per step.
+    """
+
+    weights: tuple[float, ...] = ()
+    epochs: int | None = 1
+    rehearsal: int = 0
+
+
+def choose_recipe(sizes: Sequence[DatasetSize], batch_size: int) -> Recipe:
+    """The recipe for some datasets, of which at least one has conversations or is a task."""
+    counts = [max(1, round(each.samples * each.weight)) for each in sizes]  # as they are mixed
+    samples, most = sum(counts), max(each.repetitions for each in sizes)
+    needed = sum(count * each.repetitions for count, each in zip(counts, sizes, strict=True))
+    batch = min(batch_size, samples)
+    steps, in_epoch = needed / batch, math.ceil(samples / batch)
+    steps = max(steps, RECIPE_STEPS_MIN, min(_SHORT_JOB_FACTOR * steps, _SHORT_JOB_STEPS))
+    epochs = math.ceil(steps / in_epoch)
+
+    repeated = max(steps / in_epoch, *(each.repetitions_max for each in sizes))
+    share = min(1.0, (repeated - 1) / (_FULL_REHEARSAL_FROM - 1))
+    rehearsal = math.ceil(share * max(REHEARSED_PER_STEP, batch // 2))
+    if all(each.is_task for each in sizes):
+        rehearsal = 0
+
+    if needed == samples and epochs == 1:
+        return Recipe(rehearsal=rehearsal)
+    scale = steps * batch / needed
+    weights = (
+        scale * each.repetitions * count / each.samples
+        for count, each in zip(counts, sizes, strict=True)
+    )
+    is_enough = epochs * in_epoch * batch >= most * samples  # an epoch's last batch is filled up
+    is_close = is_enough and epochs * in_epoch <= _ROUNDED_UP_MAX * steps
+    return Recipe(tuple(weights), epochs if is_close else None, rehearsal)
+
+
+def unshared_tokens(samples: Iterable[tuple[NDArray[Any], NDArray[Any]]]) -> int:
+    """The tokens of some samples, where a start that several prompts share counts once."""
+    prompts = sorted(
+        (tokens[: mask.argmax()].astype(np.uint32).tobytes(), len(tokens) - 1)
+        for tokens, mask in samples
+    )
+    total, before = 0, np.empty(0, np.uint32)
+    for encoded, length in prompts:
+        prompt = np.frombuffer(encoded, np.uint32)
+        is_shared = np.cumprod(prompt[: len(before)] == before[: len(prompt)])
+        total += min(length - int(is_shared.sum()), SAMPLE_TOKENS_COUNTED_MAX)
+        before = prompt
+    return total
+
+
+def rehearsal_slowdown(per_step: int, step_tokens: float) -> float:
+    """About how many times as long a step takes with rehearsal."""
+    return 1 + per_step * _REHEARSED_COST_TOKENS / step_tokens

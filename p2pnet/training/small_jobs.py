@@ -1,0 +1,204 @@
+"""Applies the `recipe` to an adapter's job on conversations, or warns that a job is too small."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Mapping
+from typing import Any, Final, cast
+
+from p2pnet.base.text import counted
+from p2pnet.client import datasets
+from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.networks import access_of
+from p2pnet.client.session import Session
+from p2pnet.data.token_samples import TokenSamples, samples_of
+from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.training.data.data_sources import TokenizedPart, TrainingData
+from p2pnet.training.data.repeated_data import JobData, data_by_recipe
+from p2pnet.training.recipe import (
+    UNREPEATED_SAMPLES,
+    DatasetSize,
+    Recipe,
+    choose_recipe,
+    unshared_tokens,
+)
+from p2pnet.v1 import log_pb2
+
+logger = logging.getLogger(__name__)
+
+# At `NARROW_LR`, an adapter of SmolLM2-135M then learns a few facts. In fewer than three rounds,
+# volunteers would hardly make up for the verification of the last one.
+STEPS_MIN = 30
+
+AUTOMATIC: Final = "auto"
+RECIPE_OPTIONS: Final = ("epochs", "rehearsal")  # which may be `AUTOMATIC`
+_VALIDATED_EVERY_MIN = 10  # steps; an epoch may have only one
+_PROBED_SAMPLES = 256  # of a dataset that is too large to be repeated
+
+
+async def recipe_for(
+    session: Session,
+    graph: CompiledGraph,
+    data: TrainingData | TokenSamples,
+    batch_size: int,
+) -> Recipe | None:
+    """The defaults for an adapter's data; None if it has neither conversations nor a task."""
+    if isinstance(data, TokenSamples):
+        parts = [TokenizedPart("", 1.0, data, are_corrections=False)]
+    elif (size := await _size_of_large_stored(session, graph, data)) is not None:
+        return Recipe() if size.replies else None
+    else:
+        parts = await data.tokenized_parts(session, graph)
+    sizes = [await _size_of(session, graph, part) for part in parts]
+    applies = any(each.replies or each.is_task for each in sizes)
+    return choose_recipe(sizes, batch_size) if applies else None
+
+
+async def _size_of(session: Session, graph: CompiledGraph, part: TokenizedPart) -> DatasetSize:
+    from p2pnet.training.data import language_samples
+
+    samples, count, tokens = part.samples, len(part.samples), 0
+    if part.is_task:
+        return DatasetSize(count, weight=part.weight, is_task=True)
+    if count >= UNREPEATED_SAMPLES:
+        samples = samples[:: count // _PROBED_SAMPLES]
+    if replies := await language_samples.distinct_replies(session, graph, samples):
+        tokens = await asyncio.to_thread(unshared_tokens, samples)
+    return DatasetSize(count, replies, tokens, part.weight, part.are_corrections)
+
+
+async def _size_of_large_stored(
+    session: Session, graph: CompiledGraph, data: TrainingData
+) -> DatasetSize | None:
+    """Avoids downloading stored tokens that will not be repeated. None for any other data."""
+    from p2pnet.training.data import language_samples
+
+    await data.locate(session)
+    if not data.stored_name or data.is_sliced:
+        return None
+    dataset, holders = await datasets.existing(session, data.stored_name)
+    if not holds_tokens(dataset.about):
+        return None
+    count, info = dataset.about.samples, token_info(dataset.about)
+    if info.totals.trained == info.totals.tokens:  # plain text
+        return DatasetSize(count)
+    if count < UNREPEATED_SAMPLES:
+        return None
+    await language_samples.check_stored(session, graph, data.ref, info, "")
+    x, y, _ = await datasets.download(session, dataset, holders, range(1))
+    first = cast("TokenSamples", samples_of(x, y))[:_PROBED_SAMPLES]
+    return DatasetSize(count, await language_samples.distinct_replies(session, graph, first))
+
+
+def automatic_options(options: Mapping[str, Any]) -> list[str]:
+    """The names of the options that are left to the recipe."""
+    return [name for name in RECIPE_OPTIONS if options.get(name) == AUTOMATIC]
+
+
+def has_recipe(graph: CompiledGraph, terms: log_pb2.JobBegin) -> bool:
+    """Whether `AUTOMATIC` can apply to a job."""
+    return can_rehearse(graph) and not terms.HasField("objective")
+
+
+def warn_of_unused_auto(
+    graph: CompiledGraph, terms: log_pb2.JobBegin, options: Mapping[str, Any]
+) -> None:
+    """Logs a warning if `AUTOMATIC` is given, but cannot apply."""
+    if (names := automatic_options(options)) and not has_recipe(graph, terms):
+        logger.warning(
+            '"auto" does not apply to this job of %s, so it gets the default %s: it needs an '
+            "adapter that learns conversations in rounds, which a model's `fine_tune` creates",
+            graph.name, " and ".join(names),
+        )  # fmt: skip
+
+
+async def may_add_data(network: NetworkHandle) -> bool:
+    """Whether this user may store the data that a recipe adds; logs a warning if not."""
+    access = access_of(await network.status(), await network.graph())
+    if why := access.why_dataset_denied(network.name, owner=network.owner().peer_id):
+        logger.warning("this job has no rehearsal, since the charter does not let you add its data")
+    return not why
+
+
+async def apply_recipe(
+    session: Session,
+    graph: CompiledGraph,
+    terms: log_pb2.JobBegin,
+    data: TrainingData,
+    options: Mapping[str, Any],
+) -> JobData:
+    """Sets the terms that `options` leave `AUTOMATIC`, and returns the job's data.
+
+    A community's release needs a score, so there a task without validation data holds out rows.
+    """
+    if (recipe := await recipe_for(session, graph, data, terms.batch_size)) is None:
+        return JobData(data, terms.epochs)
+    if options.get("rehearsal") == AUTOMATIC and recipe.rehearsal:
+        terms.rehearsal.per_step = recipe.rehearsal
+    has_table = bool((await data.table_names(session)).reply)
+    if options.get("epochs") != AUTOMATIC or not (recipe.weights or has_table):
+        return JobData(data, terms.epochs)
+    samples = len((await data.samples(session, graph))[1])
+    if is_validated := any(options.get(name) is not None for name in ("validation", "validate")):
+        in_pass = math.ceil(samples / terms.batch_size)
+        passes_between = math.ceil(_VALIDATED_EVERY_MIN / in_pass)
+        terms.validate_every = terms.validate_every or passes_between * in_pass
+    holds_out = has_table and not is_validated and bool((await session.policy()).community_id)
+    job = await data_by_recipe(session, graph, data, recipe, holds_out=holds_out)
+    terms.epochs = job.epochs
+    if job.epoch is not data:
+        terms.batch_size = min(terms.batch_size, samples)
+    return job
+
+
+async def state_task(
+    session: Session, graph: CompiledGraph, terms: log_pb2.JobBegin, data: TrainingData
+) -> None:
+    """Tells the user if a job makes a model that only does a task."""
+    if not graph.tokenizer or terms.HasField("objective") or terms.HasField("rehearsal"):
+        return
+    if (table := await data.table_names(session)).is_task:
+        labels = f" as one of {counted(len(table.classes), 'label')}" if table.classes else ""
+        logger.warning(
+            "%s learns a task, to give %r%s, and will no longer chat: to teach these rows as "
+            "conversations instead, add #task=no to their file's name",
+            graph.name, table.reply, labels,
+        )  # fmt: skip
+
+
+def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bool) -> None:
+    """Logs the flags that would make a job large enough.
+
+    Args:
+        is_first: no earlier job can have changed the network's learning rate.
+    """
+    if not (graph.is_packed and graph.rounds and terms.steps) or terms.done:
+        return
+    purpose, flags, steps = "to teach new facts", [], int(terms.steps)
+    size = counted(steps, "step")
+    if steps < STEPS_MIN:
+        purpose += " or for volunteers to take part"
+        if graph.tokenizer and not terms.HasField("rehearsal"):
+            logger.warning(
+                "this job has only %s, which may be too few %s: add data, or teach conversations "
+                "with the defaults of `train --adapter r=8` or `fine_tune`, which repeat them with "
+                "rehearsal", size, purpose,
+            )  # fmt: skip
+            return
+        flags.append(f"--epochs {math.ceil(STEPS_MIN * terms.epochs / steps)}")
+    if adapters_of(graph) and graph.optimizer.type == "AdamW":
+        lr = terms.lr if terms.HasField("lr") else cast("float", graph.optimizer.config["lr"])
+        is_known = is_first or terms.HasField("lr")
+        # Adam moves a weight by about the learning rate in each step.
+        if is_known and lr * max(steps, STEPS_MIN) < STEPS_MIN * NARROW_LR / 2:
+            size += f" at a learning rate of {lr:g}"
+            flags.append(f"--lr {NARROW_LR:g}")
+    if flags:
+        logger.warning(
+            "this job has only %s, which may be too few %s: train %s with `%s`",
+            size, purpose, graph.name, " ".join(flags),
+        )  # fmt: skip

@@ -1,0 +1,88 @@
+"""Counts the held-out rows whose whole reply a model has right, and its commonest mistakes.
+
+Scoring has already shown in which replies every token is the likeliest one. Greedy decoding would
+write just those, so only the others are generated.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from p2pnet.data.token_samples import TokenSamples
+from p2pnet.language.generation.prefill_decode import TEXTS_MAX
+from p2pnet.training.quality.chat_model import in_batches
+from p2pnet.training.tasks.exact_match import differences, is_match, wilson_interval
+from p2pnet.training.tasks.task_model import TaskModel
+
+# A model without a task rarely has a reply word for word, so only a few short ones are generated.
+CHAT_MISTAKES_MAX, CHAT_MISTAKE_TOKENS_MAX = 16, 32
+_SPARE_TOKENS = 16  # beyond the right reply's length
+
+
+async def judge_replies(
+    model: TaskModel, samples: TokenSamples, verbatim: Mapping[int, bool], mistakes: int
+) -> dict[str, Any]:
+    """Returns the key `replies` of `p2pnet evaluate --json`, and for labels also `confusion`.
+
+    Args:
+        verbatim: by row, whether each token of its last reply is the likeliest.
+        mistakes: how many to list.
+    """
+    labels = model.names.classes
+    expected = {row: model.text(*_last_reply(samples, row)) for row in verbatim if labels}
+    unknown = {row for row, label in expected.items() if label not in labels}
+    wrong = unknown | {row for row, is_right in verbatim.items() if not is_right}
+    asked, is_task = sorted(wrong), bool(labels or model.names.is_task)
+    if not is_task:
+        asked = _some_short(samples, asked) if mistakes else []
+    written, counts = dict(expected), Counter[tuple[str, str]]()
+
+    async def ask(row: int) -> None:
+        prompt, tokens = _last_reply(samples, row)
+        reply = await model.reply(prompt, len(tokens) + _SPARE_TOKENS)
+        right, text = model.text(prompt, tokens), reply["text"] + "..." * bool(reply["problem"])
+        written[row] = text
+        if not is_match(right, text):
+            counts.update([(right, text)] if labels else differences(right, text))
+        elif is_task:  # otherwise the score would depend on which rows were asked
+            wrong.remove(row)
+
+    await in_batches(f"{model.name} answers the rows that it missed", asked, ask, TEXTS_MAX)
+    rows, right = len(verbatim), len(verbatim) - len(wrong)
+    low, high = wilson_interval(right, rows)
+    commonest = sorted(counts, key=lambda pair: (-counts[pair], pair))[:mistakes]
+    replies = {
+        "rows": rows,
+        "right": right,
+        "share": right / rows,
+        "low": low,
+        "high": high,
+        "wrong": sorted(wrong),
+        "unknown_labels": len(unknown),
+        "examined": len(wrong.intersection(asked)),
+        "mistakes": [
+            {"expected": pair[0], "reply": pair[1], "count": counts[pair]} for pair in commonest
+        ],
+    }
+    if not labels:
+        return {"replies": replies}
+    pairs = Counter((label, written[row]) for row, label in expected.items())
+    confusion = [[pairs[actual, given] for given in labels] for actual in labels]
+    return {"replies": replies, "confusion": confusion}
+
+
+def _last_reply(samples: TokenSamples, row: int) -> tuple[list[int], list[int]]:
+    """The tokens before a sample's last reply, and those of that reply."""
+    ((tokens, mask),) = samples.read(np.array([row]))
+    start, end = np.flatnonzero(np.diff(mask, prepend=False, append=False))[-2:]
+    return tokens[:start].tolist(), tokens[start:end].tolist()
+
+
+def _some_short(samples: TokenSamples, rows: Sequence[int]) -> list[int]:
+    short = [row for row in rows if len(_last_reply(samples, row)[1]) <= CHAT_MISTAKE_TOKENS_MAX]
+    return random.Random(0).sample(short, min(len(short), CHAT_MISTAKES_MAX))

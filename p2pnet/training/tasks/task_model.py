@@ -1,0 +1,108 @@
+"""Asks a network's hosts for greedy replies to many rows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from datetime import UTC, datetime
+from functools import cached_property
+
+from p2pnet.base.tasks import cancel_all
+from p2pnet.client.inference.routing import InferenceRouter
+from p2pnet.client.results import Reply
+from p2pnet.data.labels import Names
+from p2pnet.errors import TooLongError, UsageError
+from p2pnet.language.data.records import Conversation
+from p2pnet.language.data.whole_samples import RecordEncoder
+from p2pnet.language.generation.generator import TextGenerator
+from p2pnet.language.generation.label_decoding import LabelTrie
+from p2pnet.language.generation.prefill_decode import TEXTS_MAX
+from p2pnet.language.text.reasoning import with_reasoning_apart
+from p2pnet.language.text.tokenizer import Tokenizer
+from p2pnet.vnode.inference.sampling import Sampling
+
+EMPTY_INPUT, LONG_INPUT, CUT_REPLY = "empty", "too_long", "cut_off"
+_ANY_TEXT = "x"
+
+
+class TaskModel:
+    """A language model with its weights after `step`, and the columns and labels that it knows.
+
+    Its methods raise RemoteError if the hosts do not answer.
+    """
+
+    def __init__(
+        self, router: InferenceRouter, tokenizer: Tokenizer, names: Names, step: int
+    ) -> None:
+        router.require_step(step)
+        self.name, self.names, self.step = router.graph.name, names, step
+        self._tokenizer = tokenizer
+        self._generator = TextGenerator(router, tokenizer, together=True, background=True)
+        self._encoder = RecordEncoder(tokenizer, self._generator.context, datetime.now(UTC))
+
+    async def check(self, tokens: int) -> None:
+        """Raises UsageError unless it can write replies of up to that many tokens."""
+        await self._generator.check(Sampling(tokens=tokens))
+
+    async def replies(self, questions: Iterable[str], tokens: int) -> AsyncGenerator[Reply, None]:
+        """Yields the replies in order, and reads only a few questions ahead."""
+        slots, pending = asyncio.Semaphore(TEXTS_MAX), deque[asyncio.Task[Reply]]()
+
+        async def ask(question: str) -> Reply:
+            async with slots:
+                return await self._answer(question, tokens)
+
+        try:
+            for question in questions:
+                pending.append(asyncio.create_task(ask(question)))
+                if len(pending) == 2 * TEXTS_MAX:  # a long reply must not empty the batch
+                    yield await pending.popleft()
+            while pending:
+                yield await pending.popleft()
+        finally:
+            await cancel_all(pending)
+
+    async def _answer(self, question: str, tokens: int) -> Reply:
+        if not question:
+            return Reply(text="", probability=None, problem=EMPTY_INPUT)
+        if (encoded := self._encode(question, _ANY_TEXT)) is None:
+            return Reply(text="", probability=None, problem=LONG_INPUT)
+        return await self.reply(encoded[0], tokens)
+
+    async def reply(self, prompt: Sequence[int], tokens: int) -> Reply:
+        """One of its labels if it has any; otherwise up to that many tokens."""
+        try:
+            if self.names.classes:
+                label, probability = await self._generator.choose(prompt, self._labels)
+                return Reply(text=label, probability=probability, problem=None)
+            sampled = self._generator.sample(prompt, Sampling(tokens=tokens, temperature=0))
+            reply = [token async for token, _ in sampled]
+        except TooLongError:
+            return Reply(text="", probability=None, problem=LONG_INPUT)
+        problem = None if reply[-1] in self._tokenizer.ends else CUT_REPLY
+        return Reply(text=self.text(prompt, reply), probability=None, problem=problem)
+
+    def text(self, prompt: Sequence[int], reply: Sequence[int]) -> str:
+        """A reply without its reasoning and its end token."""
+        decoder, ends = self._tokenizer.reply_decoder(prompt), self._tokenizer.ends
+        pieces = [decoder.feed(token) for token in reply if token not in ends]
+        message = {"role": "assistant", "content": "".join(pieces) + decoder.finish()}
+        return str(with_reasoning_apart(message)["content"]).strip()
+
+    @cached_property
+    def _labels(self) -> LabelTrie:
+        encoded = {label: self._encode(_ANY_TEXT, label) for label in self.names.classes}
+        # Training has skipped the rows of a label that cannot be encoded.
+        if not (replies := {label: both[1] for label, both in encoded.items() if both}):
+            raise UsageError(f"no label fits the context of {self.name}: train shorter ones")
+        return LabelTrie(replies)
+
+    def _encode(self, question: str, answer: str) -> tuple[list[int], list[int]] | None:
+        """The tokens of the prompt and of the reply, as in training; None if they are too long."""
+        messages = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+        samples = self._encoder.samples_of(Conversation(messages, [1], is_instruction=True))
+        if not samples:
+            return None
+        tokens, start = samples[0].tokens, samples[0].mask.index(True)
+        return tokens[:start], tokens[start:]

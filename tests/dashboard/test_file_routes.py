@@ -1,0 +1,145 @@
+"""Uploads and downloads have limits and clear errors, reach no other files, and leave nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from dashboard_server import bearer, on_asyncio, served
+
+from p2pnet.dashboard.governing import spreadsheets
+from p2pnet.dashboard.governing.files import FOLDER_KEPT_S, TemporaryFolders
+from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.records.policy import OPEN_SWARM
+
+TABLE = b"E-mail,Asked,Reply\neve@example.org,Where?,Here.\njoe@example.org,When?,\n"
+
+
+@pytest.fixture
+def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (folder := tmp_path / "temporary").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(folder))
+    return folder
+
+
+@on_asyncio
+async def test_a_wrong_or_oversized_file_gets_a_sentence(tmp_path, temporary, monkeypatch) -> None:
+    monkeypatch.setattr(spreadsheets, "SPREADSHEET_BYTES_MAX", 4096)
+    async with served(tmp_path, monkeypatch) as (http, _, token):
+        for name, data, words in (
+            ("photo.png", b"\x89PNG", "not a spreadsheet"),
+            ("faq.csv.gz", TABLE, "not a spreadsheet"),
+            ("", TABLE, "not a spreadsheet"),
+            ("faq.csv", b"", "is empty"),
+            ("faq.csv", TABLE * 100, "up to 4"),
+            ("faq.csv", b"Asked,Reply\n", "examples below"),
+            ("faq.csv", b"Asked\nWhere?\n", "one of replies"),
+            ("faq.csv", b",".join(b"c%d" % n for n in range(201)), "over 200 columns"),
+            ("faq.csv", bytes(range(256)), ""),
+            ("faq.xlsx", TABLE, "faq.xlsx"),
+            ("faq.parquet", TABLE, "faq.parquet"),
+            ("faq.json", b"[1]", "faq.json"),
+        ):
+            reply = await http.post(
+                f"/governing/uploads?name={name}", headers=bearer(token), data=data
+            )
+            assert reply.status == 409, (name, data)
+            assert words in (error := (await reply.json())["error"])
+            assert str(temporary) not in error
+        assert not list(temporary.iterdir())
+
+
+@on_asyncio
+async def test_a_preview_reads_only_its_upload_and_shares_nothing(
+    tmp_path, temporary, monkeypatch
+) -> None:
+    async with served(tmp_path, monkeypatch) as (http, client, token):
+        client.session.policy = lambda: asyncio.sleep(0, OPEN_SWARM)
+
+        async def post(path: str, **body):
+            reply = await http.post(f"/governing/{path}", headers=bearer(token), **body)
+            return reply.status, await reply.json()
+
+        _, chosen = await post("uploads", params={"name": "../Größe #1 [*].CSV"}, data=TABLE)
+        assert chosen.pop("columns") == ["E-mail", "Asked", "Reply"]
+        assert (chosen["file"], chosen["inputs"]) == ("Größe-1.csv", ["Asked"])
+        _, found = await post("uploads/preview", json=chosen)
+        assert (found["total"], found["incomplete"]) == (2, 1)
+        assert [each["is_trained"] for each in found["shown"][0]["fields"]] == [False, True]
+        for change, status in (
+            ({"file": "../../identity"}, 400),
+            ({"upload": "0" * 32}, 409),
+            ({"inputs": []}, 400),
+            ({"inputs": ["Reply"]}, 409),
+            ({"reply": "Other"}, 409),
+        ):
+            assert (await post("uploads/preview", json=chosen | change))[0] == status
+        assert (await http.get(f"/downloads/{chosen['upload']}/{chosen['file']}")).status == 404
+        assert client.method_calls == []
+    assert not list(temporary.iterdir())
+
+
+@on_asyncio
+async def test_a_workbook_is_read_below_its_title(tmp_path, temporary, monkeypatch) -> None:
+    book = pytest.importorskip("openpyxl").Workbook()
+    for row in (["Our rooms"], ["Floor", "Who", "Room"], [4, "Mira Okafor", 417]):
+        book.active.append(row)
+    book.save(file := tmp_path / "rooms.xlsx")
+    async with served(tmp_path, monkeypatch) as (http, _, token):
+        path = "/governing/uploads?name=rooms.xlsx"
+        reply = await http.post(path, headers=bearer(token), data=file.read_bytes())
+        assert (await reply.json())["columns"] == ["Floor", "Who", "Room"]
+    found = spreadsheets.preview(file, ["Who"], "Room")
+    assert [each["text"] for each in found["shown"][0]["fields"]] == ["Mira Okafor", "417"]
+    with pytest.raises(UsageError, match="only numbers"):
+        spreadsheets.preview(file, ["Floor"], "Room")
+
+
+@on_asyncio
+async def test_a_download_needs_its_secret_address(tmp_path, temporary, monkeypatch) -> None:
+    async with served(tmp_path, monkeypatch) as (http, client, token):
+        client.network.return_value.export = lambda path, progress: asyncio.sleep(
+            0, path.write_bytes(b"GGUF")
+        )
+        body = {"values": {"community": "atlas", "release": 2}}
+        await http.post("/governing/actions/export", headers=bearer(token), json=body)
+        (run,) = await (await http.get("/governing/runs", headers=bearer(token))).json()
+        folder = f"/downloads/{run['result']['folder']}"
+        reply = await http.get(f"{folder}/atlas-v2.gguf")
+        assert await reply.read() == b"GGUF"
+        assert reply.headers["Content-Disposition"].startswith("attachment")
+        for path in (f"/downloads/{'0' * 32}/atlas-v2.gguf", f"{folder}/..%2F..%2Fidentity"):
+            assert (await http.get(path)).status == 404
+        for headers in ({"Origin": "null"}, {"Host": "rebound.example"}):
+            assert (await http.get(f"{folder}/atlas-v2.gguf", headers=headers)).status == 403
+    assert not list(temporary.iterdir())
+
+
+@pytest.mark.runs_on("virtual asyncio", limit_s=2 * FOLDER_KEPT_S)
+async def test_folders_are_limited_in_number_and_time(temporary) -> None:
+    folders = TemporaryFolders(2, "gone")
+    for _ in range(3):
+        with folders.new() as (newest, folder):
+            (folder / "a").touch()
+    assert (len(list(temporary.iterdir())), folders.file(newest, "a")) == (2, folder / "a")
+    await asyncio.sleep(FOLDER_KEPT_S + 1)
+    assert not list(temporary.iterdir())
+    with pytest.raises(NotFoundError, match="gone"):
+        folders.file(newest, "a")
+
+
+@on_asyncio
+async def test_a_start_deletes_only_a_killed_dashboards_files(
+    tmp_path, temporary, monkeypatch
+) -> None:
+    with closing(TemporaryFolders(1, "gone")) as running:
+        with running.new() as (_, folder):
+            (folder / "atlas-v1.gguf").touch()
+        shutil.copytree(folder.parent, f"{folder.parent}-killed")  # a copy is not locked
+        unrelated = shutil.copytree(folder.parent, temporary / "p2pnet-other")
+        async with served(tmp_path, monkeypatch):
+            assert set(temporary.iterdir()) == {folder.parent, unrelated}

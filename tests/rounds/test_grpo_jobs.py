@@ -1,0 +1,257 @@
+"""GRPO jobs in rounds: they learn and resume, and forged rewards or rollouts are caught."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from community_rounds import counted, quarantined, resign, rows, tamper
+from objective_jobs import GRPO, imported, last_score, prompts
+from packed_rounds import slow_down
+
+from p2pnet.client.callbacks import Callback
+from p2pnet.errors import RemoteError, UsageError
+from p2pnet.language.objectives import grpo
+from p2pnet.log.jobs import NO_TERMS, begun
+from p2pnet.log.reward_versions import split_version
+from p2pnet.rounds import rounds as round_rules
+from p2pnet.rounds.algorithm.inner_loop import InnerLoop, RoundStart
+from p2pnet.rounds.algorithm.outer_step import apply_outer_step
+
+pytestmark = pytest.mark.runs_on("virtual asyncio")
+
+
+@pytest.mark.more
+async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
+    options = {**GRPO, "validation": prompts(range(90, 98)), "keep": "best", "resume": True}
+    digests = []
+    for name in ("whole", "interrupted"):
+        async with imported(tmp_path / name) as (swarm, base):
+            adapter = await base.adapter(8, lr=0.005, rounds=4)
+            if name == "interrupted":
+                slow_down(swarm["a"], 1.0)
+                run = asyncio.create_task(adapter.train(prompts(range(40)), **options))
+                await swarm.until(lambda: swarm["a"].host.compute.steps == 10)
+                run.cancel()
+                await asyncio.gather(run, return_exceptions=True)
+                assert 0 < (await adapter.status()).committed_step < 20
+            await adapter.train(prompts(range(40)), **options, on_notice=lambda _: None)
+            assert (await last_score(adapter))["accuracy"] == 1
+            digests.append(await adapter.digest())
+            if name == "whole":
+                first, *_, last = rounds = (await adapter.status()).job.rollouts
+                assert [(r.step, r.groups, r.replies) for r in rounds] == [
+                    (step, 8, 32) for step in range(4, 21, 4)
+                ]
+                assert last.reward > 1.5 * first.reward
+    assert digests[0] == digests[1]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("changes", "version"),
+    [({}, 1), ({"seed": 1}, 3), ({"reward": [GRPO["reward"], "version:2"]}, 2)],
+)
+async def test_only_a_resumed_job_keeps_the_version_of_its_reward(
+    tmp_path: Path, changes: dict[str, Any], version: int
+) -> None:
+    options, data = {**GRPO, "resume": True}, prompts(range(16))
+    async with imported(tmp_path) as (swarm, base):
+        adapter = await base.adapter(2, rounds=2)
+        slow_down(swarm["a"], 1.0)
+        first = options | {"reward": [GRPO["reward"], "version:1"]}
+        run = asyncio.create_task(adapter.train(data, **first))
+        await swarm.until(lambda: swarm["a"].host.compute.steps == 6)
+        run.cancel()
+        await asyncio.gather(run, return_exceptions=True)
+        assert begun((await adapter.status()).job.begin).objective.reward == GRPO["reward"]
+        await adapter.train(data, **options | changes, on_notice=lambda _: None)
+        job = begun((await adapter.status()).job.begin)
+        assert split_version(job.objective.reward) == (version, GRPO["reward"])
+        assert bool(job.done) == (version == 1)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("forged", ["rewards", "rollouts", "totals"])
+async def test_a_forger_is_quarantined(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forged: str
+) -> None:
+    """Rewards in another order, and other tokens, leave the stated totals as they are."""
+    async with imported(tmp_path, "axz", trusted="a") as (swarm, base):
+        is_forging = contextvars.ContextVar("is_forging", default=False)
+        train, weighted = InnerLoop.train, grpo.Grpo.weighted
+
+        async def train_as(self: InnerLoop, *given: Any) -> Any:
+            is_trial = given[3].samples == 1 and given[3].span == 1
+            is_forging.set(self._compute is swarm["z"].host.compute and not is_trial)
+            return await train(self, *given)
+
+        def forge(self: grpo.Grpo, graph: Any, groups: list[grpo.Group]) -> Any:
+            if is_forging.get() and forged == "rewards":
+                groups = [each._replace(rewards=each.rewards[::-1]) for each in groups]
+            for group in groups if is_forging.get() and forged == "rollouts" else ():
+                group.replies[group.rewards.index(max(group.rewards))].tokens[0] = 7
+            return weighted(self, graph, groups)
+
+        def boast(unit: Any) -> None:
+            unit.rollouts.groups_without_signal += forged == "totals" and unit.assignment.span > 1
+
+        monkeypatch.setattr(InnerLoop, "train", train_as)
+        monkeypatch.setattr(grpo.Grpo, "weighted", forge)
+        tamper(monkeypatch, swarm["z"], lambda _, reply: resign(swarm["z"], reply.unit, boast))
+        for node in swarm.nodes.values():
+            slow_down(node, 0.5)
+        adapter = await base.adapter(2, lr=0.005, rounds=4)
+        await adapter.train(prompts(range(48)), **{**GRPO, "batch_size": 3})
+        assert quarantined(swarm) == ["z"]
+        assert "x" in "".join(counted(swarm))
+
+
+@pytest.mark.more
+async def test_a_machine_that_cannot_sample_is_left_out_without_blame(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has trained the job before, and an earlier version is never asked."""
+    async with imported(tmp_path, "axyz", trusted="a") as (swarm, base):
+        unable = [swarm["y"].host.compute]
+
+        async def check_as(self: InnerLoop, objective: Any) -> None:
+            with monkeypatch.context() as patch:
+                if self._compute in unable:
+                    patch.setattr(grpo, "why_not_here", lambda _: "it is a GPU")
+                objective.check_machine(self._frozen)
+
+        monkeypatch.setattr(InnerLoop, "check", check_as)
+        swarm["z"].training_version = 1
+        for node in swarm.nodes.values():
+            slow_down(node, 0.5)
+        adapter = await base.adapter(2, rounds=2)
+        await adapter.train([{"text": f"{n} is a number"} for n in range(36)], batch_size=3)
+        before = len(counted(swarm))
+        assert "y" in "".join(counted(swarm))
+        await adapter.train(prompts(range(16)), **GRPO)
+        assert set("".join(counted(swarm)[before:])) <= {"a", "x"}
+        found = await rows(swarm, adapter)
+        assert (found["y"]["standing"], quarantined(swarm)) == ("standing", [])
+        assert "it cannot sample replies for grpo: it is a GPU" in found["y"]["why"]
+        assert not [each for each in swarm.emitted("left_out") if "GPU" in each["reason"]]
+
+        unable.append(swarm["a"].host.compute)
+        steps = swarm["x"].host.compute.steps
+        with pytest.raises(RemoteError, match="cannot sample replies for grpo"):
+            await adapter.train(prompts(range(16)), **GRPO)
+        assert swarm["x"].host.compute.steps == steps
+
+
+@pytest.mark.more
+async def test_the_user_hears_of_nodes_without_the_latest_rewards(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with imported(tmp_path, "abx", trusted="ab") as (swarm, base):
+        adapter, data = await base.adapter(2, rounds=2), prompts(range(4))
+        swarm["a"].reward_version = swarm["b"].reward_version = 0
+        with pytest.raises(UsageError, match="or add --reward version:1"):
+            await adapter.begin_job(data, **GRPO)
+        orchestrator = (await adapter.status()).orchestrator
+        swarm["b" if swarm["a"].peer_id == orchestrator else "a"].reward_version = 3
+        with pytest.raises(UsageError, match="or add --reward version:1"):
+            await adapter.begin_job(data, **GRPO, validation=prompts(range(4, 6)))
+        await adapter.train(data, **GRPO)
+        assert "1 of 3 machines sit this job out until they run p2pnet 0.5.0" in caplog.text
+
+
+@pytest.mark.more
+async def test_a_job_on_older_nodes_gets_their_rewards_and_keeps_them(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    options, data = {**GRPO, "resume": True}, prompts(range(8))
+    async with imported(tmp_path) as (swarm, base):
+        adapter = await base.adapter(2, rounds=1)
+        swarm["a"].reward_version = 2
+        slow_down(swarm["a"], 1.0)
+        run = asyncio.create_task(adapter.train(data, **options))
+        await swarm.until(lambda: swarm["a"].host.compute.steps == 3)
+        run.cancel()
+        await asyncio.gather(run, return_exceptions=True)
+        assert caplog.text.count("this job gets version 2 of the rewards") == 1
+
+        swarm["a"].reward_version = 3
+        await adapter.train(data, **options, on_notice=lambda _: None)
+        job = begun((await adapter.status()).job.begin)
+        assert (split_version(job.objective.reward)[0], bool(job.done)) == (2, True)
+
+        swarm["a"].reward_version = 2
+        await adapter.begin_job(data, **GRPO)
+        assert split_version(begun((await adapter.status()).job.begin).objective.reward)[0] == 2
+
+
+async def test_invalid_settings_are_refused(tmp_path: Path) -> None:
+    async with imported(tmp_path) as (_, base):
+        adapter = await base.adapter(2, rounds=2)
+        for options, message in (
+            ({"reward": None}, "grpo needs --reward: give number"),
+            ({"reward": "length"}, "is not a reward"),
+            ({"group_size": 1}, "a group size of 2 to"),
+            ({"temperature": 0}, "a temperature of 0.01 to"),
+            ({"reply_length": -1}, "must be positive numbers"),
+            ({"objective": None}, "--reward needs --objective grpo"),
+        ):
+            with pytest.raises(UsageError, match=message):
+                await adapter.train(prompts(range(4)), **{**GRPO, **options})
+        assert await adapter.job() is None
+
+
+@pytest.mark.more
+async def test_rollouts_depend_only_on_the_rounds_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not on the inner steps, which CPUs round differently, nor on a stability test's weights."""
+    train, totals = InnerLoop.train, []
+
+    async def repeated(self: InnerLoop, start: RoundStart, *given: Any) -> Any:
+        update, unit = await train(self, start, *given[:3])
+        others = (await train(self, replace(start, terms=NO_TERMS), *given[:3]))[1]
+        moved = apply_outer_step(start.graph, start.states, {"": (1, update)}, 1)[0]
+        for unperturbed in (start.states, None):
+            changed = replace(start, states=moved, unperturbed=unperturbed)
+            totals.append((await train(self, changed, *given[:3]))[1].rollouts == unit.rollouts)
+        totals.append(others.rollouts == unit.rollouts)
+        return update, unit
+
+    monkeypatch.setattr(InnerLoop, "train", repeated)
+    async with imported(tmp_path) as (_, base):
+        await (await base.adapter(2, rounds=6)).train(prompts(range(12)), lr=0.1, **GRPO)
+    assert totals == [True, False, True]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("trusted", ["", "a"], ids=["open swarm", "community"])
+async def test_a_long_step_shows_progress_and_does_not_stall(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trusted: str
+) -> None:
+    """Sampling has many more passes than the step has prompts."""
+    shown: list[float] = []
+
+    class Watching(Callback):
+        def on_progress(self, done: float, tokens: float) -> None:
+            shown.append(done)
+
+    monkeypatch.setattr(round_rules, "ROUND_STALL_S", 40.0)
+    async with imported(tmp_path, "a", trusted=trusted) as (swarm, base):
+        adapter = await base.adapter(2, rounds=1)
+        compute = swarm["a"].host.compute
+        run_for = compute.run_for
+
+        async def slowly(*given: Any) -> Any:
+            await asyncio.sleep(12.0)
+            return await run_for(*given)
+
+        monkeypatch.setattr(compute, "run_for", slowly)
+        options = {**GRPO, "reply_length": 10}
+        await adapter.train(prompts(range(2)), **options, callbacks=[Watching()])
+        assert not swarm.emitted("left_out")
+        assert len({done for done in shown if 0 < done < 1}) > 3

@@ -1,0 +1,285 @@
+"""DiLoCo's inner loop, pseudo-gradients and outer step."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import tracemalloc
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from small_network import batch, small_graph
+
+from p2pnet.base.keys import sha256
+from p2pnet.errors import CancelledByUs, MalformedError
+from p2pnet.graph.draft import TARGET
+from p2pnet.graph.round_needs import sent_delta_bytes
+from p2pnet.hops.tensors import Array, compressed, quantize_int8
+from p2pnet.log.jobs import TrainingTerms
+from p2pnet.rounds.algorithm import inner_loop
+from p2pnet.rounds.algorithm.assignments import Assignment
+from p2pnet.rounds.algorithm.outer_optimizer import OuterOptimizer
+from p2pnet.rounds.algorithm.outer_step import (
+    apply_outer_step,
+    encode_pseudo_gradient,
+    local_graph,
+    trained,
+)
+from p2pnet.rounds.algorithm.update_weights import weights_of
+from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
+from p2pnet.vnode.training.local_trainer import LocalTrainer
+from p2pnet.vnode.training.optimizers import COUPLED_STEP_MAX, Optimizer
+from p2pnet.vnode.training.stage_runner import StageRunner
+
+GRAPH = small_graph(rounds={"steps": 3}, cut_every=3)
+
+
+def states(number: int) -> dict[str, bytes]:
+    """Returns random weights for the whole network."""
+    rng = np.random.default_rng(number)
+    found = {}
+    for vnode in GRAPH.vnodes():
+        shapes = GRAPH.node(vnode).param_shapes.items()
+        tensors = {PARAM + name: rng.standard_normal(shape).astype("f4") for name, shape in shapes}
+        found[vnode] = encode_state(tensors, 0)
+    return found
+
+
+def weights(states: Mapping[str, bytes]) -> dict[str, Array]:
+    return {
+        f"{vnode}.{name.removeprefix(PARAM)}": array
+        for vnode, data in states.items()
+        for name, array in decode_state(data)[0].items()
+        if name.startswith(PARAM)
+    }
+
+
+def update(peer: str, before: Mapping[str, bytes], after: Mapping[str, bytes]) -> bytes:
+    return encode_pseudo_gradient(local_graph(GRAPH, peer, 0), before, after, 0)
+
+
+def test_pseudo_gradient_and_outer_step_do_not_copy_whole_states() -> None:
+    here, unused = states(0), {f"{OPTIMIZER}unused": np.zeros(1 << 20, np.float32)}
+    large = {vnode: encode_state(decode_state(here[vnode])[0] | unused, 0) for vnode in here}
+    update("a", here, here)  # loads modules
+    tracemalloc.start()
+    try:
+        apply_outer_step(GRAPH, large, {"a": (1, update("a", large, large))}, 3)
+        assert tracemalloc.get_traced_memory()[1] < 2 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_outer_step_matches_torch_with_momentum_warm_up() -> None:
+    here = states(0)
+    params = {name: torch.tensor(array) for name, array in weights(here).items()}
+    sgd = torch.optim.SGD(params.values(), lr=1.0, momentum=0.8, nesterov=True)
+    for number, momentum in enumerate((1e-9, 1 / 2, 2 / 3, 3 / 4, 0.8, 0.8)):
+        sgd.param_groups[0]["momentum"] = momentum
+        updates = {peer: (count, update(peer, here, states(number + 7 * count)))
+                   for peer, count in (("a", 1), ("b", 3))}  # fmt: skip
+        changes = {}
+        for peer, (_, data) in updates.items():  # each peer's result alone, without momentum
+            plain = small_graph(rounds={"steps": 3, "momentum": 0.0})
+            after = weights(apply_outer_step(plain, here, {peer: (1, data)}, 3)[0])
+            changes[peer] = {name: array - after[name] for name, array in weights(here).items()}
+        for name, param in params.items():
+            param.grad = torch.tensor(changes["a"][name] / 4 + changes["b"][name] * 3 / 4)
+        sgd.step()
+        here, invalid = apply_outer_step(GRAPH, here, updates, 3 * number + 3)
+        assert not invalid
+        assert all(decode_state(data)[1] == 3 * number + 3 for data in here.values())
+        for name, array in weights(here).items():
+            np.testing.assert_allclose(array, params[name], rtol=1e-4, atol=1e-4)
+
+
+def test_the_order_of_updates_does_not_matter() -> None:
+    here = states(0)
+    updates = {peer: (2, update(peer, here, states(number))) for number, peer in enumerate("abc")}
+    backwards = dict(reversed(updates.items()))
+    assert apply_outer_step(GRAPH, here, updates, 3) == apply_outer_step(GRAPH, here, backwards, 3)
+
+
+def test_an_invalid_update_is_left_out_by_all() -> None:
+    here = states(0)
+    good = {"a": (2, update("a", here, states(1)))}
+    tensors, _ = decode_state(good["a"][1])
+    scale = tensors["fc1/param.weight"]
+    scale[:4] = np.array([np.inf], "<f4").view(np.uint8)
+    bad = {"b": (2, b"nothing"), "c": (2, encode_state(tensors, 0)), "d": (2, here["fc1"])}
+    found, invalid = apply_outer_step(GRAPH, here, good | bad, 3)
+    assert found == apply_outer_step(GRAPH, here, good, 3)[0]
+    assert sorted(invalid) == ["b", "c", "d"]
+    with pytest.raises(MalformedError, match="no valid update"):
+        apply_outer_step(GRAPH, here, bad, 3)
+
+
+def test_huge_update_is_clipped_to_twice_the_others() -> None:
+    samples = dict.fromkeys("abc", 4)
+    assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 600.0})["c"] == pytest.approx(2.4 / 1800)
+    assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 2.0}) == dict.fromkeys("abc", 1 / 3)
+    # A tiny update does not clip the others, and with two updates neither is clipped.
+    assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 1e-9})["a"] == 1 / 3
+    assert weights_of({"a": 1, "b": 3}, {"a": 1.0, "b": 900.0}) == {"a": 0.25, "b": 0.75}
+
+
+def test_statistics_are_averaged() -> None:
+    graph = small_graph(rounds={}, cut_every=30, nodes=[
+        {"id": "fc1", "type": "Linear", "config": {"in_features": 6, "out_features": 3}},
+        {"id": "norm", "type": "BatchNorm1d", "config": {"num_features": 3}},
+    ])  # fmt: skip
+    here = LocalTrainer(local_graph(graph, "", 0), {}, 0).states()
+    assert trained(graph) == ("fc1", "norm", "loss")
+    updates = {}
+    for peer, count in (("a", 1), ("b", 3)):
+        tensors = decode_state(here["norm"])[0]
+        tensors["buffer.running_mean"] += np.float32(count)
+        tensors["buffer.num_batches_tracked"] += count
+        after = here | {"norm": encode_state(tensors, 0)}
+        updates[peer] = count, encode_pseudo_gradient(local_graph(graph, peer, 0), here, after, 0)
+    norm = decode_state(apply_outer_step(graph, here, updates, 30)[0]["norm"])[0]
+    assert norm["buffer.running_mean"].tolist() == [2.5] * 3
+    assert norm["buffer.num_batches_tracked"] == 3
+
+
+def test_inner_loop_depends_on_weights_samples_and_peer_id() -> None:
+    here = states(0)
+
+    def unit(peer: str) -> bytes:
+        graph = local_graph(GRAPH, peer, 6)
+        trainer = LocalTrainer(graph, here, 0)
+        for step in range(GRAPH.rounds):
+            x, y = batch(step + 1)
+            trainer.step([{"x": x, TARGET: y}])
+        return encode_pseudo_gradient(graph, here, trainer.states(), 6)
+
+    assert unit("a") == unit("a")
+    assert unit("a") != unit("b")  # different rounding noise
+
+
+@pytest.mark.parametrize(("warmup", "beta"), [(0, 0.9), (2, 0.5), (6, 2 / 3), (30, 0.9)])
+def test_inner_loop_warms_up_adam_in_each_round(
+    warmup: int, beta: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    graph = small_graph(
+        rounds={"warmup": warmup}, cut_every=30, optimizer={"type": "AdamW", "lr": 0.01},
+        nodes=[{"id": "fc", "type": "Linear", "config": {"in_features": 6, "out_features": 3}}],
+    )  # fmt: skip
+    here, (x, y) = LocalTrainer(local_graph(graph, "", 0), {}, 0).states(), batch(1)
+    made: list[Mapping[str, bytes]] = []
+    monkeypatch.setattr(
+        inner_loop.outer_step, "encode_pseudo_gradient", lambda *given: made.append(given[2])
+    )
+    compute = ComputePool()
+    try:
+        trains = inner_loop.InnerLoop(compute)
+        start = inner_loop.RoundStart(graph, 0, here)
+        asyncio.run(trains.train(start, "a", (x, y), Assignment(9, len(x))))
+    finally:
+        compute.close()
+
+    layer = torch.nn.Linear(6, 3)
+    layer.load_state_dict({name[3:]: torch.tensor(array) for name, array in weights(here).items()})
+    adam = torch.optim.AdamW(layer.parameters(), betas=(beta, 0.999))
+    for step in range(1, 10):
+        adam.param_groups[0]["lr"] = 0.01 * min(1, step / (warmup or 1))
+        adam.zero_grad()
+        torch.nn.functional.cross_entropy(layer(torch.tensor(x)), torch.tensor(y)).backward()
+        adam.step()
+    np.testing.assert_allclose(weights(made[0])["fc.weight"], layer.weight.detach(), atol=1e-5)
+
+
+def test_cancelling_an_inner_loop_ends_its_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    graph, (x, y) = small_graph(rounds={}, cut_every=30), batch(1)
+    start = inner_loop.RoundStart(graph, 0, LocalTrainer(local_graph(graph, "", 0), {}, 0).states())
+    has_begun, is_cancelled, ends = threading.Event(), threading.Event(), []
+    forward = StageRunner.do_forward
+
+    def held_up(*arguments: Any) -> Any:
+        has_begun.set()
+        assert is_cancelled.wait(60)
+        try:
+            return forward(*arguments)
+        except CancelledByUs:
+            ends.append("interrupted")
+            raise
+
+    async def cancel(compute: ComputePool) -> None:
+        loop = inner_loop.InnerLoop(compute)
+        training = asyncio.create_task(loop.train(start, "a", (x, y), Assignment(2, len(x))))
+        assert await asyncio.to_thread(has_begun.wait, 60)
+        training.cancel()
+        await asyncio.wait([training])
+        is_cancelled.set()
+        await compute.run(ends.append, "next work")
+
+    monkeypatch.setattr(StageRunner, "do_forward", held_up)
+    with closing(ComputePool()) as compute:
+        asyncio.run(cancel(compute))
+    assert ends == ["interrupted", "next work"]
+
+
+def test_rare_tokens_get_small_steps_and_frequent_ones_bounded_steps() -> None:
+    gradient = torch.zeros(100, 2)
+    gradient[:2] = torch.tensor([[1.0, 2.0], [1e-4, 2e-4]])
+    params = {"table": torch.zeros(100, 2), "other": torch.zeros(2, 2)}
+    adam = Optimizer("AdamW", {"lr": 0.1})
+    for _ in range(2):
+        adam.step(params, [gradient, gradient[:2]], TrainingTerms(vocabulary=100))
+    expected = -0.2 * gradient / gradient.square().mean(0).sqrt()
+    expected[0] = -0.2 * COUPLED_STEP_MAX
+    np.testing.assert_allclose(params["table"], expected, rtol=1e-3)
+    np.testing.assert_allclose(params["other"], -0.2, rtol=1e-3)
+
+
+@pytest.mark.parametrize(("version", "is_reset"), [(2, False), (3, True)])
+def test_a_new_job_begins_without_momentum(version: int, is_reset: bool) -> None:
+    graph = replace(GRAPH, training_version=version)
+    updates = {"a": (1, update("a", states(0), states(1)))}
+    moving, _ = apply_outer_step(graph, states(0), updates, 30, 27)
+    resting = {
+        vnode: encode_state({k: v for k, v in decode_state(state)[0].items() if PARAM in k}, 30)
+        for vnode, state in moving.items()
+    }
+
+    def is_same(job_after: int) -> bool:
+        first, second = (
+            weights(apply_outer_step(graph, each, updates, 33, 30, job_after)[0])
+            for each in (moving, resting)
+        )
+        return all(np.array_equal(first[name], second[name]) for name in first)
+
+    assert is_same(job_after=30) == is_reset
+    assert not is_same(job_after=0), "a resumed job keeps it"
+
+
+@pytest.mark.parametrize(
+    ("version", "digest"),
+    [(1, "42c475467a295fcd"), (2, "d24015f551dbcfe4"), (3, "b06e35b0944d8ab5")],
+)
+def test_the_outer_step_of_a_version_never_changes(version: int, digest: str) -> None:
+    graph, here = replace(GRAPH, training_version=version), states(0)
+    for step in (3, 6, 9):
+        updates = {peer: (n, update(peer, here, states(n))) for n, peer in enumerate("abc", step)}
+        here, _ = apply_outer_step(graph, here, updates, step, step - 3)
+    assert sha256(b"".join(here.values())).hex()[:16] == digest
+
+
+def test_a_delta_is_as_small_as_planned_and_its_errors_cancel_over_rounds() -> None:
+    graph = replace(GRAPH, training_version=4, round_momentum=0.0)
+    mean = np.random.default_rng(0).standard_normal(1 << 16, np.float32)
+    quantized = np.frombuffer(quantize_int8(mean), np.uint8)
+    state, errors = encode_state({f"{PARAM}w": np.zeros_like(mean)}, 0), []
+    for step in range(1, 17):
+        state, delta = OuterOptimizer(graph, step - 1, step).apply("v", state, lambda _: quantized)
+        errors.append(np.std(decode_state(state)[0][f"{PARAM}w"] / step + mean))
+    sent = compressed(delta[f"v/{PARAM}w"].tobytes())
+    assert len(sent) / mean.size == pytest.approx(sent_delta_bytes(graph), abs=0.05)
+    assert errors[0] < 0.1
+    assert errors[-1] < errors[0] / 3
