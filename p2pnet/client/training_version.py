@@ -1,19 +1,16 @@
-"""Chooses a network's training version, and checks that peers know it and a job's reward."""
+"""Chooses a network's training version, and checks that peers know it."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pnet.base.keys import short
-from p2pnet.base.versions import REWARD_VERSION, TRAINING_VERSION
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.training_rules import RULES
-from p2pnet.log.reward_versions import FIRST_RELEASES, split_version, with_version
-from p2pnet.v1 import log_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -91,73 +88,6 @@ async def warn_of_outdated_trainers(session: Session, graph: CompiledGraph) -> N
             "%d of %d machines run a version before %s, and cannot train %s until their owners "
             "update p2pnet", outdated, len(members), graph.version_needed, graph.name,
         )  # fmt: skip
-
-
-async def lower_reward_version(session: Session, job: log_pb2.JobBegin, orchestrator: str) -> bool:
-    """Gives a new job version 2 of the rewards if it cannot run with 3. Returns whether it did.
-
-    Both make the same samples of a dataset, so the job's stored data stays valid.
-    """
-    version, terms = split_version(job.objective.reward)
-    if version != 3 or job.done:
-        return False
-    known = await _reward_versions(session)
-    needed = await _needed_scorers(session, job, orchestrator, known)
-    if not needed or max(known[peer] for peer in needed) != 2:
-        return False
-    job.objective.reward = with_version(2, terms)
-    logger.warning(
-        "this job gets version 2 of the rewards, which also rewards replies that are cut off: for "
-        "version 3, update p2pnet on %s to %s", named_peers(needed), FIRST_RELEASES[version],
-    )  # fmt: skip
-    return True
-
-
-async def check_reward_version(session: Session, job: log_pb2.JobBegin, orchestrator: str) -> None:
-    """Applies `lower_reward_version`, and says how many members cannot score a job's replies.
-
-    Raises:
-        UsageError: the job cannot do without them.
-    """
-    await lower_reward_version(session, job, orchestrator)
-    version, _ = split_version(job.objective.reward)
-    if version == 1:
-        return
-    known = await _reward_versions(session)
-    needed = await _needed_scorers(session, job, orchestrator, known)
-    release = f"p2pnet {FIRST_RELEASES[version]}"
-    if (usable := max((known[peer] for peer in needed), default=version)) < version:
-        raise UsageError(
-            f"the rewards of version {version} need {release}: update it on "
-            f"{named_peers(needed)}, or add --reward version:{usable}"
-        )
-    hosts = [known.get(each.peer_id, version) for each in await session.hosting_member_records()]
-    if outdated := [each for each in hosts if each < version]:
-        logger.warning(
-            "%d of %d machines sit this job out until they run %s, which has its rewards; "
-            "--reward version:%d would include them",
-            len(outdated), len(hosts), release, min(outdated),
-        )  # fmt: skip
-
-
-async def _reward_versions(session: Session) -> dict[str, int]:
-    """The latest version of the rewards that each live member has."""
-    live = await session.live_member_records()
-    return {each.peer_id: max(1, each.capabilities.reward_version) for each in live}
-
-
-async def _needed_scorers(
-    session: Session, job: log_pb2.JobBegin, orchestrator: str, known: Mapping[str, int]
-) -> list[str]:
-    """The peers that limit the version of a job's reward: one of them must have it."""
-    hosts = [m.peer_id for m in await session.hosting_member_records() if m.peer_id in known]
-    # In a community a trusted node must train; in an open swarm, any host.
-    trusted = (await session.policy()).trusted
-    trainers = [peer for peer in hosts if peer in trusted] if trusted else hosts
-    latest = max((known[peer] for peer in trainers), default=REWARD_VERSION)
-    if job.validation and orchestrator in known and known[orchestrator] <= latest:
-        return [orchestrator]  # it scores the validation data
-    return trainers
 
 
 def named_peers(peers: list[str]) -> str:

@@ -20,7 +20,7 @@ from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import access_of
 from p2pnet.client.participation import participation
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training_version import check_reward_version, warn_of_outdated_trainers
+from p2pnet.client.training_version import warn_of_outdated_trainers
 from p2pnet.client.trusted_needs import check_trusted_can_train, why_disk_is_short
 from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import steps_of
@@ -274,7 +274,6 @@ async def begin(
     await check_job_fits(session, status, graph, terms, await pack_tokens())
     if access.in_community and graph.rounds:
         await _check_community(session, status, graph, terms, await pack_tokens())
-    await check_reward_version(session, terms, status.orchestrator)
     if terms.done and needs_reference(terms) and terms.after_step not in status.job.kept:
         raise UsageError(
             f"{network.name} no longer has the weights from the start of the interrupted run, "

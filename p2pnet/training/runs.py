@@ -25,7 +25,7 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.log_reading import read_log
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import Session
-from p2pnet.client.training_version import lower_reward_version, named_peers
+from p2pnet.client.training_version import named_peers
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -230,9 +230,6 @@ async def begin_or_resume_job(
     file, key = ResumeFile(network), network.owner()
     digest, saved = await _job_digest(network.session, terms), file.read()
     status = await network.status()
-    is_new = saved.get("what") != digest
-    if is_new and await lower_reward_version(network.session, terms, status.orchestrator):
-        digest = await _job_digest(network.session, terms)  # so that it resumes with that version
     graph = await network.graph()
     in_epoch = jobs.steps_in_epoch(graph, samples, terms.batch_size)
     epochs = int(terms.epochs)

@@ -147,48 +147,6 @@ async def test_a_machine_that_cannot_sample_is_left_out_without_blame(
         assert swarm["x"].host.compute.steps == steps
 
 
-@pytest.mark.more
-async def test_the_user_hears_of_nodes_without_the_latest_rewards(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with imported(tmp_path, "abx", trusted="ab") as (swarm, base):
-        adapter, data = await base.adapter(2, rounds=2), prompts(range(4))
-        swarm["a"].reward_version = swarm["b"].reward_version = 0
-        with pytest.raises(UsageError, match="or add --reward version:1"):
-            await adapter.begin_job(data, **GRPO)
-        orchestrator = (await adapter.status()).orchestrator
-        swarm["b" if swarm["a"].peer_id == orchestrator else "a"].reward_version = 3
-        with pytest.raises(UsageError, match="or add --reward version:1"):
-            await adapter.begin_job(data, **GRPO, validation=prompts(range(4, 6)))
-        await adapter.train(data, **GRPO)
-        assert "1 of 3 machines sit this job out until they run p2pnet 0.5.0" in caplog.text
-
-
-@pytest.mark.more
-async def test_a_job_on_older_nodes_gets_their_rewards_and_keeps_them(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    options, data = {**GRPO, "resume": True}, prompts(range(8))
-    async with imported(tmp_path) as (swarm, base):
-        adapter = await base.adapter(2, rounds=1)
-        swarm["a"].reward_version = 2
-        slow_down(swarm["a"], 1.0)
-        run = asyncio.create_task(adapter.train(data, **options))
-        await swarm.until(lambda: swarm["a"].host.compute.steps == 3)
-        run.cancel()
-        await asyncio.gather(run, return_exceptions=True)
-        assert caplog.text.count("this job gets version 2 of the rewards") == 1
-
-        swarm["a"].reward_version = 3
-        await adapter.train(data, **options, on_notice=lambda _: None)
-        job = begun((await adapter.status()).job.begin)
-        assert (split_version(job.objective.reward)[0], bool(job.done)) == (2, True)
-
-        swarm["a"].reward_version = 2
-        await adapter.begin_job(data, **GRPO)
-        assert split_version(begun((await adapter.status()).job.begin).objective.reward)[0] == 2
-
-
 async def test_invalid_settings_are_refused(tmp_path: Path) -> None:
     async with imported(tmp_path) as (_, base):
         adapter = await base.adapter(2, rounds=2)
