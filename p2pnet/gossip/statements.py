@@ -76,7 +76,6 @@ class Capabilities:
         catalogue_version: of the layer types that it supports; 0 stands for 1.
         disk_bytes: its room for weights and data when it started, used or not; 0 if unknown.
         training_version: the latest that it supports; 0 in old versions, which support version 1.
-        reward_version: likewise, for rewards; see `p2pnet.log.reward_versions`.
         name: the machine's name, which is only its own claim.
     """
 
@@ -117,7 +116,6 @@ class Capabilities:
     training_version: int = field(default=0, repr=False)
     catalogue_version: int = field(default=0, repr=False)
     disk_bytes: int = field(default=0, repr=False)
-    reward_version: int = field(default=0, repr=False)
     name: str = field(default="", repr=False)
 
 

@@ -23,7 +23,7 @@ from virtual_time import InlineCompute
 
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.versions import CATALOGUE_VERSION, REWARD_VERSION, TRAINING_VERSION
+from p2pnet.base.versions import CATALOGUE_VERSION, TRAINING_VERSION
 from p2pnet.errors import UnreachableError
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
@@ -70,7 +70,6 @@ class Node(SimulatedPNode):
         self.inherits_jobs = True  # likewise
         self.catalogue_version = CATALOGUE_VERSION
         self.training_version = TRAINING_VERSION
-        self.reward_version = REWARD_VERSION
         self.disk_bytes = 0  # that it advertises
         self.directory = swarm.directory / name
         self._swarm = swarm
@@ -135,7 +134,6 @@ class Node(SimulatedPNode):
                 memory_used_bytes=self.host.usage.memory_bytes,
                 guards=True,
                 packs=self.packs,
-                reward_version=self.reward_version,
                 disk_bytes=self.disk_bytes,
                 inherits_jobs=self.inherits_jobs,
                 exempts=self.packs and self.exempts,
