@@ -12,7 +12,6 @@ import io
 import re
 import shutil
 import tempfile
-import time
 import urllib.error
 import urllib.request
 import zlib
@@ -22,9 +21,9 @@ from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 from urllib.parse import parse_qsl, quote, unquote, urlsplit, urlunsplit
 
-from p2pnet.base.backoff import Backoff
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.waits import working
+from p2pnet.data.retries import with_retries
 from p2pnet.errors import ResourceError, UsageError, file_errors
 from p2pnet.net.object_store import open_bucket
 from p2pnet.platforms.paths import file_name
@@ -33,8 +32,6 @@ DIGEST_MARK = "#sha256="
 URLS = ("http://", "https://", "s3://")
 DOWNLOAD_BYTES_MAX = 64 << 30
 DOWNLOAD_TIMEOUT_S = 30.0  # without any bytes
-DOWNLOAD_TRIES = 5  # in a row, without any progress
-DOWNLOAD_RETRY_S, DOWNLOAD_RETRY_MAX_S = 0.2, 5.0
 _CHUNK_BYTES = 1 << 20
 _OBJECT_CHUNK_BYTES = 16 << 20
 _RESERVED = "%!$&'()*+,/:;=?@[]~"  # reserved characters, which stay unescaped in a URL
@@ -171,43 +168,46 @@ def _tag(response: http.client.HTTPResponse) -> str:
 
 
 def _retrying(url: str, attempt: Callable[[], T], progress: Callable[[], int] = lambda: 0) -> T:
-    """Calls `attempt` until it succeeds, with exponential backoff.
-
-    The count of tries restarts whenever `progress` has grown. Long waits are reported without the
-    URL's query, which may be secret.
+    """Calls `with_retries`. Long waits are reported without the URL's query, which may be secret.
 
     Raises:
         UsageError: the server refuses the request.
         ResourceError: the tries are used up.
     """
-    tries, backoff = 0, Backoff(DOWNLOAD_RETRY_S, DOWNLOAD_RETRY_MAX_S)
+
+    def report(error: Exception, _: float) -> None:
+        wait.why = f"{_reason(error)}; trying again"
+
     with working(f"downloading {name_in(url)} from {urlsplit(url).hostname}") as wait:
-        while True:
-            check_cancelled()
-            before = progress()
-            try:
-                return attempt()
-            except _BROKEN as error:
-                why, wait_s = _diagnose(url, error)
-            tries = 1 if progress() > before else tries + 1
-            if tries >= DOWNLOAD_TRIES:
-                raise ResourceError(f"{url} cannot be fetched: {why}")
-            wait.why = f"{why}; trying again"
-            time.sleep(max(wait_s, backoff.failed()))
+        try:
+            return with_retries(attempt, _retry_after_s, progress=progress, on_retry=report)
+        except _BROKEN as error:
+            raise _explained(url, error) from None
 
 
-def _diagnose(url: str, error: Exception) -> tuple[str, float]:
-    """Why a request failed, and the server's Retry-After. Raises UsageError if it is final."""
+def _retry_after_s(error: Exception) -> float | None:
+    """The server's Retry-After, or else 0; None if another try would fail too."""
     if not isinstance(error, urllib.error.HTTPError):
-        cause = getattr(error, "reason", error)
-        return getattr(cause, "strerror", None) or str(cause) or "no answer in time", 0.0
-    why = f"the server says {error.code} {error.reason}"
-    if error.code == 416 and error.headers.get("Content-Range", "").endswith("/0"):
-        raise UsageError(f"{url} is empty") from None
+        return 0.0 if isinstance(error, _BROKEN) else None
     if error.code < 500 and error.code not in (408, 429):
-        raise UsageError(f"{url} cannot be read: {why}") from None
+        return None
     after = error.headers.get("Retry-After") or ""
-    return why, min(float(after), _WAIT_MAX_S) if after.isdecimal() else 0.0
+    return min(float(after), _WAIT_MAX_S) if after.isdecimal() else 0.0
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, urllib.error.HTTPError):
+        return f"the server says {error.code} {error.reason}"
+    cause = getattr(error, "reason", error)
+    return getattr(cause, "strerror", None) or str(cause) or "no answer in time"
+
+
+def _explained(url: str, error: Exception) -> UsageError | ResourceError:
+    if not isinstance(error, urllib.error.HTTPError) or _retry_after_s(error) is not None:
+        return ResourceError(f"{url} cannot be fetched: {_reason(error)}")
+    if error.code == 416 and error.headers.get("Content-Range", "").endswith("/0"):
+        return UsageError(f"{url} is empty")
+    return UsageError(f"{url} cannot be read: {_reason(error)}")
 
 
 class RemoteFile(io.RawIOBase):

@@ -9,10 +9,9 @@ import os
 import re
 import shutil
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from functools import wraps
+from functools import partial, wraps
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
@@ -24,8 +23,9 @@ from p2pnet.base.redaction import redacted
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.units import format_size
 from p2pnet.base.waits import waiting, working
-from p2pnet.data.downloads import DOWNLOAD_BYTES_MAX, DOWNLOAD_TIMEOUT_S, DOWNLOAD_TRIES
+from p2pnet.data.downloads import DOWNLOAD_BYTES_MAX, DOWNLOAD_TIMEOUT_S
 from p2pnet.data.hub_cache import OnProgress, Repository, fetch
+from p2pnet.data.retries import with_retries
 from p2pnet.errors import NotFoundError, P2PNetError, ResourceError, UsageError
 
 P = ParamSpec("P")
@@ -161,19 +161,18 @@ def patient(request: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(request)
     def repeat(*args: P.args, **options: P.kwargs) -> T:
-        for _ in range(DOWNLOAD_TRIES - 1):
-            try:
-                return request(*args, **options)
-            except _UnreachableError as error:
-                if (wait_s := error.wait_s) is None or wait_s > RATE_LIMIT_WAIT_S:
-                    raise
-            log.warning("the Hugging Face hub limits your requests: trying again in %d s", wait_s)
-            for _ in range(int(wait_s)):
-                check_cancelled()
-                time.sleep(1)
-        return request(*args, **options)
+        return with_retries(partial(request, *args, **options), _asked_wait_s, on_retry=_warn)
 
     return repeat
+
+
+def _asked_wait_s(error: Exception) -> float | None:
+    wait_s = error.wait_s if isinstance(error, _UnreachableError) else None
+    return wait_s if wait_s is not None and wait_s <= RATE_LIMIT_WAIT_S else None
+
+
+def _warn(_: Exception, wait_s: float) -> None:
+    log.warning("the Hugging Face hub limits your requests: trying again in %d s", wait_s)
 
 
 # Listings

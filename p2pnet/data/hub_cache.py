@@ -1,6 +1,9 @@
 """Downloads files into the standard cache of the Hugging Face hub, resuming partial ones.
 
-huggingface_hub's own downloads start over after a crash, and cannot be stopped from another thread.
+huggingface_hub's own downloads do not resume after a kill. Measured with 64 MiB, killed at 40:
+version 2.8.0 fetches all 64 again, and leaves the 40 on the disk; 1.1.0 still fetched only the
+other 24, as this module does. Nor can another thread stop them.
+
 So the library only makes the requests, with the user's token, proxy and offline mode. The cache's
 layout ("Understand caching" in its documentation) and locks are shared with other programs.
 Functions raise the library's errors, which `p2pnet.data.hub.hub_errors` explains.
@@ -22,11 +25,10 @@ from dataclasses import dataclass
 from pathlib import Path, PureWindowsPath
 from typing import Any, BinaryIO, Literal
 
-from p2pnet.base.backoff import Backoff
 from p2pnet.base.datadir import write_shared
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.units import format_size
-from p2pnet.data.downloads import DOWNLOAD_RETRY_MAX_S, DOWNLOAD_RETRY_S, DOWNLOAD_TRIES
+from p2pnet.data.retries import with_retries
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.platforms import files
 
@@ -169,24 +171,14 @@ class _Download:
 
     def run(self) -> None:
         """Tries until the file is cached, or several tries in a row have brought it no further."""
-        backoff = Backoff(DOWNLOAD_RETRY_S, DOWNLOAD_RETRY_MAX_S)
-        tries = furthest = 0
-        while True:
-            try:
-                self._attempt()
-                self.done_bytes = self.size_bytes
-                return
-            except Exception as error:
-                tries = 1 if self.done_bytes > furthest else tries + 1
-                furthest = max(furthest, self.done_bytes)
-                if tries >= DOWNLOAD_TRIES or not _is_transient(error):
-                    raise
-            if self.stopped.wait(backoff.failed()):
-                raise _StoppedError
+        with_retries(self._attempt, _retry_after_s, progress=lambda: self.done_bytes)
+        self.done_bytes = self.size_bytes
 
     def _attempt(self) -> None:
         from huggingface_hub import get_hf_file_metadata, hf_hub_download
 
+        if self.stopped.is_set():
+            raise _StoppedError
         repo = self.repo
         if self.size_bytes > HTTP_BYTES_MAX:
             hf_hub_download(repo.name, self.name, repo_type=repo.kind, revision=self.commit)
@@ -285,12 +277,12 @@ class _Download:
             return hashlib.file_digest(content, "sha256").hexdigest() == etag
 
 
-def _is_transient(error: Exception) -> bool:
-    """Whether another try may succeed. The HTTP library's error types vary by version."""
+def _retry_after_s(error: Exception) -> float | None:
+    """0 if another try may succeed, or else None. The HTTP library's errors vary by version."""
     if (response := getattr(error, "response", None)) is not None:
-        return bool(response.status_code >= 500 or response.status_code == 408)
+        return 0.0 if response.status_code >= 500 or response.status_code == 408 else None
     # An OSError is the disk's, or says that offline mode is on.
-    return not isinstance(error, OSError | UsageError | _StoppedError)
+    return None if isinstance(error, OSError | UsageError | _StoppedError) else 0.0
 
 
 def _link(blob: Path, target: Path, *, is_new: bool) -> None:

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from p2pnet.base.tasks import cancellable
-from p2pnet.data import downloads
+from p2pnet.data import downloads, retries
 from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.datasets import open_data
 from p2pnet.errors import ResourceError, UsageError
@@ -75,8 +75,8 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    monkeypatch.setattr(downloads, "DOWNLOAD_RETRY_S", 0.001)
-    monkeypatch.setattr(downloads, "DOWNLOAD_RETRY_MAX_S", 0.001)
+    monkeypatch.setattr(retries, "DOWNLOAD_RETRY_S", 0.001)
+    monkeypatch.setattr(retries, "DOWNLOAD_RETRY_MAX_S", 0.001)
     file = io.BytesIO()
     np.savez(file, x=X, y=Y)
     with Server(file.getvalue()) as found:
@@ -128,7 +128,7 @@ def test_typed_urls_are_escaped(server: Server, path: str) -> None:
 
 def test_retry_after_is_respected(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     waited: list[float] = []
-    monkeypatch.setattr(downloads.time, "sleep", waited.append)
+    monkeypatch.setattr(retries, "_sleep", waited.append)
     server.status, server.after = 429, "7"
     assert np.array_equal(open_data(server.url)[0], X)
     assert waited == [7.0]
@@ -167,7 +167,7 @@ def test_failed_download_is_reported(server: Server) -> None:
     server.cut = 0
     with pytest.raises(ResourceError, match="cannot be fetched"):
         open_data(server.url)
-    assert len(server.asked) == downloads.DOWNLOAD_TRIES
+    assert len(server.asked) == retries.DOWNLOAD_TRIES
     server.status = 404
     with pytest.raises(UsageError, match="the server says 404"):
         open_data(server.url)

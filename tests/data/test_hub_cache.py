@@ -17,7 +17,7 @@ from mock_hub import mock_hub as mock_hub
 
 from p2pnet.base import waits
 from p2pnet.base.tasks import cancellable
-from p2pnet.data import hub, hub_cache
+from p2pnet.data import hub, hub_cache, retries
 from p2pnet.errors import UsageError
 
 REPO = hub_cache.Repository("model", "ann/model")
@@ -28,7 +28,7 @@ ETAG = hashlib.sha256(DATA).hexdigest()
 
 @pytest.fixture(autouse=True)
 def pushed(mock_hub: MockHub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hub_cache, "DOWNLOAD_RETRY_S", 0.001)
+    monkeypatch.setattr(retries, "DOWNLOAD_RETRY_S", 0.001)
     mock_hub.push(REPO.name, {"weights": DATA})
 
 
@@ -82,6 +82,21 @@ def test_a_breaking_link_is_tried_as_long_as_there_is_progress(mock_hub: MockHub
         download()
     assert download() == DATA
     assert mock_hub.link.starts == [0, 100, 200, 300, 400, 500, *[600] * 5]
+
+
+def test_cancelling_ends_the_wait_that_a_rate_limit_asks_for(
+    mock_hub: MockHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mock_hub.refusals, is_waiting = [(429, {"Retry-After": "300"}, b"")], threading.Event()
+    monkeypatch.setattr(hub, "_warn", lambda *_: is_waiting.set())
+
+    async def interrupt() -> None:
+        task = asyncio.create_task(cancellable(download))
+        assert await asyncio.to_thread(is_waiting.wait, 30)
+        task.cancel()
+
+    asyncio.run(interrupt())  # which waits for its threads
+    assert not mock_hub.downloads
 
 
 def test_a_cancelled_download_stops_on_a_silent_link_and_resumes(stalled) -> None:

@@ -9,7 +9,7 @@ from huggingface_hub import constants
 from mock_hub import MockHub
 from mock_hub import mock_hub as mock_hub
 
-from p2pnet.data import hub
+from p2pnet.data import hub, retries
 from p2pnet.data.corpus_files import open_corpus
 from p2pnet.data.references import parse_reference
 from p2pnet.data.split_files import with_files
@@ -120,8 +120,14 @@ def test_too_much_is_refused_before_it_is_downloaded(
     assert not mock_hub.downloads
 
 
-def test_a_rate_limit_is_waited_for_unless_it_lasts(mock_hub: MockHub) -> None:
-    for refusals in ([BUSY] * hub.DOWNLOAD_TRIES, [(429, {"RateLimit": '"api";r=0;t=3600'}, b"")]):
+def test_a_rate_limit_is_waited_for_unless_it_lasts(
+    mock_hub: MockHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retries, "DOWNLOAD_RETRY_S", 0.001)
+    for refusals in (
+        [BUSY] * retries.DOWNLOAD_TRIES,
+        [(429, {"RateLimit": '"api";r=0;t=3600'}, b"")],
+    ):
         mock_hub.refusals = refusals
         with pytest.raises(UsageError, match="limits your requests"):
             texts("ann/set")
