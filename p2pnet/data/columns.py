@@ -6,7 +6,6 @@ it, or .parquet, by row group.
 
 from __future__ import annotations
 
-import json
 import math
 import struct
 import zipfile
@@ -16,17 +15,13 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from p2pnet.base.safetensors_header import NUMPY_DTYPES, read_header
+
 Array = np.ndarray[Any, np.dtype[Any]]
 
 ROW_SUFFIXES = (".npz", ".safetensors")
 _NPY: Any = np.lib.format  # has no types
 _LOCAL_HEADER_BYTES = 30  # of a member of a zip file, before its name
-_SAFETENSORS_HEADER_MAX = 100 << 20  # the limit of safetensors
-_DTYPES = {"F16": "f2", "F32": "f4", "F64": "f8", "BOOL": "?"} | {
-    f"{kind}{8 * size}": f"{code}{size}"
-    for kind, code in (("I", "i"), ("U", "u"))
-    for size in (1, 2, 4, 8)
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,21 +82,11 @@ def _unpacked(file: BinaryIO, info: zipfile.ZipInfo) -> Callable[[int, int], Arr
 
 
 def _safetensors(file: BinaryIO) -> dict[str, Column]:
-    file.seek(0)
-    length = int.from_bytes(file.read(8), "little")
-    if length > _SAFETENSORS_HEADER_MAX:
-        raise ValueError("its header is too long")
-    header = json.loads(file.read(length))
-    if not isinstance(header, dict):
-        raise ValueError("it has no header")
     found = {}
-    for key, tensor in header.items():
-        if key != "__metadata__":
-            if tensor["dtype"] not in _DTYPES:
-                raise ValueError(f"{key} has the type {tensor['dtype']}")
-            offset = 8 + length + tensor["data_offsets"][0]
-            dtype = np.dtype(_DTYPES[tensor["dtype"]])
-            found[key] = _raw(file, offset, dtype, tuple(tensor["shape"]))
+    for key, entry in read_header(file).tensors.items():
+        if entry.dtype not in NUMPY_DTYPES:
+            raise ValueError(f"{key} has the type {entry.dtype}")
+        found[key] = _raw(file, entry.offset, np.dtype(NUMPY_DTYPES[entry.dtype]), entry.shape)
     return found
 
 

@@ -16,11 +16,9 @@ Importing this module does not import torch: exporting and checking weights need
 from __future__ import annotations
 
 import hashlib
-import json
 import math
-import operator
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from typing import IO, TYPE_CHECKING, Any, TypeVar
@@ -29,6 +27,13 @@ import numpy as np
 import safetensors.numpy
 from safetensors import SafetensorError
 
+from p2pnet.base.safetensors_header import (
+    NUMPY_DTYPES,
+    Header,
+    encode_header,
+    parse_header,
+    read_header,
+)
 from p2pnet.errors import MalformedError, NewerError
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT, PART_GRADIENTS_KEPT
 from p2pnet.graph.data_parallel import Span, covers, fold
@@ -49,10 +54,6 @@ OPTIMIZER = "opt."
 _DIMENSIONS_MAX = 64
 STATE_HEADER_BYTES_MAX = 1 << 20
 _STEP_MAX = 2**63 - 1
-_DTYPES = {
-    "F64": "<f8", "F32": "<f4", "F16": "<f2", "I64": "<i8", "I32": "<i4", "I8": "i1", "U16": "<u2",
-    "U8": "u1", "BOOL": "?",
-}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,15 +75,13 @@ def encode_state(tensors: Mapping[str, Array], step: int) -> bytes:
     """
     plain = {name: _contiguous(tensors[name]) for name in sorted(tensors)}
     empty = {name: np.empty(0, array.dtype) for name, array in plain.items()}
-    header = json.loads(safetensors.numpy.save(empty, {"step": str(step)})[8:])
-    body, end = [], 0
-    for name in filter(plain.__contains__, header):
-        array, begin, end = plain[name], end, end + plain[name].nbytes
-        header[name] |= {"shape": array.shape, "data_offsets": (begin, end)}
+    header = parse_header(safetensors.numpy.save(empty, {"step": str(step)}))
+    listed, body = [], []
+    for name, entry in header.tensors.items():
+        array = plain[name]
+        listed.append((name, entry.dtype, array.shape, array.itemsize))
         body.append(array.astype(array.dtype.newbyteorder("<"), copy=False).reshape(-1).data)
-    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-    text += b" " * (-len(text) % 8)
-    return b"".join([len(text).to_bytes(8, "little"), text, *body])
+    return b"".join([encode_header(listed, header.metadata), *body])
 
 
 def decode_state(data: bytes) -> tuple[dict[str, Array], int]:
@@ -123,17 +122,18 @@ def layout_of(
         start: of a state of `size_bytes`, with at least its header.
     """
     header, step = _header_of(start)
-    body, found, at = 8 + int.from_bytes(start[:8], "little"), {}, 0
+    in_order = sorted(header.tensors.items(), key=lambda item: (item[1].offset, item[1].size_bytes))
+    found, at = {}, header.body_offset
     with _as_malformed():
-        for name, about in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
-            begin, stop = map(operator.index, about["data_offsets"])
-            dtype = np.dtype(_DTYPES[about["dtype"]])
-            shape = tuple(map(operator.index, about["shape"]))
+        for name, (label, shape, offset, tensor_bytes) in in_order:
+            dtype = np.dtype(NUMPY_DTYPES[label])
             is_shape = len(shape) <= _DIMENSIONS_MAX and min(shape, default=0) >= 0
-            if not (is_shape and at == begin == stop - math.prod(shape) * dtype.itemsize):
+            if not (
+                is_shape and offset == at and tensor_bytes == math.prod(shape) * dtype.itemsize
+            ):
                 raise ValueError(f"{name[:80]!r} has a wrong offset or shape")
-            found[name], at = (body + begin, dtype, shape), stop
-        if body + at != size_bytes:
+            found[name], at = (offset, dtype, shape), offset + tensor_bytes
+        if at != size_bytes:
             raise ValueError("its size is not that of its tensors")
     return dict(sorted(found.items())), step
 
@@ -150,17 +150,14 @@ class StateFile:
     """Reads single tensors from an open file, whose content `view_state` would accept."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        file.seek(0)
-        self._header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-        self._file, self._body = file, file.tell()
+        self._file, self._entries = file, read_header(file).tensors
 
     def tensor(self, name: str) -> Array:
         """Reads a tensor. The result is read-only."""
-        about = self._header[name]
-        begin, stop = about["data_offsets"]
-        self._file.seek(self._body + begin)
-        data = self._file.read(stop - begin)
-        return np.frombuffer(data, _DTYPES[about["dtype"]]).reshape(about["shape"])
+        entry = self._entries[name]
+        self._file.seek(entry.offset)
+        data = self._file.read(entry.size_bytes)
+        return np.frombuffer(data, NUMPY_DTYPES[entry.dtype]).reshape(entry.shape)
 
 
 def check_state(tensors: Mapping[str, Array], expected: Mapping[str, Expected]) -> None:
@@ -245,19 +242,16 @@ def _contiguous(array: Array) -> Array:
     return array if array.flags.c_contiguous else array.copy(order="C")
 
 
-def _header_of(data: bytes | mmap) -> tuple[dict[str, Any], int]:
+def _header_of(data: bytes | mmap) -> tuple[Header, int]:
     """Reads the list of tensors, and the step, which `safetensors.numpy.load` does not return."""
-    length = int.from_bytes(data[:8], "little")
-    if len(data) < 8 or length > min(len(data) - 8, STATE_HEADER_BYTES_MAX):
-        raise MalformedError("a state is not valid safetensors: its header is too long")
-    with suppress(ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        header: Any = json.loads(data[8 : 8 + length])
-        about = header.pop("__metadata__")
-        if isinstance(about, dict) and about.keys() - {"step"}:  # later formats add a key here
-            raise NewerError("a state")
-        text = about["step"]
-        if text.isascii() and text.isdigit() and len(text) < 20 and int(text) <= _STEP_MAX:
-            return header, int(text)
+    with _as_malformed():
+        header = parse_header(data, STATE_HEADER_BYTES_MAX)
+    if header.metadata.keys() - {"step"}:  # later formats add a key here
+        raise NewerError("a state")
+    text = header.metadata.get("step", "")
+    is_number = isinstance(text, str) and text.isascii() and text.isdigit() and len(text) < 20
+    if is_number and int(text) <= _STEP_MAX:
+        return header, int(text)
     raise MalformedError("a state has no valid step in its metadata")
 
 

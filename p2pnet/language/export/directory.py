@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
+from p2pnet.base.safetensors_header import encode_header, parse_header
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -122,18 +123,9 @@ class DirectoryWriter:
         return shards
 
     def _write_header(self, name: str, tensors: Sequence[Tensor]) -> None:
-        """Writes the same bytes as the library, so that earlier exports stay comparable."""
-        entries: dict[str, object] = {"__metadata__": {"format": "pt"}}
-        offsets, end = {}, 0
-        for tensor in sorted(tensors, key=lambda tensor: tensor.name):
-            offsets[tensor.name], end = end, end + self._size(tensor)
-            span = [offsets[tensor.name], end]
-            entries[tensor.name] = {
-                "dtype": self._label,
-                "shape": tensor.shape,
-                "data_offsets": span,
-            }
-        header = json.dumps(entries, separators=(",", ":")).encode()
-        header += b" " * (-len(header) % 8)
-        (self._directory / name).write_bytes(len(header).to_bytes(8, "little") + header)
-        self._places |= {key: (name, 8 + len(header) + at) for key, at in offsets.items()}
+        item_bytes = np.dtype(self._dtype).itemsize
+        listed = sorted((each.name, self._label, each.shape, item_bytes) for each in tensors)
+        header = encode_header(listed, {"format": "pt"})
+        (self._directory / name).write_bytes(header)
+        for key, entry in parse_header(header).tensors.items():
+            self._places[key] = name, entry.offset

@@ -19,6 +19,7 @@ from typing import IO, Any
 
 import numpy as np
 
+from p2pnet.base.safetensors_header import LENGTH_BYTES
 from p2pnet.errors import LocalError, NotFoundError, ResourceError
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import STATE_HEADER_BYTES_MAX, layout_of
@@ -115,6 +116,6 @@ class DiskState:
 
     def __init__(self, file: CheckedFile, window: LayerWindow, layer: int | None) -> None:
         self.window, self.layer = window, layer
-        header = bytes(file.read(0, min(file.size_bytes, 8 + STATE_HEADER_BYTES_MAX)))
+        header = bytes(file.read(0, min(file.size_bytes, LENGTH_BYTES + STATE_HEADER_BYTES_MAX)))
         places, self.step = layout_of(header, file.size_bytes)
         self.tensors = {name: DiskTensor(file, *place) for name, place in places.items()}
