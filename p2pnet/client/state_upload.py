@@ -68,7 +68,7 @@ class StateUpload:
     def __init__(self, session: Session, manifest: Signed, *, guarded: bool) -> None:
         self._session, self._network_id = session, network_id_of(manifest)
         self._guard = manifest if guarded else None
-        self._cannot_merge: set[str] = set()  # peers, such as those of earlier versions
+        self._cannot_merge: set[str] = set()  # peers that have refused a patch
 
     async def send(self, holder: str, ref: BlobRef, data: bytes) -> None:
         """Uploads a whole state, unless the peer has it, as after an interrupted import.

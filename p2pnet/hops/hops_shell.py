@@ -485,7 +485,7 @@ class _Serving:
     def _refused(self, error: Exception) -> ServedAnswer:
         if not isinstance(error, (P2PNetError, TimeoutError)):
             logger.error("a request of peer %s failed", short(self.caller.peer_id), exc_info=error)
-        return vnode_pb2.HopReply(refusal=refusal_for(error), reads_also=True), None
+        return vnode_pb2.HopReply(refusal=refusal_for(error)), None
 
     def _answer(self, id: int, reply: vnode_pb2.HopReply, payload: Buffer | None) -> None:
         causality = self.caller.causality

@@ -163,7 +163,7 @@ class ChunkDownload:
         return reply
 
     async def _open(self, into: IO[bytes], accepts_delta: bool) -> ChunkFile | None:
-        """Gets the chunks' digests. Older peers refuse that."""
+        """Gets the chunks' digests; None if no tracker gives them."""
         for tracker in self._rng.sample(self._trackers, len(self._trackers)):
             try:
                 request = TrackRequest(wants_digests=True, accepts_delta=accepts_delta)

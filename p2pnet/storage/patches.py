@@ -2,8 +2,8 @@
 
 A download tells a community's trusted node that it accepts a delta. If that node has one, it
 describes it instead of sending data (`DeltaOffered`). The receiver then fetches and merges the
-patch, or asks again for the whole state. So other blobs cost no further call, and older peers
-simply send the data. Only the digest of the merged state decides whether a patch was right.
+patch, or asks again for the whole state. So other blobs cost no further call. Only the digest of
+the merged state decides whether a patch was right.
 """
 
 from __future__ import annotations

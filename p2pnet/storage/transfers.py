@@ -92,17 +92,17 @@ def chunks_of(
 async def chunks_of_file(
     file: IO[bytes], request: vnode_pb2.BlobGetRequest, timeout_s: float
 ) -> AsyncIterator[vnode_pb2.BlobChunk]:
-    """Answers a Get from a file. For a caller that resumes, it ends well before `timeout_s`."""
+    """Answers a Get from a file. It ends well before `timeout_s`, and the caller resumes."""
 
     def read(chunk: vnode_pb2.BlobChunk) -> vnode_pb2.BlobChunk:
         chunk.data = file.read(CHUNK_BYTES)
         return packed(chunk) if request.unpacks and CAN_COMPRESS else chunk
 
     size_bytes, end_at = file.seek(0, io.SEEK_END), clock.now() + timeout_s / 2
-    offset = file.seek(min(request.offset, size_bytes))
-    first = vnode_pb2.BlobChunk(digest=request.digest, size_bytes=size_bytes, offset=offset)
+    file.seek(min(request.offset, size_bytes))
+    first = vnode_pb2.BlobChunk(digest=request.digest, size_bytes=size_bytes)
     yield await asyncio.to_thread(read, first)
-    while file.tell() < size_bytes and not (request.HasField("offset") and clock.now() > end_at):
+    while file.tell() < size_bytes and clock.now() <= end_at:
         yield await asyncio.to_thread(read, vnode_pb2.BlobChunk())
 
 
@@ -259,8 +259,8 @@ class Transfers(ABC):
         """Asks a peer to retain a state for a network without an upload; returns whether it does.
 
         The request is a Put without data. The peer may have the state already, or fetch it from its
-        holders. Older peers require the upload. So do those that restrict access to the state,
-        unless a community's governor passes a `guard`.
+        holders. One that restricts access to the state requires the upload, unless a community's
+        governor passes a `guard`.
 
         Raises:
             UnreachableError: no connection, or timeout.
@@ -446,7 +446,7 @@ class Transfers(ABC):
                     raise DeltaOffered(peer_id, chunk.delta)
                 if size_bytes is None:
                     size_bytes = chunk.size_bytes
-                    into.truncate(into.seek(min(chunk.offset, request.offset)))
+                    into.truncate(into.seek(min(size_bytes, request.offset)))
                 await append(into, data_of(chunk))
                 if into.tell() > bytes_max:
                     raise ForgedError(f"a peer sent a state of over {bytes_max} bytes, the limit")

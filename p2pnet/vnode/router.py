@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from weakref import WeakValueDictionary
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.base.progress import TimeoutScale
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError
@@ -33,16 +31,12 @@ from p2pnet.vnode.hosting.hosted_network import QUICK_LOOKUP_S, HostedNetwork
 logger = logging.getLogger(__name__)
 
 BUSY_LIMIT_S = 60.0  # how long to retry while a host is busy; see `_busy_limit_s`
-KNOWN_HOSTS_MAX = 1024
 UNDER_WAY_MAX = 8  # messages in transit per edge; more wait
 PACKED_BYTES_MIN = 256 << 10  # larger tensors are compressed in another thread
 _TRIES = 4
 _BUSY_PAUSE_S = 0.02
 _BUSY_PAUSE_S_MAX = 0.5
 
-BACKWARD = vnode_pb2.DIRECTION_BACKWARD
-# -0.0 as float32, which unlike 0.0 is the exact identity of addition
-_NEGATIVE_ZERO = b"\0\0\0\x80"
 
 Hop = vnode_pb2.TrainRequest | vnode_pb2.ForwardRequest
 Here = Callable[[], Awaitable[None]]  # may raise RefusedError
@@ -72,7 +66,6 @@ class HopRouter:
         self._swarm = swarm
         self._traffic = traffic or Traffic()
         self._chooser = CodecChooser()
-        self._supports_also: dict[str, None] = {}  # hosts that support a request's `also` field
         self._in_transit = WeakValueDictionary[Edge, asyncio.Semaphore]()  # of the edges in use
         self._busy_scale = TimeoutScale()
 
@@ -260,20 +253,11 @@ class HopRouter:
                 return None
             began = self._swarm.now()
             timeout_s = hop_timeout_s(size_bytes)
-            if (
-                isinstance(request, vnode_pb2.FollowRequest)
-                or not request.also
-                or host in self._supports_also
-            ):
-                reply, _ = await self._swarm.hop(host, request, payload, timeout_s=timeout_s)
-            else:
-                reply = await self._send_separately(host, request, payload, timeout_s)
+            reply, _ = await self._swarm.hop(host, request, payload, timeout_s=timeout_s)
         except RemoteError as error:
             raise HopFailed(host, str(error)) from None
         except P2PNetError as error:  # our own failure: do not blame the host
             raise HopFailed("", str(error), repeatable=size_bytes > PAYLOAD_BYTES_MAX) from None
-        if reply.reads_also and host not in self._supports_also:
-            keep_latest(self._supports_also, host, None, KNOWN_HOSTS_MAX)
         if reply.HasField("refusal"):
             return reply.refusal
         now = self._swarm.now()
@@ -283,37 +267,10 @@ class HopRouter:
             self._traffic.add(net.network_id, net.graph.name, edge, size_bytes, now)
         return None
 
-    async def _send_separately(
-        self, host: str, request: Hop, payload: Buffer | None, timeout_s: float
-    ) -> vnode_pb2.HopReply:
-        """Sends a separate hop for each receiving input. Returns a refusal if any is refused."""
-        hops = [
-            self._swarm.hop(host, *one, timeout_s=timeout_s)
-            for one in _without_also(request, payload)
-        ]
-        replies = [reply for reply, _ in await asyncio.gather(*hops)]
-        return next((reply for reply in replies if reply.HasField("refusal")), replies[0])
-
 
 def may_receive(swarm: Peers, host: str) -> bool:
     """Whether a hop may go to a peer, whatever a claim, a redirect or the DHT says about it."""
     return host == swarm.keypair.peer_id or may_compute(swarm, host, wall_ms())
-
-
-def _without_also(request: Hop, payload: Buffer | None) -> Iterator[tuple[Hop, Buffer | None]]:
-    """Yields one message per receiving input, for hosts that do not support `also`."""
-    first = type(request).FromString(request.SerializeToString())
-    del first.also[:]
-    yield first, payload
-    for receiver in request.also:
-        other = type(first).FromString(first.SerializeToString())
-        other.slot = receiver.slot
-        if isinstance(other, vnode_pb2.TrainRequest) and other.direction == BACKWARD:
-            other.source, other.tensor.codec = receiver.vnode, common_pb2.CODEC_RAW
-            yield other, _NEGATIVE_ZERO * math.prod(other.tensor.shape)
-        else:
-            other.vnode = receiver.vnode
-            yield other, payload
 
 
 def _edge(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> tuple[str, str]:

@@ -72,21 +72,20 @@ async def test_loss_equals_transformers_and_no_logits_are_sent(tmp_path, family,
     assert done == [0, 1, 2, 4, 5]
 
 
-async def test_older_hosts_and_a_lost_session_give_the_same_loss(tmp_path):
+async def test_a_lost_session_gives_the_same_loss(tmp_path):
     x, y = samples()
     async with MemorySwarm(tmp_path / "swarm", "ab") as swarm:
         model, session, router = await hosted(swarm, tmp_path / "model", "llama")
         hop, lost = session.hop, []
 
-        async def older(host, request, *rest, **options):
-            if isinstance(request, vnode_pb2.ForwardRequest):
-                request.ClearField("targets")
-                if request.position == 256 and not lost:
-                    lost.append(request.session)
-                    request.session = b"unknown"
+        async def lose(host, request, *rest, **options):
+            is_forward = isinstance(request, vnode_pb2.ForwardRequest)
+            if is_forward and request.position == 256 and not lost:
+                lost.append(request.session)
+                request.session = b"unknown"
             return await hop(host, request, *rest, **options)
 
-        session.hop = older
+        session.hop = lose
         score = await evaluate(router, x, y, 0)
     assert lost
     assert (score.loss, score.correct, score.answers) == expected(model, x, y)

@@ -95,12 +95,12 @@ async def test_pending_fetch_survives_a_restart_and_offline_holders(tmp_path: Pa
         await until_kept(swarm, refs)
 
 
-async def test_peers_of_an_earlier_version_get_the_weights_directly(tmp_path: Path) -> None:
+async def test_weights_are_uploaded_directly_if_no_peer_will_fetch_them(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
 
         def refuse(call: PendingCall) -> None:
             if call.method == "Data/KeepStates":
-                raise UnreachableError("there is no such method")
+                raise UnreachableError("no answer")
 
         swarm.before.append(refuse)
         _, refs = await submit(swarm)

@@ -105,12 +105,14 @@ async def test_paused_volunteer_sends_nothing(tmp_path: Path) -> None:
         assert copies(swarm, "x") < 0.01
 
 
-@pytest.mark.parametrize("old", ["a", "z"])
-async def test_earlier_version_is_asked_with_get_or_left_out(tmp_path: Path, old: str) -> None:
+@pytest.mark.parametrize("name", ["a", "z"])
+async def test_holder_that_sends_no_chunks_is_asked_with_get_or_left_out(
+    tmp_path: Path, name: str
+) -> None:
     async with community(tmp_path, "az") as (swarm, ref):
-        del swarm[old].methods["Blob/Track"], swarm[old].methods["Blob/Chunks"]
+        del swarm[name].methods["Blob/Track"], swarm[name].methods["Blob/Chunks"]
         await fetch(swarm, "x", ref)
-        assert calls(swarm)["Blob/Get"] == (old == "a")
+        assert calls(swarm)["Blob/Get"] == (name == "a")
 
 
 async def test_small_blobs_and_updates_take_one_get_and_are_never_listed(tmp_path: Path) -> None:

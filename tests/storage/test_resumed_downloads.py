@@ -66,7 +66,7 @@ def uplink(swarm: MemorySwarm, name: str, bytes_per_s: float = math.inf) -> list
 def stalls_after(swarm: MemorySwarm, name: str, data: bytes) -> None:
     async def get(request: BlobGetRequest, caller: Caller) -> AsyncGenerator[BlobChunk, None]:
         for at in range(request.offset, len(data), CHUNK_BYTES):
-            yield BlobChunk(size_bytes=len(DATA), offset=at, data=data[at : at + CHUNK_BYTES])
+            yield BlobChunk(size_bytes=len(DATA), data=data[at : at + CHUNK_BYTES])
         await asyncio.Event().wait()
 
     swarm[name].methods["Blob/Get"] = method_for(get, timeout_s=math.inf)
@@ -139,34 +139,9 @@ async def test_next_holder_continues_and_is_not_blamed_for_wrong_bytes(
         assert sum(sent) == len(DATA) - HALF + is_wrong * len(DATA)
 
 
-async def test_holder_of_an_earlier_version_starts_over(tmp_path: Path) -> None:
-    async def get(request: BlobGetRequest, caller: Caller) -> AsyncGenerator[BlobChunk, None]:
-        for at in range(0, len(DATA), CHUNK_BYTES):
-            yield BlobChunk(size_bytes=0 if at else len(DATA), data=DATA[at : at + CHUNK_BYTES])
-
-    async with MemorySwarm(tmp_path, "abc") as swarm:
-        stalls_after(swarm, "b", DATA[:HALF])
-        swarm["c"].methods["Blob/Get"] = method_for(get)
-        sent = uplink(swarm, "c")
-        assert await swarm["a"].blobs.fetch(held_by(swarm, "bc"), NET, "") == DATA
-        assert sum(sent) == len(DATA)
-
-
-async def test_caller_of_an_earlier_version_gets_all_in_one_call(tmp_path: Path) -> None:
-    async with MemorySwarm(tmp_path, "ab") as swarm:
-        uplink(swarm, "b", len(DATA) / (0.9 * CALL_S_MAX))
-        (holder,) = held_by(swarm, "b").holders
-        async with swarm["a"].stream(holder, "Blob/Get", BlobChunk, timeout_s=CALL_S_MAX) as stream:
-            await stream.write(BlobGetRequest(digest=DIGEST))
-            data = b""
-            while (chunk := await stream.read()) is not None:
-                data += chunk.data
-        assert data == DATA
-
-
 async def test_holder_that_always_sends_wrong_bytes_is_given_up(tmp_path: Path) -> None:
     async def get(request: BlobGetRequest, caller: Caller) -> AsyncGenerator[BlobChunk, None]:
-        yield BlobChunk(size_bytes=len(DATA), offset=request.offset, data=bytes(CHUNK_BYTES))
+        yield BlobChunk(size_bytes=len(DATA), data=bytes(CHUNK_BYTES))
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         swarm["b"].methods["Blob/Get"] = method_for(get)

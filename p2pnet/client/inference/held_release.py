@@ -9,7 +9,7 @@ from p2pnet.base.waits import working
 from p2pnet.client.connection import Connection
 from p2pnet.client.networks import NetworkInfo, info_of
 from p2pnet.client.replicated_logs import ReplicatedLog
-from p2pnet.errors import RemoteError, UsageError
+from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.v1.pnode_pb2 import HeldReleaseReply, HeldReleaseRequest
@@ -40,7 +40,7 @@ async def _ask(
     if any(each.peer_id == info.peer_id and each.capabilities.memory_bytes for each in hosts):
         try:
             return await connection.call(info.peer_id, request, timeout_s=timeout_s)
-        except (RemoteError, UsageError) as error:  # it may run an earlier version
+        except (UnreachableError, RefusedError) as error:  # it is stopping, or another user's
             logger.info("the local node does not say which release it holds: %s", error)
     return HeldReleaseReply()
 

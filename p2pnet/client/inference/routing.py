@@ -584,14 +584,15 @@ class InferenceRouter:
         received = (tuple(reply.tensor.shape), dtype_name(reply.tensor))
         if part.writing is not None and received[1] == "int64":
             return _checked_tokens(answer, part.writing.tokens, shape[-1])
-        scores = (sum(target != IGNORED for target in part.targets), 2)
-        if part.targets and received == (scores, spec.dtype):
-            return decode(reply.tensor, payload, bytes_max=4 * math.prod(scores))
-        if part.last and received[0][1:2] == (1,):  # older hosts send all tokens' outputs
-            shape = (1, *shape[1:])
-        if received != ((len(array), *shape), spec.dtype):
+        shape, bytes_max = (len(array), *shape), len(array) * spec.size_bytes
+        if part.targets:
+            shape = (sum(target != IGNORED for target in part.targets), 2)
+            bytes_max = 4 * math.prod(shape)
+        elif part.last:
+            shape = (len(array), 1, *shape[2:])
+        if received != (shape, spec.dtype):
             raise TransientError("a host sent something other than an output", self.graph.output)
-        return decode(reply.tensor, payload, bytes_max=len(array) * spec.size_bytes)
+        return decode(reply.tensor, payload, bytes_max=bytes_max)
 
     async def _reach(
         self,

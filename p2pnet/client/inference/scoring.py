@@ -20,7 +20,7 @@ from p2pnet.client.inference.routing import (
 )
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.top_logits import TopLogits, token_scores
+from p2pnet.vnode.inference.top_logits import TopLogits
 
 LIMIT_S = 120.0  # for an answer from the network's hosts
 _NO_LOGITS = TopLogits(best=1)  # the least that a host can be asked for
@@ -75,8 +75,7 @@ class SampleScorer:
         return int(differs[0]) if len(differs) else size
 
     async def _chunk(self, position: int, tokens: Array, targets: Array) -> Array:
-        scored = targets != IGNORED
-        if scored.any():
+        if (targets != IGNORED).any():
             chunk = TokenChunk(
                 self._session, position, targets=tuple(targets.tolist()), background=True
             )
@@ -87,7 +86,4 @@ class SampleScorer:
         inputs = {next(iter(self._router.graph.inputs)): tokens[None].astype(np.int64)}
         output = await self._router.try_once(inputs, chunk, after_step=self._step)
         report_progress()
-        if not chunk.targets:
-            return np.empty((0, 2), np.float32)
-        # Older hosts return the logits.
-        return output if output.ndim == 2 else token_scores(output[0, scored], targets[scored])
+        return output if chunk.targets else np.empty((0, 2), np.float32)

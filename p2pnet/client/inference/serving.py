@@ -161,7 +161,7 @@ async def ask_to_serve(
     )
     try:
         return await session.call(peer, request, timeout_s=SERVE_TIMEOUT_S)
-    except RemoteError as error:  # the peer is gone, or runs an older version
+    except RemoteError as error:  # any member may be asked, so its failure is only a refusal
         refusal = common_pb2.Refusal(code=common_pb2.REFUSAL_CODE_FAILED, detail=str(error))
         return pnode_pb2.ServeReply(refusal=refusal)
 

@@ -188,7 +188,7 @@ class Server(Program):
 
         def fail(error: Exception) -> None:
             self._refused(HOP, error)
-            refused = vnode_pb2.HopReply(refusal=refusal_for(error), reads_also=True)
+            refused = vnode_pb2.HopReply(refusal=refusal_for(error))
             later.answer(Packet.of(refused))
 
         request: Any = packet.kind.FromString(packet.message)

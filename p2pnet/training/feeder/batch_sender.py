@@ -243,11 +243,8 @@ class BatchSender:
 
     def _receivers(self, fed: FeedStep, name: str, shard: int) -> list[list[tuple[str, int]]]:
         """The nodes and slots that take an input, in groups that get one message each."""
-        consumers = self._graph.consumers(name)
-        if not self._graph.is_packed:  # its hosts may be too old for `also`
-            return [[consumer] for consumer in consumers]
         by_host: dict[str, list[tuple[str, int]]] = {}
-        for node, slot in consumers:
+        for node, slot in self._graph.consumers(name):
             by_host.setdefault(self._host(fed, node, shard), []).append((node, slot))
         return list(by_host.values())
 

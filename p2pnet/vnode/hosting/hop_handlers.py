@@ -24,7 +24,7 @@ from p2pnet.records import access
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.claims import leaving
-from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, answer
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting
 from p2pnet.vnode.inference.serving import Serving
 
@@ -65,7 +65,7 @@ class HopHandlers:
             with suppress(RefusedError):  # the slow path waits for queue space, or redirects
                 hosted = self._find_for_training(request, caller)
                 hosted.receive_now(request, payload)
-                return answer(), None
+                return vnode_pb2.HopReply(), None
         return self._hop(request, payload, caller)
 
     async def _hop(
@@ -77,20 +77,20 @@ class HopHandlers:
                 async with self._redirecting(request.id.network_id, request.vnode):
                     hosted = self._find_for_training(request, caller)
                 await hosted.receive(request, payload)
-                return answer(), None
+                return vnode_pb2.HopReply(), None
             case vnode_pb2.DecidedRequest():
                 hosted = self.hosted.find_present(request.network_id, request.epoch)
                 hosted.net.authorize(caller, FEED)
                 hosted.decided(request.step, request.norms)
-                return answer(), None
+                return vnode_pb2.HopReply(), None
             case vnode_pb2.FollowRequest():
                 hosted = self._find(request.id, request.vnode)
                 hosted.net.check_sender(request.vnode, caller.peer_id)
                 hosted.sum_received(request, payload, caller.peer_id)
-                return answer(), None
+                return vnode_pb2.HopReply(), None
             case vnode_pb2.PartsRequest():
                 await self._parts(request, payload, caller)
-                return answer(), None
+                return vnode_pb2.HopReply(), None
             case vnode_pb2.PartRequest():
                 return await self._part(request, payload, caller)
             case vnode_pb2.GradientRequest():

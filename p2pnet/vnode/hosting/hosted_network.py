@@ -15,7 +15,7 @@ from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.log.permissions import Permissions, Principal
 from p2pnet.log.restrictions import why_data_denied
 from p2pnet.records.access import ANYONE
-from p2pnet.v1 import common_pb2, log_pb2, vnode_pb2
+from p2pnet.v1 import common_pb2, log_pb2
 
 QUICK_LOOKUP_S = 3.0  # for looking up a VNode's host in the DHT
 SERVED_TERM = 0  # in inference requests for a network that is served whole; terms start at 1
@@ -107,8 +107,3 @@ class HostedNetwork:
 
 # A VNode's initial state, by network id and VNode; None means that it is initialized from the seed.
 StateOf = Callable[[str, str], common_pb2.BlobRef | None]
-
-
-def answer() -> vnode_pb2.HopReply:
-    """The reply to a hop that has no tensor to return."""
-    return vnode_pb2.HopReply(reads_also=True)

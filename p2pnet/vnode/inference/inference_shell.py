@@ -30,7 +30,7 @@ from p2pnet.hops.tensors import Array, Buffer, codec_of
 from p2pnet.hops.timings import REPLY_S
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, answer
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.inference.batch_runner import Failure, Result, run_batch
 from p2pnet.vnode.inference.batching import (
@@ -91,8 +91,8 @@ class _Pass:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether it is part of a reply. Older clients mark a validation only by its targets."""
-        return bool(self.common.session) and not (self.common.background or self.common.targets)
+        """Whether it is part of a reply."""
+        return bool(self.common.session) and not self.common.background
 
 
 # The request fields that apply to a single hop.
@@ -153,7 +153,7 @@ class Inference:
         self.take(net, loaded, request, payload)
         if request.collect and computes_output(net.graph, loaded.inference_stages):
             return await self.collect(net, request.request_id, timeout_s, request.ip_group)
-        return answer(), None
+        return vnode_pb2.HopReply(), None
 
     def recent_sessions(self) -> int:
         """This host's load, by which clients choose among a release's hosts."""

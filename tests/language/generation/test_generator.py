@@ -106,7 +106,7 @@ async def test_tokens_match_torch_without_a_kv_cache(
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.medium
 async def test_host_samples_the_same_tokens_as_the_client(tmp_path: Path, together: bool) -> None:
-    """Clients still sample with older hosts. Covers a full context and a lost session too."""
+    """Covers a full context and a lost session too."""
     sampling = Sampling(tokens=3 * CONTEXT, top_p=0.9, repetition=1.2, frequency=0.3, seed=5)
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
@@ -123,14 +123,14 @@ async def test_host_samples_the_same_tokens_as_the_client(tmp_path: Path, togeth
             if call.method == "VNode/Forward" and call.request.position == 9:
                 call.request.session = b"another"
 
-        def older(call: PendingCall) -> None:
+        def sample_here(call: PendingCall) -> None:
             if call.method == "VNode/Forward":
                 call.request.ClearField("writing")
 
         written, few = await text()
         swarm.before.append(lose)
         restarted, more = await text()
-        swarm.before[-1] = older
+        swarm.before[-1] = sample_here
         chosen, many = await text()
     assert written == restarted == chosen
     assert few < more < many == 3 * CONTEXT

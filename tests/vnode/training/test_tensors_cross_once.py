@@ -1,6 +1,6 @@
 """A tensor for several nodes on a host is sent once, and so is the sum of its gradients.
 
-Results stay bit-identical, also with hosts of an earlier version, which get one hop per node.
+Results stay bit-identical.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.hosting import hop_handlers
 from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -74,23 +73,4 @@ async def test_a_tensor_for_several_nodes_crosses_once(tmp_path_factory: Directo
     both, crossed = await trained(tmp_path_factory.mktemp("two"), "ab")
     assert not nothing
     assert both == alone
-    # In the first step, neither host knows yet that the other supports it.
-    assert crossed == {
-        ("first", 1): 2,
-        ("norm", 1): 1,
-        **{("first", step): 1 for step in range(2, STEPS + 1)},
-        **{("sum", step): 1 for step in range(1, STEPS + 1)},
-    }
-
-
-async def test_older_host_gets_one_hop_per_node(
-    tmp_path_factory: Directories, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    alone, _ = await trained(tmp_path_factory.mktemp("one"), "a")
-    monkeypatch.setattr(hop_handlers, "answer", vnode_pb2.HopReply)
-    both, crossed = await trained(tmp_path_factory.mktemp("two"), "ab")
-    assert both == alone
-    assert crossed == {
-        **{("first", step): 2 for step in range(1, STEPS + 1)},
-        **{(node, step): 1 for step in range(1, STEPS + 1) for node in ("norm", "sum")},
-    }
+    assert crossed == {(node, step): 1 for node in ("first", "sum") for step in range(1, STEPS + 1)}
