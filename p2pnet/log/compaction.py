@@ -7,18 +7,15 @@ It also embeds the reconfigurations, since only their chain proves which replica
 next slot. A checkpoint that would be too large omits each cycle in that chain: the reconfigurations
 from a replica set back to the same set.
 
-A *trimmed* checkpoint omits lifted and expired verdicts, and all job statements that the state does
-not depend on, so its size is bounded however long the network trains. Earlier versions refuse a
-checkpoint that omits more than they would as their next entry. So it is trimmed only if its
-replicas support that, and a second checkpoint follows, to which other readers can skip ahead.
-
-The same goes for a checkpoint that keeps what a resumed job has *inherited*: the scores and commits
-of the jobs before it, which earlier versions drop.
+A checkpoint omits lifted and expired verdicts, and all job statements that the state does not
+depend on, so its size is bounded however long the network trains. It keeps what a resumed job has
+*inherited*: the scores and commits of the jobs before it. Stored logs have two other `Format`s.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping, Sequence
+from enum import Enum, auto
 
 from p2pnet.log.entries import ENTRY_BYTES_MAX
 from p2pnet.log.jobs import SCORES_KEPT, Job, TrainingTerms, resumes
@@ -26,11 +23,19 @@ from p2pnet.v1 import common_pb2, log_pb2
 
 ENTRIES_MAX = 1000  # since the last checkpoint; a reader verifies about this many per second
 TAIL_BYTES_MAX = 4 << 20  # of those entries
-CHECKPOINT_BYTES_MAX = ENTRY_BYTES_MAX // 2  # with its cycles; all versions must agree on this
+CHECKPOINT_BYTES_MAX = ENTRY_BYTES_MAX // 2  # with its cycles; stored logs depend on this value
 # Replicas store it with the proofs of its reconfigurations, which may be as large, in 8 MiB.
 WRITTEN_BYTES_MAX = ENTRY_BYTES_MAX * 7 // 8
 
 ParsedEntries = Sequence[tuple[common_pb2.Signed, log_pb2.LogEntry]]
+
+
+class Format(Enum):
+    """What a checkpoint keeps. Only `CURRENT` is written; stored logs may have the others."""
+
+    CURRENT = auto()
+    NOT_INHERITING = auto()  # it drops what a resumed job has inherited
+    UNTRIMMED = auto()  # likewise, and it keeps the `untrimmed_statements`
 
 
 def untrimmed_statements(
@@ -39,7 +44,7 @@ def untrimmed_statements(
     job: Job | None,
     terms: TrainingTerms,
 ) -> frozenset[int]:
-    """The slots of the verdicts and job statements that earlier versions keep."""
+    """The slots of the verdicts and job statements that an `UNTRIMMED` checkpoint keeps."""
     kept = {verdict.SerializeToString() for verdict in verdicts}
     return frozenset(
         entry.slot

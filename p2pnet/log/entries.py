@@ -120,7 +120,7 @@ def open_access(signed: common_pb2.Signed, network_id: str, owner: bytes) -> tup
 def access_in(signed: common_pb2.Signed) -> Access:
     """The access lists in signed terms, without verifying the owner; raises as `governed`.
 
-    Terms from earlier versions have no `export` list, which means anyone.
+    An empty `export` list means anyone.
     """
     terms = log_pb2.AccessTerms.FromString(signed.payload)
     revoked = tuple(sorted(terms.revoked.items()))

@@ -100,13 +100,12 @@ def open_manifest_of(network_id: str, signed: common_pb2.Signed) -> records_pb2.
 
 
 class _Made(NamedTuple):
-    """The checkpoint that was last built for a slot. `is_unusual`: earlier versions differ."""
+    """The checkpoint that was last built for a slot."""
 
     slot: int = 0
     statements: frozenset[int] = frozenset()
     inherits: bool = False
     checkpoint: log_pb2.Checkpoint | None = None
-    is_unusual: bool = False
 
 
 class History:
@@ -136,7 +135,6 @@ class History:
         self.terms = NO_TERMS  # training settings for hosts, from the next claim on
         self.is_complete = True  # False if it started mid-log, without the earlier state
         self._made = _Made()
-        self._needs_second = False  # readers of earlier versions cannot follow the last checkpoint
         self.verdicts: tuple[log_pb2.Verdict, ...] = ()  # not pardoned; with lifts, see `unlifted`
         self.log_replicas: tuple[str, ...] = ()  # the acceptors of the next slot
         self.deciders: tuple[str, ...] = ()  # the acceptors of the last slot
@@ -333,9 +331,7 @@ class History:
 
     @property
     def is_long(self) -> bool:
-        """Whether the log needs a checkpoint: it has grown, or its last one needs a second."""
-        if self._needs_second:
-            return True
+        """Whether the log needs a checkpoint: it has grown since its last one."""
         size_bytes = self.size_bytes - self.entries[0].ByteSize() if self.entries else 0
         return len(self.entries) > compaction.ENTRIES_MAX or size_bytes > compaction.TAIL_BYTES_MAX
 
@@ -345,35 +341,34 @@ class History:
         return entry.HasField("checkpoint") and entry.slot >= self.next_slot and not is_next
 
     def checkpoint(
-        self, now_ms: int | None = None, *, inherits: bool = False
+        self, now_ms: int, form: compaction.Format = compaction.Format.CURRENT
     ) -> log_pb2.Checkpoint | None:
         """A checkpoint of all entries so far; None if the log cannot be compacted now.
 
-        Given the time, at which verdicts expire, it is trimmed. With `inherits`, it also keeps what
-        a resumed job has inherited. See `p2pnet.log.compaction`.
+        It omits the verdicts that have expired by `now_ms`. See `p2pnet.log.compaction`.
         """
         valid = [
             (each, log_pb2.LogEntry.FromString(each.payload)) for each in self._valid_entries()
         ]
-        usual = compaction.untrimmed_statements(valid, self.verdicts, self.job, self.terms)
-        after, statements = copy.copy(self), usual
-        if now_ms is not None:
+        after = copy.copy(self)
+        if form is compaction.Format.UNTRIMMED:
+            statements = compaction.untrimmed_statements(valid, self.verdicts, self.job, self.terms)
+        else:
             after.verdicts = unexpired(
                 self.verdicts, self.commit.step if self.commit else 0, now_ms
             )
             statements = compaction.trimmed_statements(valid, after.verdicts, self.job, self.terms)
-        inherits = inherits and self._has_inherited
+        inherits = form is compaction.Format.CURRENT and self._has_inherited
         if self.job is not None and inherits:
             statements |= compaction.inherited_statements(valid, self.job)
         elif self.job is not None:
             after.job = replace(self.job, inherited=NOTHING_INHERITED)
         key = self.next_slot, statements, inherits
         if (self._made.slot, self._made.statements, self._made.inherits) != key:
-            made = whole = after._checkpoint(valid, statements, omit_cycles=False)
+            made = after._checkpoint(valid, statements, omit_cycles=False)
             if made is not None and made.ByteSize() > compaction.CHECKPOINT_BYTES_MAX:
                 made = after._checkpoint(valid, statements, omit_cycles=True) or made
-            is_unusual = inherits or statements != usual or made != whole
-            self._made = _Made(*key, made, is_unusual)
+            self._made = _Made(*key, made)
         return self._made.checkpoint
 
     @property
@@ -465,12 +460,10 @@ class History:
         if len(verdicts := _verdicts_in(checkpoint)) < len(self.verdicts):  # it is trimmed
             self.verdicts = verdicts
         if self.job is not None and self.job.begin.done:
-            # Keep what a new reader would find, which is less if an earlier version wrote it.
+            # Keep what a new reader would find, which depends on the checkpoint's format.
             replayed = self._replay(checkpoint.entries, checkpoint.commits).job
             inherited = NOTHING_INHERITED if replayed is None else replayed.inherited
             self.job = replace(self.job, inherited=inherited)
-        is_unusual = self._made.slot == self._last and self._made.is_unusual
-        self._needs_second = is_unusual and len(self.entries) > 2  # otherwise this is the second
         self.claims = [(slot, claim) for slot, claim in self.claims if slot in kept]
         self.entries, self._kept, self._void = [signed], kept, {}
         self.size_bytes = signed.ByteSize()
@@ -603,10 +596,8 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         same_replicas = tuple(entry.keepers) == history.log_replicas
         # Its author's clock decides which verdicts have expired, so replicas agree whatever theirs.
         then_ms = last_unexpired_ms(_verdicts_in(entry.checkpoint))
-        matches = same_replicas and (
-            entry.checkpoint == history.checkpoint(then_ms)
-            or entry.checkpoint == history.checkpoint(then_ms, inherits=True)
-            or entry.checkpoint == history.checkpoint()
+        matches = same_replicas and any(
+            entry.checkpoint == history.checkpoint(then_ms, form) for form in compaction.Format
         )
         return "" if matches else "a checkpoint does not match the log"
     if what == "job":

@@ -30,15 +30,14 @@ RETAINED_MAX = 16  # commits that a job may retain
 SCORES_KEPT = 1000
 REHEARSED_PER_STEP_MAX = 1024
 _JOB_BYTES_MAX = 32 << 10  # with the descriptors of three datasets
-_FIRST_FIELDS = {"JobTerms": 5, "JobBegin": 11}  # highest field numbers in the first release
 
 
 @dataclass(frozen=True, slots=True)
 class Inherited:
     """What a job takes over from the jobs that it resumes. The attributes are as in `Job`.
 
-    Earlier versions inherit nothing, and all versions must accept the checkpoints that they write.
-    So this is kept apart from a job's own results; see `p2pnet.log.compaction`.
+    Stored checkpoints may lack it, so it is kept apart from a job's own results; see
+    `p2pnet.log.compaction.Format`.
     """
 
     scores: tuple[log_pb2.JobScore, ...] = ()
@@ -415,17 +414,6 @@ def sign_end(
     """Signs the end of the job that `start` began, even if the signer's clock is behind."""
     begun_ms = log_pb2.JobTerms.FromString(start.payload).issued_at_ms
     return sign_job(key, network_id, max(now_ms, begun_ms), end=end)
-
-
-def job_entry(signed: common_pb2.Signed) -> log_pb2.Job:
-    """Wraps a statement for the log, and marks it if it has fields that older nodes lack."""
-    terms = log_pb2.JobTerms.FromString(signed.payload)
-    newer = any(
-        given.number > _FIRST_FIELDS[message.DESCRIPTOR.name]
-        for message in (terms, terms.begin)
-        for given, _ in message.ListFields()
-    )
-    return log_pb2.Job(terms=signed, newer=newer)
 
 
 def void_job(

@@ -13,7 +13,6 @@ from p2pnet.hops.refusals import clip
 from p2pnet.log import compaction
 from p2pnet.log.entries import HOSTS_MAX
 from p2pnet.log.history import History
-from p2pnet.log.jobs import job_entry
 from p2pnet.log.unverified_updates import with_unverified
 from p2pnet.records.access import ANYONE, Access
 from p2pnet.records.charter import access_of
@@ -85,8 +84,7 @@ def new_commit(
     Args:
         result: loss, correct predictions and samples of the snapshot's last step.
         feeder: the peer id that trained the network.
-        losses, journal: records for audits. Replicas of earlier versions refuse a commit that
-            has a feeder, losses or a journal.
+        losses, journal: records for audits.
         contributions: the peers' work in a community's round.
         untrained: the positions of the job that are left; only from training version 2 on.
         unverified: the authors of the round's updates that nobody has replayed.
@@ -124,7 +122,7 @@ def new_access_entry(history: History, key: KeyPair, terms: common_pb2.Signed) -
 
 def new_job_entry(history: History, key: KeyPair, terms: common_pb2.Signed) -> common_pb2.Signed:
     """The entry that records a job statement."""
-    return _sign(history, key, log_pb2.LogEntry(job=job_entry(terms)))
+    return _sign(history, key, log_pb2.LogEntry(job=log_pb2.Job(terms=terms)))
 
 
 def new_verdict(history: History, key: KeyPair, verdict: log_pb2.Verdict) -> common_pb2.Signed:
@@ -132,11 +130,9 @@ def new_verdict(history: History, key: KeyPair, verdict: log_pb2.Verdict) -> com
     return _sign(history, key, log_pb2.LogEntry(verdict=verdict))
 
 
-def new_checkpoint(
-    history: History, key: KeyPair, now_ms: int | None = None, *, inherits: bool = False
-) -> common_pb2.Signed | None:
+def new_checkpoint(history: History, key: KeyPair, now_ms: int) -> common_pb2.Signed | None:
     """The entry with `History.checkpoint`; None if there is none now, or it is too large."""
-    checkpoint = history.checkpoint(now_ms, inherits=inherits)
+    checkpoint = history.checkpoint(now_ms)
     if checkpoint is None or checkpoint.ByteSize() > compaction.WRITTEN_BYTES_MAX:
         return None
     if len(checkpoint.entries) > HOSTS_MAX:
@@ -162,7 +158,7 @@ def new_access(
         issued_at_ms=issued_at_ms,
         train=access.train,
         infer=access.infer,
-        export="" if access.export == ANYONE else access.export,  # as earlier versions write it
+        export="" if access.export == ANYONE else access.export,
         pardoned=pardoned,
         revert_to=revert_to,
         revoked=dict(access.revoked),

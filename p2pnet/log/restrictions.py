@@ -3,10 +3,9 @@
 A frozen network is never trained, and a network whose charter lists datasets is trained only by
 jobs on those datasets; in a community, also on those that a governor registered.
 
-Earlier versions had neither rule. Their logs must still open, and all
-versions must agree on one history, so the rules apply when an entry is proposed and accepted, not
-when it is read. Weights that such an entry gave a frozen network are never used: see
-`History.states`.
+Stored logs may break either rule, and must still open. So the rules apply when an entry is proposed
+and accepted, not when it is read. Weights that such an entry gave a frozen network are never used:
+see `History.states`.
 """
 
 from __future__ import annotations

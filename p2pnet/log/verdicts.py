@@ -2,7 +2,7 @@
 
 A verdict against a community's volunteer has a `version`, which is its time, and lasts 30 days.
 Other verdicts last a number of steps. A *lift* ends a volunteer's earlier verdicts. It is logged as
-a verdict without evidence, since replicas of earlier versions would refuse a new kind of entry.
+a verdict without evidence.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.host_health import RELEASE_TIMEOUT_S, HostHealth
 from p2pnet.orchestrator.lost_states import LostStates
 from p2pnet.orchestrator.training.feeder_state import Feeder
-from p2pnet.records.access import ANYONE, Access
+from p2pnet.records.access import Access
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, records_pb2
 
 
@@ -265,21 +265,8 @@ class ControllerState:
         return None if job is None or job.end is not None else job
 
     @property
-    def has_outdated_readers(self) -> bool:
-        """Whether members that may read the log are too old for newer fields of commits.
-
-        No such member can read a community's log, so none can keep those fields out of it.
-        """
-        return not self.trusted and bool(self.hosts.outdated)
-
-    @property
     def trainer(self) -> str:
-        """The peer that commits name as the trainer.
-
-        Empty if anyone may train and some members are too old to read that field.
-        """
-        if self.access.train == ANYONE and self.has_outdated_readers:
-            return ""
+        """The peer that commits name as the trainer."""
         return self.feeder.allowed if self.job is None else self.job.signer
 
     @property

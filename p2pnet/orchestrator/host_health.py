@@ -41,11 +41,6 @@ class HostHealth:
         self._former: dict[str, bool] = {}  # former host -> whether a release is in progress
 
     @property
-    def outdated(self) -> tuple[str, ...]:
-        """Members too old to read checkpoints or the trainer named in a commit."""
-        return tuple(peer for peer, member in self.members.items() if not member.guards)
-
-    @property
     def relayed(self) -> tuple[str, ...]:
         """Members that are reachable only through a relay."""
         known = self.members.items()

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
-from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.log import compaction
 from p2pnet.log.history import check_entry
@@ -59,7 +58,7 @@ class LogAccess:
         return is_new and network.history.orchestrator == network.key.peer_id
 
     def checkpoint(self) -> common_pb2.Signed | None:
-        """An entry that compacts the log, if the log is long and all peers support that."""
+        """An entry that compacts the log, if the log is long."""
         network, history = self._network, self._network.history
         if not history.is_long:
             network.uncompacted = ""
@@ -74,24 +73,14 @@ class LogAccess:
             return None
         length = len(history.entries)
         self._tried = history.next_slot - length, length, history.size_bytes
-        hosts = network.hosts
-        if outdated := {*hosts.outdated} & {*history.log_replicas, *network.required_hosts}:
-            self._uncompacted(_needs_update(outdated))
-            return None
-        # A log in a store has no replicas, so its readers must be able to follow it on their own.
-        readers = {*(history.log_replicas or hosts.members), *network.required_hosts}
-        old = [p for p in readers if p in hosts.members and not hosts.members[p].trims_logs]
-        inherits = all(hosts.members[p].inherits_jobs for p in readers if p in hosts.members)
-        entry = None
-        if not old:
-            entry = new_checkpoint(history, network.key, self._wall_ms(), inherits=inherits)
-        if entry := entry or new_checkpoint(history, network.key):
+        now_ms = self._wall_ms()
+        if entry := new_checkpoint(history, network.key, now_ms):
             return entry
-        is_too_large = history.checkpoint() is not None
+        is_too_large = history.checkpoint(now_ms) is not None
         if is_too_large or has_failed:  # otherwise a commit was just undone, for example
             what = "is too large" if is_too_large else "cannot be built"
             copy = f"`p2pnet state copy {network.graph.name} peers` continues it with a new log"
-            self._uncompacted(f"its checkpoint {what}; {_needs_update(old) if old else copy}")
+            self._uncompacted(f"its checkpoint {what}; {copy}")
         return None
 
     def _uncompacted(self, reason: str) -> None:
@@ -169,7 +158,3 @@ class LogAccess:
     def forget(self) -> None:
         """Ignores the result of the pending append."""
         self._appending = None
-
-
-def _needs_update(peers: Iterable[str]) -> str:
-    return f"update p2pnet on {', '.join(map(short, sorted(peers)))}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 
 from google.protobuf.message import DecodeError
@@ -18,7 +17,7 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, NOT_GRANTED, STALE_TERM, refused_as
 from p2pnet.hops.timings import TRAIN_TIMEOUT_S
 from p2pnet.log.history import History, check_entry
-from p2pnet.log.jobs import NOTHING_INHERITED, open_job, void_job
+from p2pnet.log.jobs import open_job, void_job
 from p2pnet.log.new_entries import new_access_entry, new_closing
 from p2pnet.log.permissions import FEED, Permissions
 from p2pnet.log.timings import APPEND_WAIT_S, COMMIT_WAIT_S
@@ -185,28 +184,9 @@ class NetworkCalls:
         if self._stored.has_logged(network_id, request.terms):  # anybody can copy them from there
             return pb.AccessReply()
         network = await self._use_log(network_id, authorize)
-        if why := self._too_old(network.state, request.terms):
-            raise RefusedError(why, code=BAD_REQUEST)
         statement = partial(m.StatementRequested, what="access", signed=request.terms)
         await network.ask(statement, APPEND_WAIT_S)
         return pb.AccessReply()
-
-    def _too_old(self, state: ControllerState, signed: common_pb2.Signed) -> str:
-        """Names the peers that are too old to enforce these access terms; "" if there are none."""
-        terms = log_pb2.AccessTerms.FromString(signed.payload)
-        if not (terms.export or terms.revert_to or terms.revoked):
-            return ""
-        needed = dict.fromkeys((*state.history.log_replicas, *state.current_hosts))
-        old = [m.peer_id for m in self._swarm.members() if m.peer_id in needed and not m.guards]
-        if not old and _is_inherited(state.history, terms.revert_to):
-            # Every reader of the log must know that the commit is still retained.
-            old = [m.peer_id for m in self._swarm.members() if m.alive and not m.inherits_jobs]
-            if old:
-                return f"{', '.join(old)} must first be updated, to revert to before a resumption"
-        if not old:
-            return ""
-        lacks = "gives the weights to anyone" if terms.export else "does not support these terms"
-        return f"{', '.join(old)} must first be updated to 0.2.0 or later: its version {lacks}"
 
     async def _job(self, request: pb.JobRequest, caller: Caller) -> pb.JobReply:
         key = request.terms.public_key
@@ -309,14 +289,6 @@ def _permissions_of(log: History) -> Permissions:
 def _is_on_disk(state: ControllerState) -> bool:
     """Whether a network is displaced, and need not be loaded for a commit."""
     return state.displaced and state.history.commit is not None and not state.history.revert_to
-
-
-def _is_inherited(history: History, step: int) -> bool:
-    """Whether the commit of a step is retained only because a resumed job has inherited it."""
-    if history.job is None or step not in history.restorable:
-        return False
-    own = replace(history.job, inherited=NOTHING_INHERITED).kept
-    return all(commit.step != step for commit in (*own, *history.commits.commits))
 
 
 def _network_id_in(

@@ -127,7 +127,7 @@ class PendingRequests:
     def _as_logged(self, request: m.StatementRequested) -> common_pb2.Signed:
         """A user's statement, or for a governor who stops another's job, one of this node.
 
-        Replicas and readers of all versions accept the orchestrator's, but not the governor's.
+        The log accepts the orchestrator's, but not the governor's; see `void_job`.
         """
         network, job = self._network, self._network.history.job
         if not request.by_governor or job is None:

@@ -101,7 +101,7 @@ async def test_log_replicas_refuse_a_commit_of_other_weights(
 
 
 @pytest.mark.parametrize("replica", "abc")
-async def test_minority_of_old_replicas_does_not_block_the_log(
+async def test_commit_that_a_minority_has_stored_does_not_block_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replica: str
 ) -> None:
     """One log replica has accepted the commit, so Paxos would propose it again forever."""
@@ -121,7 +121,7 @@ async def test_minority_of_old_replicas_does_not_block_the_log(
         assert commits_of(await swarm.log_of(history.network_id)) == [0]
 
 
-async def test_commit_accepted_by_old_replicas_changes_no_weights(
+async def test_commit_in_a_stored_log_changes_no_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with MemorySwarm(tmp_path) as swarm:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -114,22 +113,20 @@ async def test_log_whose_checkpoint_is_too_large_says_so(
         assert "p2pnet state copy" in (await session.status(network)).detail
 
 
-@pytest.mark.parametrize("is_updated", [True, False])
 @pytest.mark.more
-async def test_log_is_trimmed_only_if_all_replicas_can_check_that(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_updated: bool
+async def test_compaction_drops_an_expired_verdict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
     async with MemorySwarm(tmp_path, "abc") as swarm:
-        view, session = swarm["c"].view, MemorySession(swarm)
-        swarm["c"].view = lambda **given: replace(view(**given), trims_logs=is_updated)
+        session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         expired = log_pb2.Verdict(host=keypair_of("x").peer_id, ip_group="home", version=1)
         swarm["a"].orchestrator._find(network.network_id).state.verdicts.append(expired)
         await train(session, network, 2 * STEPS)
         (history,) = swarm["c"].log_replica.histories()
         assert parse_entry(history.entries[0]).HasField("checkpoint")
-        assert history.verdicts == (() if is_updated else (expired,))
+        assert not history.verdicts
         assert not swarm.emitted("uncompacted")
 
 

@@ -199,7 +199,7 @@ def test_superseded_access_terms_are_void_after_compaction() -> None:
     for terms in (old, new):
         history.add(new_access_entry(history, A, terms))
     late = History(given.NETWORK)
-    late.add(new_checkpoint(history, A))
+    late.add(new_checkpoint(history, A, now_ms=0))
     with pytest.raises(ForgedError, match="newer access terms"):
         check_entry(new_access_entry(late, A, old), late)
 
@@ -229,7 +229,7 @@ async def test_a_manifest_neither_restarts_nor_revives_its_network(tmp_path: Pat
 def test_an_entry_is_valid_only_in_its_slot_of_its_log() -> None:
     history = given.claimed(A, commits=2)
     history.add(new_verdict(history, A, log_pb2.Verdict(host=B.peer_id)))
-    copied = [*history.entries, new_checkpoint(history, A)]
+    copied = [*history.entries, new_checkpoint(history, A, now_ms=0)]
     history.add(copied[-1])
     history.add(given.claim(history, B, from_step=20))
     other = given.claimed(A, given.manifest(anybody=True, nonce=b"other"))

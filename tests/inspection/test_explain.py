@@ -262,7 +262,7 @@ def test_text_output_is_a_table(of: str, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_compacted_log_starts_with_its_checkpoint() -> None:
     log = a_takeover(log_replicas="xyz")
-    checkpoint = new_checkpoint(log.history, keypair_of("p"))
+    checkpoint = new_checkpoint(log.history, keypair_of("p"), now_ms=0)
     assert checkpoint is not None
     log.add(checkpoint)
     log.commit("p", 80)

@@ -26,7 +26,7 @@ def test_reader_that_starts_from_a_checkpoint_reaches_the_same_state(seed: int, 
     for _ in range(12):
         for _ in range(life.rng.randint(1, 25)):
             life.grow()
-        checkpoint = new_checkpoint(life.history, life.key)
+        checkpoint = new_checkpoint(life.history, life.key, now_ms=0)
         if checkpoint is None:
             continue  # a commit was just undone
         before = state_of(life.history)[0]
@@ -78,7 +78,7 @@ def forged(history: History, checkpoint: common_pb2.Signed) -> list[tuple[str, c
 
 def test_checkpoint_that_contradicts_the_log_is_refused() -> None:
     history = claimed(A, commits=5)
-    checkpoint = new_checkpoint(history, A)
+    checkpoint = new_checkpoint(history, A, now_ms=0)
     assert checkpoint is not None
     assert check_entry(checkpoint, history).slot == 7
     for what, wrong in forged(history, checkpoint):
@@ -103,7 +103,7 @@ def test_checkpoint_that_contradicts_the_log_is_refused() -> None:
 def test_checkpoint_cannot_change_its_network_or_replicas(
     changes: dict[str, object], why: str
 ) -> None:
-    checkpoint = new_checkpoint(claimed(A, commits=5), A)
+    checkpoint = new_checkpoint(claimed(A, commits=5), A, now_ms=0)
     assert checkpoint is not None
     with pytest.raises(ForgedError, match=why):
         History(given.NETWORK).before_checkpoint(given.resign(A, checkpoint, **changes)[0])

@@ -12,13 +12,12 @@ import pytest
 from p2pnet.base.keys import sha256
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_commit
-from p2pnet.log.replication.replica import LogReplica
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import World
 from p2pnet.testing.nodes.pnode import LogNode
 from p2pnet.testing.nodes.rpc import clocks_of
-from p2pnet.v1 import common_pb2, log_pb2
+from p2pnet.v1 import common_pb2
 
 MBIT = 125_000  # bytes per second
 VNODES = [f"layer_{number}" for number in range(260)]  # commits of 56 kB, as a 135M adapter's
@@ -81,19 +80,6 @@ def log() -> Iterator[ReplicatedLog]:
         world.power_off()
 
 
-@pytest.fixture(params=["current replicas", "replicas of version 0.3"])
-def any_version(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    read = LogReplica._read
-
-    def ignore_limit(replica: LogReplica, asked: log_pb2.ReadLogRequest) -> log_pb2.ReadLogReply:
-        asked.ClearField("bytes_max")
-        return read(replica, asked)
-
-    if request.param != "current replicas":
-        monkeypatch.setattr(LogReplica, "_read", ignore_limit)
-
-
-@pytest.mark.usefixtures("any_version")
 @pytest.mark.parametrize(("up", "down", "count"), [(100, 2, 1), (0.2, 25, 1), (2, 25, 4)])
 def test_newcomers_read_the_log(log: ReplicatedLog, up: float, down: float, count: int) -> None:
     log.write(commits=10)
@@ -103,7 +89,6 @@ def test_newcomers_read_the_log(log: ReplicatedLog, up: float, down: float, coun
         assert history.entries == log.history.entries
 
 
-@pytest.mark.usefixtures("any_version")
 def test_log_is_read_from_a_single_slow_replica(log: ReplicatedLog) -> None:
     log.write(commits=10)
     log.limit_uplinks(0.1)

@@ -180,7 +180,7 @@ class Writer:
         return await self.append(new_commit(self.history, self.key, step, states, **more))
 
     async def forget(self) -> None:
-        entry = new_checkpoint(self.history, self.key)
+        entry = new_checkpoint(self.history, self.key, now_ms=0)
         assert entry is not None
         assert await self.append(entry)
 

@@ -1,9 +1,8 @@
-"""A resumed job keeps its scores, commits and loss curve, and earlier versions follow its log."""
+"""A resumed job keeps its scores, commits and loss curve."""
 
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 from statistics import fmean
 from typing import Any
 
@@ -11,22 +10,15 @@ import log_helpers as given
 import pytest
 from random_log import DATASET
 
+from p2pnet.log.compaction import Format
 from p2pnet.log.entries import LOSSES_MAX
 from p2pnet.log.history import History
-from p2pnet.log.jobs import NOTHING_INHERITED, STOPPED, Job, sign_job
+from p2pnet.log.jobs import STOPPED, sign_job
 from p2pnet.log.loss_curve import LossCurve
 from p2pnet.log.new_entries import new_checkpoint, new_commit, new_job_entry
 from p2pnet.v1 import log_pb2
 
 A, NOW_MS, START = given.key(1), 10**12, 20
-
-
-class EarlierHistory(History):
-    """That of a version whose jobs inherit nothing."""
-
-    def _begin(self, job: Job) -> None:
-        super()._begin(job)
-        self.job = replace(self.job, inherited=NOTHING_INHERITED)
 
 
 class Training:
@@ -61,11 +53,8 @@ class Training:
         self.state(begin=self.begin)
 
     def compact(self) -> None:
-        for _ in range(2):
-            assert self.history.add(new_checkpoint(self.history, A, NOW_MS, inherits=True)) == ""
-            if not self.history.is_long:
-                return
-        raise AssertionError("the log needs a third checkpoint")
+        assert self.history.add(new_checkpoint(self.history, A, NOW_MS)) == ""
+        assert not self.history.is_long
 
 
 def results(history: History) -> tuple[list[float], list[int]]:
@@ -96,20 +85,20 @@ def test_all_readers_agree_through_resumptions_and_checkpoints(seed: int) -> Non
     rng, keep_last = random.Random(seed), 4 * (seed % 2)
     options = [{}, {"lr": 0.1}, {"schedule": {"kind": "cosine"}}, {"objective": {"kind": "dpo"}}]
     training = Training(keep_best=True, keep_last=keep_last, **options[seed // 2])
-    history, earlier, losses = training.history, EarlierHistory(given.NETWORK), {}
+    history, reader, losses = training.history, History(given.NETWORK), {}
     for _ in range(25):
         training.train(loss := rng.random())
         losses[training.step] = loss
         if rng.random() < 0.4:
             training.resume(late_commit=rng.random() < 0.5)
-        earlier.extend(history.since(earlier.next_slot))
+        reader.extend(history.since(reader.next_slot))
         if rng.random() < 0.3:
             training.compact()
             newcomer = History(given.NETWORK)
             newcomer.extend(history.entries)
             assert results(newcomer) == results(history)
-            earlier.extend(history.since(earlier.next_slot))
-        assert earlier._state == history._state
+            reader.extend(history.since(reader.next_slot))
+        assert (reader._state, results(reader)) == (history._state, results(history))
         scores, kept = results(history)
         assert scores == list(losses.values())
         assert min(losses, key=losses.get) in kept
@@ -117,17 +106,16 @@ def test_all_readers_agree_through_resumptions_and_checkpoints(seed: int) -> Non
         assert len(kept) <= keep_last + 3
 
 
-def test_checkpoints_for_and_by_earlier_versions_are_the_same() -> None:
+@pytest.mark.parametrize("form", [Format.NOT_INHERITING, Format.UNTRIMMED])
+def test_all_readers_agree_after_a_stored_checkpoint_that_inherits_nothing(form: Format) -> None:
     training = Training(keep_best=True)
     training.train(1, 2, 3)
     training.resume()
     training.train(4)
-    history, earlier = training.history, EarlierHistory(given.NETWORK)
-    earlier.extend(history.entries)
-    signed = new_checkpoint(earlier, A, NOW_MS)
-    assert signed == new_checkpoint(history, A, NOW_MS)
-    assert history.add(signed) == earlier.add(signed) == ""
-    assert results(history) == results(earlier) == ([4], [24])
+    history, newcomer = training.history, History(given.NETWORK)
+    signed = given.stored_checkpoint(history, A, form)
+    assert history.add(signed) == newcomer.add(signed) == ""
+    assert results(history) == results(newcomer) == ([4], [24])
 
 
 def test_the_last_commit_alone_gives_the_exact_means_of_a_long_job() -> None:

@@ -1,29 +1,20 @@
-"""Checkpoints stay small however long a network trains, and earlier versions can follow the log."""
+"""Checkpoints stay small however long a network trains, and stored ones stay readable."""
 
 from __future__ import annotations
 
 import log_helpers as given
 import pytest
-from random_log import DATASET, RandomLog, state_of
+from random_log import DATASET, RandomLog
 
-from p2pnet.errors import ForgedError
 from p2pnet.log import compaction, jobs, verdicts
+from p2pnet.log.compaction import Format
 from p2pnet.log.entries import parse_entry
-from p2pnet.log.history import History, check_entry
+from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_checkpoint, new_job_entry, new_verdict
 from p2pnet.log.verdicts import QUARANTINE_MS, lift_of, quarantine_ends, unexpired
 from p2pnet.v1 import common_pb2, log_pb2
 
 A, NOW_MS = given.key(1), 10**12
-
-
-class EarlierHistory(History):
-    """That of an earlier version, which accepts only untrimmed checkpoints as its next entry."""
-
-    def checkpoint(
-        self, now_ms: int | None = None, *, inherits: bool = False
-    ) -> log_pb2.Checkpoint | None:
-        return super().checkpoint()
 
 
 def verdict(number: int, age_ms: int = 0, padding: int = 0) -> log_pb2.Verdict:
@@ -42,7 +33,7 @@ def with_verdicts(*logged: log_pb2.Verdict) -> History:
     return history
 
 
-def compact(history: History, now_ms: int | None = NOW_MS) -> common_pb2.Signed:
+def compact(history: History, now_ms: int = NOW_MS) -> common_pb2.Signed:
     signed = new_checkpoint(history, A, now_ms)
     assert signed is not None
     assert history.add(signed) == ""
@@ -57,6 +48,7 @@ def test_expired_and_lifted_verdicts_leave_the_log() -> None:
     signed = compact(history)
     assert replica.add(signed) == late.add(signed) == ""
     assert history.verdicts == replica.verdicts == late.verdicts == (recent, again)
+    assert not history.is_long
     compact(history, NOW_MS + QUARANTINE_MS)
     assert not history.verdicts
 
@@ -71,13 +63,13 @@ def test_a_hosts_verdict_lengthens_its_next_quarantine_for_a_while() -> None:
 def test_padded_evidence_cannot_fill_a_checkpoint() -> None:
     logged = [verdict(number, padding=32 << 10) for number in range(2, 132)]
     history = with_verdicts(*logged)
-    assert new_checkpoint(history, A) is None
+    assert history.checkpoint(0, Format.UNTRIMMED).ByteSize() > compaction.WRITTEN_BYTES_MAX
     assert compact(history).ByteSize() < compaction.CHECKPOINT_BYTES_MAX
     assert history.verdicts == tuple(logged[-32:])
 
 
 def test_repeated_scores_leave_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Earlier versions logged every copy that a stranger sent."""
+    """A stored log may have every copy that a stranger sent."""
     for module in (jobs, compaction):
         monkeypatch.setattr(module, "SCORES_KEPT", 3)
     history = given.claimed(A, commits=1)
@@ -90,24 +82,10 @@ def test_repeated_scores_leave_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     assert history.job == job
 
 
-def test_an_earlier_version_skips_to_the_second_checkpoint_and_can_then_write_one() -> None:
-    history = with_verdicts(verdict(2, QUARANTINE_MS), verdict(3), lift_of(verdict(3)), verdict(4))
-    earlier = EarlierHistory(given.NETWORK)
-    earlier.extend(history.entries)
-    with pytest.raises(ForgedError, match="does not match"):
-        check_entry(compact(history), earlier)
-    assert history.is_long
-    compact(history)
-    assert not history.is_long
-    earlier.extend(history.since(earlier.next_slot))
-    assert state_of(earlier) == state_of(history)
-    assert history.add(compact(earlier)) == ""
-
-
-def test_an_earlier_versions_checkpoint_is_accepted_as_it_is() -> None:
+def test_a_stored_untrimmed_checkpoint_is_accepted_as_it_is() -> None:
     logged = verdict(2, QUARANTINE_MS), verdict(3), lift_of(verdict(3))
     history = with_verdicts(*logged)
-    assert history.add(compact(history.copy(), None)) == ""
+    assert history.add(given.stored_checkpoint(history, A, Format.UNTRIMMED)) == ""
     assert (history.verdicts, history.is_long) == (logged, False)
 
 
@@ -123,7 +101,7 @@ def test_trimming_preserves_the_state(seed: int, monkeypatch: pytest.MonkeyPatch
         before = life.history._state
         signed = new_checkpoint(life.history, life.key, NOW_MS)
         if signed is None:
-            assert new_checkpoint(life.history, life.key) is None
+            assert life.history.checkpoint(0, Format.UNTRIMMED) is None
             continue
         late = History(life.history.network_id)
         assert life.add(signed)

@@ -68,5 +68,5 @@ def test_access_terms_of_the_genesis_are_the_owners_and_survive_compaction() -> 
     history, reader = begun(), History(NETWORK)
     for step in (1, 2, 3):
         history.add(new_commit(history, A, step, {"fc1": held_by(A, B)}))
-    reader.add(new_checkpoint(history, A))
+    reader.add(new_checkpoint(history, A, now_ms=0))
     assert governed(reader.access).newest == CLUB.charter

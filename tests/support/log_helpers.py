@@ -7,6 +7,7 @@ from typing import Any
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, sha256
+from p2pnet.log import compaction, new_entries
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, log_replicas_of_next
 from p2pnet.log.new_entries import new_claim, new_commit
@@ -137,3 +138,11 @@ def dump(core: replica.LogReplica) -> dict[tuple[str, int], bytes]:
         if log.promised is not None:
             records[network_id, log.history.next_slot] = log.open_record()
     return records
+
+
+def stored_checkpoint(
+    history: History, author: KeyPair, form: compaction.Format
+) -> common_pb2.Signed:
+    """A checkpoint in a format that only stored logs have."""
+    entry = log_pb2.LogEntry(checkpoint=history.checkpoint(0, form))
+    return new_entries._sign(history, author, entry)

@@ -18,14 +18,13 @@ from p2pnet import AsyncNetwork
 from p2pnet.client import datasets
 from p2pnet.data.datasets import batches
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError
-from p2pnet.log.jobs import DONE, FAILED, STOPPED, job_entry, sign_job
+from p2pnet.log.jobs import DONE, FAILED, STOPPED
 from p2pnet.records.access import USES
 from p2pnet.storage import dataset_service as keeping
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.training import jobs
 from p2pnet.training.data.data_sources import TrainingData
-from p2pnet.v1 import log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -93,14 +92,6 @@ async def test_learning_rate_schedule_of_a_job_matches_torch(
         assert (await ended(network))["model_digest"] == trained_by_torch(
             fed * 2, [*rates, *[1.0] * STEPS]
         )
-
-
-def test_only_a_learning_rate_locks_out_the_earliest_release() -> None:
-    """Its nodes would ignore the rate and train with another one. They do know schedules."""
-    key, schedule = keypair_of("owner"), log_pb2.Schedule(kind="cosine")
-    for begin, newer in ({"lr": 0.1}, True), ({"schedule": schedule}, False):
-        signed = sign_job(key, "", 1, begin=log_pb2.JobBegin(**begin))
-        assert job_entry(signed).newer == newer
 
 
 async def test_a_job_waits_until_nobody_else_trains_the_network(tmp_path: Path) -> None:

@@ -3,10 +3,6 @@
 A reader cannot see a reply arrive, so silence may mean a dead replica or a slow link. Therefore its
 first request allows only a small reply, which must come promptly and announces the size of the next
 page. That page may then take as long as the minimum rate of all transfers allows.
-
-Replicas before version 0.4 ignore the limit and announce nothing. So a replica that has not
-answered in time is probed with a request beyond the end of any log. If it answers that, and is an
-old one, it gets the time for the largest page.
 """
 
 from __future__ import annotations
@@ -18,17 +14,14 @@ from p2pnet.log.timings import transfer_s
 from p2pnet.v1 import log_pb2
 
 FIRST_REPLY_BYTES = 16 << 10
-_BEYOND_ANY_SLOT = 1 << 62
 
 
 class _Next(Enum):
     """The kind of the next request."""
 
     FIRST = auto()
-    PROBE = auto()
     ANNOUNCEMENT = auto()  # even a first reply was too large for the link
     PAGE = auto()
-    UNANNOUNCED_PAGE = auto()  # from an old replica
 
 
 class Pager:
@@ -39,18 +32,15 @@ class Pager:
         self._next = _Next.FIRST
         self._page_bytes = 0
         self._timeouts = 0
-        self._announces = False  # as far as known
 
     @property
     def expects_page(self) -> bool:
         """Whether the reply to `request` may be large."""
-        return self._next in (_Next.PAGE, _Next.UNANNOUNCED_PAGE)
+        return self._next is _Next.PAGE
 
     @property
     def transfer_s(self) -> float:
         """The time that the reply to `request` gets, on top of that for a small reply."""
-        if self._next is _Next.UNANNOUNCED_PAGE:
-            return transfer_s(ENTRY_BYTES_MAX)
         return transfer_s(self._page_bytes) if self.expects_page else 0.0
 
     def request(self, from_slot: int) -> log_pb2.ReadLogRequest:
@@ -61,23 +51,14 @@ class Pager:
                 bytes_max = FIRST_REPLY_BYTES
             case _Next.PAGE:
                 bytes_max = self._page_bytes
-            case _Next.PROBE:
-                from_slot = _BEYOND_ANY_SLOT
         return log_pb2.ReadLogRequest(
             network_id=self._network_id, from_slot=from_slot, bytes_max=bytes_max
         )
 
     def answered(self, reply: log_pb2.ReadLogReply) -> bool:
         """Takes a reply; returns whether it says that the log ends before the requested slot."""
-        self._announces = reply.HasField("next_page_bytes")
-        if self._next is _Next.PROBE:
-            self._next = self._retry() if self._announces else _Next.UNANNOUNCED_PAGE
-            return False
-        if self._announces:
-            self._page_bytes = min(reply.next_page_bytes, ENTRY_BYTES_MAX)
-            self._next = _Next.PAGE if self._page_bytes else _Next.FIRST
-        elif reply.entries:
-            self._next = _Next.UNANNOUNCED_PAGE
+        self._page_bytes = min(reply.next_page_bytes, ENTRY_BYTES_MAX)
+        self._next = _Next.PAGE if self._page_bytes else _Next.FIRST
         return not reply.entries and not reply.next_page_bytes
 
     def overtaken(self) -> None:
@@ -88,8 +69,5 @@ class Pager:
     def timed_out(self) -> None:
         """Notes that there was no reply."""
         self._timeouts += 1
-        self._next = self._retry() if self._announces else _Next.PROBE
-
-    def _retry(self) -> _Next:
-        """One timeout is more likely a hiccup than a link too slow for a first reply."""
-        return _Next.FIRST if self._timeouts == 1 else _Next.ANNOUNCEMENT
+        # One timeout is more likely a hiccup than a link too slow for a first reply.
+        self._next = _Next.FIRST if self._timeouts == 1 else _Next.ANNOUNCEMENT

@@ -262,8 +262,8 @@ class Proposer:
     def _quorum(self) -> list[log_pb2.PrepareReply]:
         """A quorum of promises from which to choose the entry; empty until there is one.
 
-        Any quorum is safe. Replicas of earlier versions accept entries that newer ones refuse, and
-        proposing such an entry again would block the slot, unless a majority has accepted it.
+        Any quorum is safe. A replica may have stored its acceptance of an entry that is refused
+        today. Proposing that again would block the slot, unless a majority has accepted it.
         """
         by_refusal: dict[bool, list[log_pb2.PrepareReply]] = {False: [], True: []}
         for promise in self._yes.values():

@@ -258,7 +258,7 @@ class LogReplica:
         ballot = self._ballot(caller, request.ballot, log, wall_ms)
         if log.promised is not None and ballot < log.promised:
             return [Reply(log_pb2.AcceptReply(ballot=to_ballot(log.promised)))]
-        # An entry that it accepted under an earlier version may already be decided.
+        # A stored entry that breaks a later restriction may already be decided.
         check = check_entry if request.entry == log.entry else check_new_entry
         entry = check(request.entry, log.history)
         if not log.history.entries:

@@ -20,7 +20,7 @@ from p2pnet.log.replication.replica_store import LOGS_BYTES_MAX
 
 SLOT_TIMEOUT_S = 3.0
 LOG_STALL_S = 30.0  # how far a replica may fall behind the minimum rate, by sending tiny pages
-FRUITLESS_CALLS_MAX = 4  # in a row: a timeout, a probe and an announcement may precede a page
+FRUITLESS_CALLS_MAX = 3  # in a row: a timeout and an announcement may precede a page
 
 
 async def read_from_any(peers: Calls, network_id: str, replicas: Sequence[str]) -> History:

@@ -31,7 +31,6 @@ from p2pnet.orchestrator.training.snapshots import (
 )
 from p2pnet.orchestrator.training.step_ledger import Decide, Saved, Unsaved
 from p2pnet.orchestrator.training.verifier import StepVerifier
-from p2pnet.records.access import ANYONE
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 COMMIT_RETRY_S = 2.0
@@ -150,7 +149,7 @@ class Commits:
         network, hosts = self._network, self._network.hosts
         if network.trusted:
             return trusted_holders(network, host)
-        barred, for_all = hosts.excluded(network.now), network.access.export == ANYONE
+        barred = hosts.excluded(network.now)
         others = [
             peer
             for peer, member in hosts.members.items()
@@ -158,7 +157,6 @@ class Commits:
             and peer not in (host, *barred)
             and member.hosting
             and not member.community  # it would refuse
-            and (member.guards or for_all)
             and network.can_read_log(peer)
         ]
         at = sum(host.encode()) % max(1, len(others))
@@ -231,12 +229,11 @@ class Commits:
         if not mine or not snapshot.term == network.term == network.history.term:
             self._snapshots.forget_stored()
             return None
-        result, journal, losses = snapshot.result, None, None
+        result = snapshot.result
         states = on_trusted_nodes(snapshot.states, network.parsed_manifest)
-        if not network.has_outdated_readers:
-            losses = self._losses(snapshot.step)
-            self._signed = self.journal.statements(snapshot.step)
-            journal = reference(self._signed, _holders(states))
+        losses = self._losses(snapshot.step)
+        self._signed = self.journal.statements(snapshot.step)
+        journal = reference(self._signed, _holders(states))
         entry = new_commit(
             network.history,
             network.key,

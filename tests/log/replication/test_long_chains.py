@@ -43,7 +43,7 @@ class Log:
             self.decide(new_commit(history, WRITER, step, given.states(), log_replicas=replicas))
 
     def compact(self) -> tuple[common_pb2.Signed, log_pb2.Proof]:
-        checkpoint = new_checkpoint(self.history, WRITER)
+        checkpoint = new_checkpoint(self.history, WRITER, now_ms=0)
         assert checkpoint is not None
         return checkpoint, self.decide(checkpoint)
 
@@ -54,28 +54,24 @@ def test_checkpoints_stay_small_and_prove_their_replicas(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "CHECKPOINT_BYTES_MAX", 20_000)
-    rng, log, repeated = random.Random(seed), Log(), 0
+    rng, log = random.Random(seed), Log()
     for month in range(8):
         for night in range(30):
             log.reconfigure(rng)
             if month < 2 and night == 15:  # an entry that stays, in the middle of a cycle
                 verdict = log_pb2.Verdict(host=given.key(20 + month).peer_id)
                 log.decide(new_verdict(log.history, WRITER, verdict))
-        checkpoints = [log.compact()]
-        if log.history.is_long:
-            checkpoints.append(log.compact())
-            repeated += 1
+        checkpoint, proof = log.compact()
         assert not log.history.is_long
-        for checkpoint, proof in checkpoints:
-            reader = History(log.history.network_id)
-            add_decided(checkpoint, proof, reader)
-            assert reader._state == log.history._state
-    assert repeated >= 2
+        reader = History(log.history.network_id)
+        add_decided(checkpoint, proof, reader)
+        assert reader._state == log.history._state
+    assert checkpoint.ByteSize() < 2 * compaction.CHECKPOINT_BYTES_MAX
     assert len(log.history.verdicts) == 2
 
 
 def test_checkpoint_that_fits_keeps_every_reconfiguration() -> None:
-    """Replicas of version 0.1.0 accept no other."""
+    """Stored checkpoints do, and must match."""
     rng, log, changes = random.Random(0), Log(), 0
     for _ in range(30):
         before = log.history.log_replicas
@@ -89,7 +85,7 @@ def test_checkpoint_needs_the_proof_of_every_reconfiguration() -> None:
     rng, log = random.Random(0), Log()
     for _ in range(5):
         log.reconfigure(rng)
-    checkpoint = new_checkpoint(log.history, WRITER)
+    checkpoint = new_checkpoint(log.history, WRITER, now_ms=0)
     assert checkpoint is not None
     votes = given.proof_of(log.history, checkpoint, PAIRS)
     with pytest.raises(ForgedError, match=r"reconfiguration in slot \d is lost"):

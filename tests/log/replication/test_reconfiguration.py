@@ -176,7 +176,7 @@ class World:
         else:
             self.entries += 1
             mine = history.orchestrator == writer.pair.peer_id
-            shorter = new_checkpoint(history, writer.pair) if mine else None
+            shorter = new_checkpoint(history, writer.pair, now_ms=0) if mine else None
             entry = shorter or given.claim(
                 history,
                 writer.pair,

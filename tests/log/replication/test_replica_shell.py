@@ -262,7 +262,7 @@ async def test_crash_during_compaction_loses_nothing(
 ) -> None:
     """Crashes at each file deletion: the replica restarts with the same log, and cleans up."""
     history = given.claimed(ONE, OPEN, commits=4)
-    checkpoint = new_checkpoint(history, ONE)
+    checkpoint = new_checkpoint(history, ONE, now_ms=0)
     assert checkpoint is not None
     entries, proofs = list(history.entries), given.proofs_of(history, {ME.peer_id: ME})
     proof = given.proof_of(history, checkpoint, {ME.peer_id: ME})

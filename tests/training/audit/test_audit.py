@@ -21,7 +21,8 @@ from p2pnet.client.log_reading import VerifiedEntry
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.errors import ForgedError, UsageError
 from p2pnet.log import compaction
-from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.log.new_entries import new_commit
+from p2pnet.orchestrator.training import commits
 from p2pnet.training.audit import audit, step_replayer
 from p2pnet.training.audit.audited_run import Audit, AuditedRun
 from p2pnet.training.data.network_data import NetworkData
@@ -303,9 +304,13 @@ async def test_run_that_lacks_audited_steps_is_refused(tmp_path: Path) -> None:
 async def test_fault_is_located_by_losses_and_states_without_a_journal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str
 ) -> None:
-    """The journal is lost, or older members have kept it and the losses out of the log."""
+    """The journal is lost, or a stored log has neither it nor the losses."""
     is_lost, at = why.startswith("no peer"), SNAPSHOT_EVERY - 1
-    monkeypatch.setattr(ControllerState, "has_outdated_readers", not is_lost)
+    if not is_lost:
+        bare = {"losses": None, "journal": None}
+        monkeypatch.setattr(
+            commits, "new_commit", lambda *args, **named: new_commit(*args, **named | bare)
+        )
     monkeypatch.setattr(StepVerification, "_is_due", lambda *args, **named: False)
     monkeypatch.setattr(InlineCompute, "make_runner", LateFaultyRunner)
     monkeypatch.setattr(LateFaultyRunner, "at", at)

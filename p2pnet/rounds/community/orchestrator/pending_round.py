@@ -107,9 +107,9 @@ class PendingRound:
         self._phase = Phase.COLLECTING
         self._asked_at: dict[str, float] = {}  # when each trainer was told of its inner loop
         self._updates: dict[str, Result] = {}  # by author
-        self._is_screened = roster.trust.samples_registered  # even if the charter changes meanwhile
+        is_screened = roster.trust.samples_registered  # even if the charter changes meanwhile
         is_sampled = roster.trust.check_mode == SOME
-        self._needs_sketches = self._is_screened or (is_sampled and ledger.plan.is_gradient)
+        self._needs_sketches = is_screened or (is_sampled and ledger.plan.is_gradient)
         self._sketches: dict[str, Sketch] = {}  # by author
         self._verified: list[str] = []  # the authors whose updates a ruling has accepted
         self._failed: list[str] = []  # see `failed_on_provisional_weights`
@@ -162,8 +162,6 @@ class PendingRound:
     @property
     def unverified_authors(self) -> list[str]:
         """For its commit: the volunteers whose updates count although nobody has replayed them."""
-        if not self._is_screened:
-            return []  # members may then have versions that cannot read such a commit
         return [peer for peer in self.trainers.counted if not self._is_sound(peer)]
 
     def _is_sound(self, author: str) -> bool:
@@ -292,7 +290,7 @@ class PendingRound:
                 self._roster.missed(self._updates[peer].group)
                 continue
             self.trainers.fetched(peer)
-            if found.sketch.signs:  # an earlier version sends none, and then no update passes
+            if found.sketch.signs:  # only if it was asked for
                 self._sketches[peer] = Sketch.of(
                     found.sketch, self._updates[peer].load, is_gradient=self.ledger.plan.is_gradient
                 )
