@@ -37,15 +37,6 @@ class Get:
 
 
 @dataclass(frozen=True, slots=True)
-class ForwardGet:
-    """Read the records under a key from the extra holders, for another peer. Result: Records."""
-
-    op_id: int
-    key: bytes
-    timeout_s: float
-
-
-@dataclass(frozen=True, slots=True)
 class Put:
     """Store a verified record. Result: Stored."""
 
@@ -72,7 +63,7 @@ class FindProviders:
     timeout_s: float
 
 
-Operation = FindNode | Get | ForwardGet | Put | Provide | FindProviders
+Operation = FindNode | Get | Put | Provide | FindProviders
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +116,7 @@ class RequestFailed:
 class RequestArrived:
     """A peer's request. The core immediately emits a SendReply with the same id.
 
-    `addr` is the peer's observed multiaddr; "" if unknown. `forwarded` is the result of a
-    ForwardGet for this request.
+    `addr` is the peer's observed multiaddr; "" if unknown.
     """
 
     request_id: int
@@ -134,7 +124,6 @@ class RequestArrived:
     message: Message
     wall_ms: int
     addr: str = ""
-    forwarded: tuple[OpenRecord, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

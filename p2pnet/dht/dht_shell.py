@@ -47,12 +47,9 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 T = TypeVar("T")
-_RecordsByKey = dict[bytes, tuple[OpenRecord, ...]]
 
 DHT_TIMEOUT_S = 10.0
 _CORE_GRACE_S = 2.0
-FORWARD_TIMEOUT_S = 1.5  # less than the shortest time for which a reader waits
-FORWARDED_READS_MAX = 256  # at a time; further reads are answered from the local store alone
 
 _log = logging.getLogger(__name__)
 
@@ -104,7 +101,6 @@ class Dht:
         self._makers: dict[bytes, Callable[[], common_pb2.Signed]] = {}
         self._numbering = None if keypair is None else SequenceNumbers(keypair)
         self._answered = 0
-        self._forwarding = 0  # reads of other peers that wait for the extra holders
         self._transport = Transport(network, core, protocol, self._feed, self.spawn, now, wall_ms)
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -341,40 +337,14 @@ class Dht:
 
     async def _serve(self, peer_id: str, data: bytes) -> bytes | None:
         """Answers a request; None if the protocol has no answer."""
-        message = wire.parse(data)
-        return self._answer(peer_id, message, await self._forward_reads(peer_id, [message]))
+        return self._answer(peer_id, wire.parse(data))
 
-    async def _forward_reads(self, peer_id: str, messages: Sequence[Message]) -> _RecordsByKey:
-        """Concurrently forwards the reads that `ExtraHolders.forwards` selects."""
-        found: _RecordsByKey = {}
-
-        async def forward(key: bytes) -> None:
-            if self._forwarding >= FORWARDED_READS_MAX:
-                return
-            self._forwarding += 1
-            try:
-                result = await self._operate(ev.ForwardGet, key, FORWARD_TIMEOUT_S, ev.Records)
-                found[key] = result.records
-            except (UnreachableError, CancelledByUs) as error:
-                _log.debug("a read could not be forwarded: %s", error)
-            finally:
-                self._forwarding -= 1
-
-        # An empty key is malformed, and the extra holders would blame this peer for it.
-        read = [each.key for each in messages if each.kind is Kind.GET_VALUE and each.key]
-        if keys := [key for key in read if self._core.local.extra.forwards(peer_id, key)]:
-            async with trio.open_nursery() as nursery:
-                for key in dict.fromkeys(keys):
-                    nursery.start_soon(forward, key)
-        return found
-
-    def _answer(self, peer_id: str, message: Message, forwarded: _RecordsByKey) -> bytes | None:
+    def _answer(self, peer_id: str, message: Message) -> bytes | None:
         if self._nursery is None:
             raise CancelledByUs("the DHT is shutting down")
         request_id = next(self._ids)
         addr = self._network.seen_at(peer_id)
-        records = forwarded.get(message.key, ())
-        self._feed(ev.RequestArrived(request_id, peer_id, message, self._wall_ms(), addr, records))
+        self._feed(ev.RequestArrived(request_id, peer_id, message, self._wall_ms(), addr))
         reply = self._replies.pop(request_id)
         if isinstance(reply, MalformedError):
             if message.kind is Kind.PUT_VALUE:  # possibly a value of another libp2p application
@@ -392,10 +362,9 @@ class Dht:
         replies: list[bytes] = []
         size_bytes = 0
         messages = [wire.parse(request) for request in wire.parse_batch(data)]
-        forwarded = await self._forward_reads(peer_id, messages)
         for message in messages:
             try:
-                reply = self._answer(peer_id, message, forwarded) or b""
+                reply = self._answer(peer_id, message) or b""
             except RefusedError:
                 reply = b""
             size_bytes += len(reply) + wire.BATCH_ENTRY_BYTES

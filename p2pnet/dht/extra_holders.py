@@ -2,8 +2,7 @@
 
 Identities are free, so the peers closest to a key may all withhold its records (an eclipse attack).
 This peer therefore also writes its records to the extra holders, and reads from them; see `direct`.
-Records that only they store cost the other peers nothing, however many there are. A reader that
-does not know the extra holders still finds them, because the peers that it asks forward its reads.
+Records that only they store cost the other peers nothing, however many there are.
 """
 
 from __future__ import annotations
@@ -26,7 +25,6 @@ class ExtraHolders:
         on_received: called with the valid records of each request and reply, before any is dropped.
         complete: given a key and records stored under it, returns those to reply with.
         is_exclusive: whether only the extra holders store a pinned record.
-        forwards: given a peer's id and a key that it reads, whether to ask the extra holders too.
     """
 
     peers: Callable[[], Sequence[PeerInfo]] = tuple
@@ -34,7 +32,6 @@ class ExtraHolders:
     on_received: Callable[[Sequence[OpenRecord]], None] = lambda records: None
     complete: Callable[[bytes, list[OpenRecord]], list[OpenRecord]] = lambda key, held: held
     is_exclusive: Callable[[OpenRecord], bool] = lambda record: False
-    forwards: Callable[[str, bytes], bool] = lambda peer_id, key: False
 
     def marked(self, record: OpenRecord) -> OpenRecord:
         """The record, with `pinned` set if it applies."""

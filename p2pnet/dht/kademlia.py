@@ -189,8 +189,6 @@ class Kademlia:
                 if self._join_read(self._gets.get((key, quorum)), callback):
                     return
                 self._gets[key, quorum] = search
-            case ev.ForwardGet(_, key, timeout_s):
-                search = DirectRead(local, local.extra.peers(), key, now, timeout_s)
             case ev.FindProviders(_, key, timeout_s):
                 search = ProviderSearch(local, key, now, timeout_s)
             case ev.Put(_, record, timeout_s):
@@ -198,7 +196,7 @@ class Kademlia:
             case ev.Provide(_, key, timeout_s):
                 self._upkeep.provide(key, now)
                 search = ProviderWrite(local, key, now, timeout_s)
-        search.is_urgent = not isinstance(event, ev.Provide | ev.ForwardGet)
+        search.is_urgent = not isinstance(event, ev.Provide)
         self._start(search, callback, now)
 
     def _read(self, lookup: Search, then: _Callback, result: ev.Result, now: float) -> None:
@@ -431,9 +429,7 @@ class Kademlia:
             if peer.peer_id == peer_id:
                 self.local.table.moved(peer_id, peer.addrs)
         try:
-            reply = self.local.answer(
-                peer_id, message, now, event.wall_ms, event.addr, event.forwarded
-            )
+            reply = self.local.answer(peer_id, message, now, event.wall_ms, event.addr)
         except MalformedError as error:
             self._effects.append(ev.SendReply(event.request_id, error))
             return

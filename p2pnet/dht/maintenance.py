@@ -31,7 +31,7 @@ REFRESH_FIRST_S = 2.0
 RENEW_RETRY_S = 5.0
 _REFUSED_RETRY_S_MAX = 600.0
 _EXPIRE_S = 10.0
-_REPROVIDE_S = 600.0  # frequent because of churn, and because older nodes forget after 30 minutes
+_REPROVIDE_S = 600.0  # frequent because of churn
 _REPUBLISH_S_MIN = 20.0
 _REPUBLISHING_MAX = 4
 # Finding a key that shares n leading bits with our id takes 2**n tries. Deeper buckets only contain

@@ -158,18 +158,11 @@ class LocalState:
         self.records_newer += 1
 
     def answer(
-        self,
-        peer_id: str,
-        message: Message,
-        now: float,
-        wall_ms: int,
-        addr: str = "",
-        forwarded: Sequence[OpenRecord] = (),
+        self, peer_id: str, message: Message, now: float, wall_ms: int, addr: str = ""
     ) -> Message | None:
         """Handles a peer's request; returns the reply, or None if the request has none.
 
         `addr` is the peer's observed address. Data that the peer stores is charged to its IP group.
-        The reply to a read also has the `forwarded` records, which are not stored.
 
         Raises:
             MalformedError: no honest peer sends this request, or this node is not a server.
@@ -203,7 +196,7 @@ class LocalState:
         value: bytes | None = None
         providers: tuple[PeerInfo, ...] = ()
         if kind is Kind.GET_VALUE:
-            held = [*self.extra.complete(key, self.store.get(key, now)), *forwarded]
+            held = self.extra.complete(key, self.store.get(key, now))
             value = serialise_set(held) if held else None
         elif kind is Kind.GET_PROVIDERS:
             providers = tuple(self.providers.get(key, now)[:SENT_PEERS_MAX])

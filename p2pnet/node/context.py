@@ -111,7 +111,7 @@ class NodeContext:
         self.private_swarm = None if holders is None else PrivateSwarm(holders, data.path, network)
         self.why_refused = ""  # by its private community
         dht.policy, dht.addrs_of = self.policy, self._addrs_of
-        dht.offers, dht.community_of = self._offers, self._community_of
+        dht.offers = self._offers
         dht.has_credentials = bool(config.credentials)
         dht.first_peers = _named_peers(config.bootstrap)
         self.discovery = Discovery(config, data.path, keypair, network, gossip, dht, rng, holders)
@@ -146,10 +146,6 @@ class NodeContext:
     def _addrs_of(self, peer_id: str) -> tuple[str, ...] | None:
         member = self.gossip.member(peer_id)
         return member.member_record.addrs if member is not None and member.state.live else None
-
-    def _community_of(self, peer_id: str) -> str:
-        member = self.gossip.member(peer_id)
-        return "" if member is None else member.member_record.capabilities.community
 
     def _offers(self) -> dict[str, Capabilities]:
         live = (member for member in self.gossip.members() if member.state.live)

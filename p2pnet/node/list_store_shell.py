@@ -30,7 +30,6 @@ from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal, unusable
 from p2pnet.dht.dht_shell import DHT_TIMEOUT_S, Dht
 from p2pnet.dht.extra_holders import ExtraHolders
 from p2pnet.dht.lookup import QUORUM
-from p2pnet.dht.request_handler import REPLICAS
 from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.dht.store import PINNED
 from p2pnet.dht.wire import KAD_PROTOCOL
@@ -112,7 +111,6 @@ class NodeDht(Dht):
         )  # fmt: skip
         self.policy: Callable[[], Policy] = lambda: OPEN_SWARM
         self.addrs_of: Callable[[str], tuple[str, ...] | None] = lambda peer_id: None
-        self.community_of: Callable[[str], str] = lambda peer_id: ""
         self.offers: Callable[[], Mapping[str, Capabilities]] = dict
         self._visited: Sequence[str] = ()
         self._visited_until, self._time = -math.inf, now
@@ -122,7 +120,7 @@ class NodeDht(Dht):
         self._core.local.on_stored = self.lists.known.add_found
         self._core.local.extra = ExtraHolders(
             self.extra_holders, self._is_by_trusted_node, self._received, self._reply_with,
-            lambda record: record.kind != SERVICE, self._forwards,
+            lambda record: record.kind != SERVICE,
         )  # fmt: skip
         self.spawn(self.lists.run)
 
@@ -165,22 +163,6 @@ class NodeDht(Dht):
             self._visited = hosts[:TRUSTED_MAX] if most else ()
             self._visited_until = self._time() + len(offers) / SEARCHED_PER_S
         return self._visited
-
-    def _forwards(self, reader: str, key: bytes) -> bool:
-        """Whether this node asks the trusted nodes before it answers a read.
-
-        Without the link, a client of version 0.2.0 asks only the peers closest to a key.
-        """
-        policy = self.policy()
-        if policy.serves_strangers or self._network.peer_id in policy.trusted:
-            return False
-        if self.community_of(reader) == policy.community_id:
-            return False  # members ask the trusted nodes themselves
-        if len(self._core.local.table) < REPLICAS:
-            return False  # a lookup reaches every member of so small a community
-        if any(map(self.lists.known.is_of_community, self.lists.known.under(key))):
-            return False  # this node has the answer
-        return any(self.addrs_of(peer_id) is not None for peer_id in policy.trusted)
 
     def _is_by_trusted_node(self, record: OpenRecord) -> bool:
         return record.author in self.policy().trusted

@@ -28,11 +28,9 @@ def may_displace(graph: CompiledGraph) -> bool:
 
 
 async def displaceable(caller: Calls, trusted: Iterable[str]) -> list[pb.Displaceable]:
-    """The networks that would give way, the most needed first; none if a node is too old."""
+    """The networks that would give way, the most needed first."""
     request = pb.OverviewRequest(displaceable_only=True)
     replies = (await call_each(caller, trusted, request, DISPLACE_TIMEOUT_S)).values()
-    if not all(reply.displaces for reply in replies):
-        return []
     found = [each for reply in replies for each in reply.displaceable]
     found.sort(key=lambda each: (not each.is_current, each.is_storable, each.name))
     return found[-DISPLACED_MAX:]

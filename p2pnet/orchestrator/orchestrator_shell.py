@@ -58,7 +58,6 @@ from p2pnet.orchestrator.leader_takeover import (
 from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
 from p2pnet.orchestrator.overview import Overview
-from p2pnet.orchestrator.stored_network_records import StoredNetworkRecords
 from p2pnet.orchestrator.stored_networks import StoredNetworks
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.manifest import MOVING, grants, network_id_of, open_manifest
@@ -126,7 +125,6 @@ class Orchestrator:
             read=lambda history: self._read(_known(history)),
             take_over=lambda history: self._take_over(_known(history), "it is in use again"),
         )
-        self._stored_records = StoredNetworkRecords(swarm, self._stored)
         self._displacement = Displacement(swarm, self._networks, local_log, self._stored.unload)
         self._calls = NetworkCalls(swarm, self._find, self._stored, self._displacement)
         self._summary = Overview(logs, self._status_of)
@@ -136,7 +134,7 @@ class Orchestrator:
             partial(self._follow_policy, local_networks),
             holds=self._term_of,
             take_over=self._take_over,
-            is_stored=self._stored.needs_no_orchestrator,
+            is_stored=lambda network_id: network_id in self._stored,
             state_url=state_url,
         )
 
@@ -225,10 +223,7 @@ class Orchestrator:
                     if host.peer_id in others and not policy.may_host(host, now_ms):
                         network.feed(m.HostDistrusted(host.peer_id))
         self._stored.unload_unused()
-        watched = [known for known in local_networks() if not policy.why_ended(known.manifest)]
-        if changed := self._stored_records.changed(known.network_id for known in watched):
-            self._tasks.spawn(self._stored_records.update(changed))
-        return watched
+        return [known for known in local_networks() if not policy.why_ended(known.manifest)]
 
     # Starting and taking over networks
 
@@ -395,7 +390,6 @@ class Orchestrator:
         # Give the last messages to feeders and hosts time to be sent.
         await asyncio.sleep(RESIGN_TIMEOUT_S)
         await network.stop()
-        self._stored_records.controller_stopped(network.state.network_id)
 
     def _term_of(self, network_id: str) -> int:
         """The term in which this node orchestrates a network; 0 if it does not."""
@@ -407,7 +401,7 @@ class Orchestrator:
     async def _overview(self, request: pb.OverviewRequest, caller: Caller) -> pb.OverviewReply:
         self._trusted_key()
         if request.displaceable_only:
-            return pb.OverviewReply(displaces=True, displaceable=self._displacement.displaceable())
+            return pb.OverviewReply(displaceable=self._displacement.displaceable())
         return self._summary.reply(request, self._swarm.policy(), self._swarm.now())
 
     def _status_of(self, network_id: str) -> pb.StatusReply | None:
@@ -468,9 +462,8 @@ class Orchestrator:
         return pb.SucceedReply(epoch=network.state.term)
 
     async def _lease(self, request: pb.LeaseRequest, caller: Caller) -> pb.LeaseReply:
-        if self._stored.needs_no_orchestrator(request.network_id) and not self._draining:
-            # This node would load it. Term 0 ranks it below a node that has done so, and any reply
-            # keeps earlier versions from taking it over.
+        if request.network_id in self._stored and not self._draining:
+            # This node would load it. Term 0 ranks it below a node that has done so.
             return pb.LeaseReply(lease_s=CLAIM_LEASE_S)
         network = self._find(request.network_id)
         if not network.core.holds(self._swarm.now()):

@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from p2pnet.base.units import format_duration
-from p2pnet.base.versions import TRAINING_VERSION_OF_0_5
 from p2pnet.errors import RefusedError, RemoteError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NO_ACCESS, UNKNOWN_NETWORK
@@ -64,7 +63,6 @@ class StoredNetworks:
         self._read, self._take_over = read, take_over
         self._unload_at: dict[str, float] = {}  # by the id of a loaded network
         self._evicted_at = -math.inf
-        self._gave_way: set[str] = set()  # the networks that were unloaded for their memory
         self._member_loads: deque[float] = deque(maxlen=MEMBER_LOADS_MAX)  # their times
         self._loading = asyncio.Lock()
 
@@ -76,26 +74,6 @@ class StoredNetworks:
         """This node's replica of a stored network's log; None for any other network."""
         history = None if network_id in self._loaded else self._local_log(network_id)
         return history if history and is_storable(self._swarm.policy(), history) else None
-
-    def needs_no_orchestrator(self, network_id: str) -> bool:
-        """Whether a network is stored, and should stay so until it is used."""
-        history = self.log_of(network_id)
-        return history is not None and not self._is_kept_for_outdated_members(history)
-
-    def _is_kept_for_outdated_members(self, history: History) -> bool:
-        """Before version 0.5, a member cannot have a finished adapter loaded."""
-        policy = self._swarm.policy()
-        if history.network_id in self._gave_way or is_superseded(policy, history.manifest):
-            return False
-        return any(
-            each.alive and each.training_version < TRAINING_VERSION_OF_0_5
-            for each in self._swarm.members()
-            if each.community == policy.community_id
-        )
-
-    def is_loaded(self, network_id: str) -> bool:
-        """Whether this node has a controller for a network."""
-        return network_id in self._loaded
 
     def has_logged(self, network_id: str, statement: common_pb2.Signed) -> bool:
         """Whether a network is stored, and its log has a user's statement already."""
@@ -169,7 +147,6 @@ class StoredNetworks:
 
     def unload(self, network_id: str) -> None:
         """Unloads a network that `is_storable`, since its memory is needed."""
-        self._gave_way.add(network_id)
         self._unload_at.pop(network_id, None)
         self._loaded[network_id].feed(m.Unload())
 
@@ -203,8 +180,7 @@ class StoredNetworks:
             elif needs_memory:
                 extra_s = 0.0
             else:
-                is_kept = self._is_kept_for_outdated_members(state.history)
-                extra_s = math.inf if is_kept else FINISHED_S
+                extra_s = FINISHED_S
             is_training = state.feeder.connected and not state.feeder.begin.for_job
             is_busy = is_training or network.core.training.has_uncommitted_work
             if is_busy or now < unload_at + extra_s:
@@ -212,6 +188,4 @@ class StoredNetworks:
             else:
                 network.feed(m.Unload())
                 unloaded.append(network_id)
-        if needs_memory or is_any_waiting:
-            self._gave_way.update(unloaded)
         return unloaded

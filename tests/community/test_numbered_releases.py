@@ -21,7 +21,6 @@ from p2pnet.log.jobs import sign_job
 from p2pnet.log.new_entries import new_access, new_cancellation
 from p2pnet.orchestrator.stored_networks import LOADED_MAX, SUPERSEDED_S, USED_S
 from p2pnet.records.access import Access
-from p2pnet.records.keyspace import network_key
 from p2pnet.v1 import log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
@@ -116,32 +115,6 @@ async def test_superseded_networks_take_only_disk_until_they_are_used(tmp_path: 
         await club.founder.propose(access={"export": "owner"})
         with pytest.raises(RefusedError, match="only the governors of w3-7"):
             await (await club.bob.network("club@v3")).export(tmp_path / "v3.safetensors")
-
-
-@pytest.mark.more
-async def test_one_trusted_node_keeps_a_record_of_a_stored_network(tmp_path: Path) -> None:
-    """Version 0.2.0 finds the log by that record."""
-    async with founded(tmp_path, "abc") as club:
-        for number in (1, 2):
-            await release(club, f"w{number}", 0.02 * number)
-        first = await club.bob.network("club@v1")
-        key = network_key(first.info.network_id)
-        for _ in range(2):
-            await first(data()[0][:2])
-            await asyncio.sleep(UNUSED_S)
-            status = await first.status()
-            [record] = await club.swarm.look_up(key)
-            assert (status.state, record.author) == ("stored", status.orchestrator)
-            assert record.content.epoch == status.epoch
-            assert {*record.content.keepers} == {*club.ids("abc")}
-
-        await club.kill(club.swarm.nodes[status.orchestrator].name)
-        club.swarm.records[key].pop(status.orchestrator, None)  # it would expire
-        await asyncio.sleep(SUPERSEDED_S)
-        assert await club.swarm.look_up(key)
-        await club.founder.prune(["v1"])
-        await asyncio.sleep(UNUSED_S)
-        assert not await club.swarm.look_up(key)
 
 
 @pytest.mark.more

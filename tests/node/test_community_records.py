@@ -10,9 +10,8 @@ from communities import GOVERNOR, amended, new_community
 from dht_samples import WALL_MS, keypair, manifest, network_record
 from memory_network import MemoryFabric
 
-from p2pnet.dht import dht_shell, snapshot, wire
+from p2pnet.dht import snapshot
 from p2pnet.dht.extra_holders import ExtraHolders
-from p2pnet.dht.routing_table import TIMEOUT_S_MIN
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.network import PeerInfo
@@ -147,61 +146,6 @@ async def test_a_visitor_without_the_link_asks_the_hosts_if_most_peers_are_membe
         await trio.sleep(1)
         found = [record.author for record in await nodes[READER].get(NAME_KEY)]
         assert found == [TRUSTED] * (members == 3)
-
-
-@asynccontextmanager
-async def large_community():
-    """A visitor without the link knows a dozen volunteers, but no trusted node."""
-    fabric, volunteers = MemoryFabric(), SYBILS
-    nodes = {peer: new_node(peer, fabric=fabric) for peer in (*volunteers, TRUSTED, SECOND)}
-    for dht in nodes.values():
-        dht.community_of = lambda peer: "" if peer == READER else CLUB.community_id
-    nodes[READER] = new_node(READER, None, fabric=fabric)
-    for peer in (TRUSTED, SECOND):  # as if they were too far from every key for a lookup
-        nodes[READER]._core.local.silent(PeerInfo(peer, addrs_of(peer)), trio.current_time())
-    async with trio.open_nursery() as nursery:
-        for dht in nodes.values():
-            await nursery.start(dht.run)
-        for peer in (*volunteers, READER):
-            for other in volunteers:
-                await nodes[peer].meet(other, addrs_of(other))
-        await nodes[TRUSTED].put(network_of(KEYS[TRUSTED]))
-        yield nodes
-        nursery.cancel_scope.cancel()
-
-
-async def has_records(dht, reader, *keys):
-    """For each of a batch of reads, whether the reply has a record."""
-    batch = wire.join_batch([wire.serialise(Message(Kind.GET_VALUE, key)) for key in keys])
-    replies = wire.parse_batch(await dht._serve_batch(reader, batch))
-    return [wire.parse(reply).value is not None for reply in replies]
-
-
-async def test_volunteers_forward_a_visitors_reads_and_store_nothing():
-    async with large_community() as nodes:
-        volunteer = nodes[SYBILS[0]]
-        assert await has_records(volunteer, READER, NAME_KEY, name_key("other")) == [True, False]
-        assert await has_records(volunteer, MEMBER, NAME_KEY) == [False]
-        assert [record.author for record in await nodes[READER].get(NAME_KEY)] == [TRUSTED]
-        assert not any(get(nodes[peer], NAME_KEY) for peer in SYBILS)
-
-
-async def test_forwarded_reads_are_limited_in_number_and_time(monkeypatch):
-    monkeypatch.setattr(dht_shell, "FORWARDED_READS_MAX", 3)
-    async with large_community() as nodes:
-        volunteer, asked = nodes[SYBILS[0]], set()
-        keys = [name_key(f"network-{number}") for number in range(10)]
-
-        async def hang(peer_id, messages):
-            asked.update(each.key for each in messages if each.kind is Kind.GET_VALUE)
-            await trio.sleep_forever()
-
-        for peer in (TRUSTED, SECOND):
-            nodes[peer]._forward_reads = hang
-        with trio.fail_after(TIMEOUT_S_MIN):
-            assert await has_records(volunteer, READER, CHARTER_KEY) == [True]
-            assert not any(await has_records(volunteer, READER, *keys))
-        assert len(asked & {CHARTER_KEY, *keys}) == 3
 
 
 async def test_one_trusted_node_suffices():
