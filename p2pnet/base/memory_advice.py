@@ -22,7 +22,7 @@ def join_advice(name: str, peer: str, limit_bytes: int) -> str:
 
 
 def refusal_text(name: str, reason: str) -> str:
-    """A node's reason not to place a network, for the user. Older nodes give no command."""
+    """A node's reason not to place a network, for the user. Only some reasons name a command."""
     return reason if reason.startswith(_JOIN) else f"{name} cannot be placed: {reason}"
 
 

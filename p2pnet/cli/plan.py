@@ -268,7 +268,7 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
     from p2pnet.graph.round_needs import PROCESS_BYTES
 
     rounds = found["rounds"]
-    if not rounds or "outlook" not in rounds:  # older nodes do not report this
+    if not rounds:
         return
     yield from found.get("participation", {}).get("warnings", ())
     for role, needs in rounds.get("needs", {}).items():
@@ -277,7 +277,7 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
             f"A {role} node needs {sizes['memory_bytes']} of memory and {sizes['disk_bytes']} of "
             f"disk, and transfers about {sizes['round_bytes']} per round."
         )
-        if role == "volunteer" and 0 < needs.get("least_memory_bytes", 0) < needs["memory_bytes"]:
+        if role == "volunteer" and 0 < needs["least_memory_bytes"] < needs["memory_bytes"]:
             yield (
                 f"With less, down to {sizes['least_memory_bytes']}, it reads the weights from its "
                 "disk, layer by layer."
@@ -305,8 +305,8 @@ def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
 
 
 def _workers_text(found: dict[str, Any]) -> Iterator[str]:
-    workers = found.get("workers")  # older nodes do not report this
-    if workers and workers["offered"] > 1:
+    workers = found["workers"]
+    if workers["offered"] > 1:
         advice = f": {workers['advice']}" if workers["advice"] else ""
         yield f"A step uses {workers['used']} of a host's {workers['offered']} cores{advice}."
 
@@ -330,8 +330,7 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
         memory = format_size(row["memory_bytes"])
         step, score = f"{row['step_ms']:.1f} ms", f"{row['score']:.1f} ms"
         yield line.format(row["vnode"], row["peer_id"], memory, step, score, row["group"]).rstrip()
-    # Older nodes do not report replicas.
-    others = dict.fromkeys(p for row in found["placements"] for p in row.get("copies", ()))
+    others = dict.fromkeys(p for row in found["placements"] for p in row["copies"])
     if others:
         yield f"Other replicas on: {', '.join(others)}"
     if "training" in found:
@@ -353,13 +352,13 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
             f"{predicted['step_ms']:.0f} ms ({predicted['samples_per_s']:.0f} samples/s), "
             f"{host['ms']:.0f} ms of it on {host['peer_id']}{transfer}."
         )
-        if better := predicted.get("pipelined"):  # older nodes do not report this
+        if better := predicted["pipelined"]:
             yield (
                 f"With `micro_batches: {better['micro_batches']}` in its spec: about "
                 f"{better['step_ms']:.0f} ms."
             )
     yield from _workers_text(found)
-    for row in found.get("copies", ())[1:]:
+    for row in found["copies"][1:]:
         yield (
             f"With {row['copies']} replicas of each VNode: about {row['step_ms']:.0f} ms "
             f"({row['samples_per_s']:.0f} samples/s), {row['exchange_ms']:.0f} ms of it all-reduce."
@@ -381,5 +380,5 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
         yield f"... and {len(found['rejected']) - _ROWS_MAX} more; --json shows all"
     for warning in found["warnings"]:
         yield Styled(f"Warning: {warning['text']}.", fg="yellow")
-    if warning := found.get("kernel_warning"):  # older nodes do not report this
+    if warning := found["kernel_warning"]:
         yield Styled(f"Warning: {warning}.", fg="yellow")

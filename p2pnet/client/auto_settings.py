@@ -15,7 +15,6 @@ from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import has_default_split, is_splittable
 from p2pnet.graph.draft import AUTO, DTYPE, OFF, USUAL_BATCH
-from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.v1 import control_pb2
 from p2pnet.v1.vnode_pb2 import RoomRequest
@@ -56,10 +55,9 @@ async def plan(
     )
     found = dict(json.loads((await session.ask_node(request, PLAN_TIMEOUT_S)).json))
     if found.get("rounds") and (await session.policy()).community_id:
-        needs = found["rounds"].get("needs", {}).get("volunteer", {})
-        least_bytes = needs.get("least_memory_bytes") or host_bytes(graph)  # from 0.6.0 on
-        found["participation"] = await participation(session, least_bytes)
-        trainers = math.ceil(found["rounds"].get("trainers", 1))  # 0.2.0 does not report them
+        needs = found["rounds"]["needs"]["volunteer"]
+        found["participation"] = await participation(session, needs["least_memory_bytes"])
+        trainers = math.ceil(found["rounds"]["trainers"])
         stored = RoomRequest(digests=request.states.values())
         found["disk_error"] = await why_disk_is_short(session, graph, stored, trainers)
     return found

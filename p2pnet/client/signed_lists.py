@@ -156,5 +156,5 @@ def _list_in(held: records_pb2.HeldRecord) -> records_pb2.SignedService:
 
 def _add(lists: ListStore, found: Iterable[records_pb2.SignedService]) -> None:
     for signed in found:
-        with suppress(RemoteError):  # skips lists that a newer version wrote
+        with suppress(RemoteError):  # skips invalid lists
             lists.add(signed)

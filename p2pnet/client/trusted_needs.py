@@ -51,7 +51,7 @@ async def why_disk_is_short(
         may_aggregate = offer.memory_bytes >= least_memory_bytes(graph, 0, aggregates=True)
         needed = trusted_needs(graph, trainers if may_aggregate else 0, kept=kept).disk_bytes
         room_bytes, reply = offer.disk_bytes, replies.get(record.peer_id)
-        if reply is not None and not reply.HasField("refusal"):  # from version 0.5.0 on
+        if reply is not None and not reply.HasField("refusal"):
             room_bytes = min(room_bytes, reply.room_bytes)
         if room_bytes < needed:
             return (

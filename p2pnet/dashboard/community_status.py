@@ -104,9 +104,8 @@ def status_of(seen: Observed) -> dict[str, Any]:
 
 
 def _job_of(job: JobSummary, names: Mapping[str, str]) -> dict[str, Any]:
-    progress = job.progress
-    if not job.HasField("progress"):  # it has ended, or the trusted node runs 0.4.0
-        progress = JobProgress(steps_done=job.step, seconds_left=job.seconds_left)
+    has_ended = not job.HasField("progress")
+    progress = JobProgress(steps_done=job.step) if has_ended else job.progress
     row = {
         "network": job.name,
         **fields(job, "network_id state detail step steps in_rounds note"),
@@ -188,7 +187,7 @@ def _why_without_work(offer: Capabilities, status: Row) -> str:
         return "no job is running"
     if jobs and not any(job["in_rounds"] for job in jobs):
         return "this job does not train in rounds, so volunteers take no part"
-    if cost and _least_memory(cost) > offer.memory_bytes:
+    if cost and cost["least_memory_bytes"] > offer.memory_bytes:
         return f"it contributes too little memory for {cost['network']}"
     return ""
 
@@ -223,8 +222,8 @@ def _sentences(seen: Observed, status: Row) -> Iterator[tuple[str, str]]:
         yield "release", f"{number}{release['name']}"
     if cost := status["cost"]:
         yield "cost", _cost_text(cost, seen.offer)
-    if machine and (traffic := traffic_text(seen.figures)):
-        yield "traffic", traffic
+    if machine:
+        yield "traffic", traffic_text(seen.figures)
 
 
 def _job_text(seen: Observed, status: Row) -> str:
@@ -298,14 +297,9 @@ def _cost_text(cost: Row, offer: Capabilities | None) -> str:
         )
     if offer is not None and 0 < offer.memory_bytes < cost["memory_bytes"]:
         text += f"; this machine offers {format_size(offer.memory_bytes)}, so "
-        least_bytes = _least_memory(cost)
+        least_bytes = cost["least_memory_bytes"]
         if offer.memory_bytes >= least_bytes:
             text += "it may read the weights from its disk, and lack the memory for long samples"
         else:
             text += f"raise --memory to at least {format_size(least_bytes)}"
     return text
-
-
-def _least_memory(cost: Row) -> int:
-    """Trusted nodes before version 0.6.0 know only the memory for all weights."""
-    return int(cost["least_memory_bytes"] or cost["memory_bytes"])

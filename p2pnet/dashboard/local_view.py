@@ -75,9 +75,7 @@ def local_usage_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
 
 
 def traffic_text(reply: control_pb2.FiguresReply) -> str:
-    """Describes the node's traffic; "" for a node of an earlier version."""
-    if not reply.HasField("traffic"):
-        return ""
+    """Describes the node's traffic."""
     traffic = reply.traffic
     limit = f" of {format_size(traffic.month_limit_bytes)}" if traffic.month_limit_bytes else ""
     return (

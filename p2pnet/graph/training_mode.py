@@ -14,7 +14,7 @@ from collections.abc import Collection
 
 from p2pnet.graph import fixed_shape_memory, packed_memory
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import USUAL_BATCH
+from p2pnet.graph.draft import LOCAL, OFF, USUAL_BATCH
 from p2pnet.graph.packed import training_graph
 
 SLOW_FLOPS = 5 * 10**9  # per second, of a busy old core
@@ -178,3 +178,13 @@ def mode_of(graph: CompiledGraph, tokens: int = 0) -> TrainingMode:
 def whole_steps(tokens: int) -> int:
     """Rounds a length up to a multiple of `TOKEN_STEP`."""
     return -(-tokens // TOKEN_STEP) * TOKEN_STEP
+
+
+def keeps_states(graph: CompiledGraph) -> bool:
+    """Whether hosts keep an in-memory snapshot of their states until they take the next one.
+
+    They do not if some states are frozen, or if decided steps may be recomputed for verification.
+    """
+    if graph.learning == LOCAL:
+        return True
+    return graph.checked == OFF and not any(map(graph.is_frozen, graph.vnodes()))

@@ -96,7 +96,7 @@ def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> s
         template = "it has ended"
     if not template:
         return f"{event.replace('_', ' ')}: {fields_text(fields)}"
-    words = defaultdict[str, str](lambda: "?")  # for fields that an older version did not send
+    words = defaultdict[str, str](lambda: "?")  # for fields that a stored event lacks
     words |= {name: value_text(value, ", ") for name, value in {**fields, "who": who}.items()}
     if "peer_name" in fields:
         words["peer"] = f"{fields['peer_name']} {words['peer']}"

@@ -179,7 +179,7 @@ class BandwidthProbe:
         return line_pb2.EchoReply(data=request.data if request.back else b"")
 
     async def _measure(self, peer_id: str) -> Measurement:
-        """Raises RemoteError if the peer is unreachable or too old to support echoes."""
+        """Raises RemoteError if the peer is unreachable."""
         await self._took_s(peer_id, 0, back=False)  # connects
         empty_s = min([await self._took_s(peer_id, 0, back=False) for _ in range(3)])
         for size in SIZES:

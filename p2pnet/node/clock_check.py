@@ -35,7 +35,7 @@ CLOCKS_ASKED_MAX = 7
 CLOCK_TIMEOUT_S = 5.0
 CLOCK_POLL_S, JOINING_POLL_S = 10.0, 1.0  # between checks for a jump or a due comparison
 COMPARE_SOON_S, LATER_S = 20.0, 3600.0  # the first and the longest pause between comparisons
-_NO_NETWORK = "0" * 32  # any list of events ends with the time, also in earlier versions
+_NO_NETWORK = "0" * 32  # any list of events ends with the time
 _EFFECT = "so this node may find no charter or data, and get no work"
 _FIX = (
     "set the time zone and turn on automatic time (on Linux: `sudo timedatectl set-ntp true`; in "

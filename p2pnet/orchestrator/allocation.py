@@ -35,7 +35,6 @@ def allocate_requests(
 
     `history` ends with the claim; `step` and `states` are the snapshot to start from.
     """
-    terms = history.terms.signed
     rows, followed = locations(history.term, replicas), by_host(others(replicas))
     requests: dict[str, pnode_pb2.AllocateRequest] = {}
     for host, both in by_host(replicas).items():
@@ -55,8 +54,7 @@ def allocate_requests(
             claim=claim,
             standbys=following,
             access=history.access,
-            job=terms[0] if terms else None,
-            terms=terms,
+            terms=history.terms.signed,
         )
     return requests
 
@@ -102,9 +100,7 @@ class PendingAllocation:
         self.why_not = ""
         self._network = network
         self._asked: dict[str, None] = {}  # hosts that have not answered yet
-        # Hosts that answered BUSY last time. One that is too old to read the network's log always
-        # will.
-        self._busy: dict[str, None] = {}
+        self._busy: dict[str, None] = {}  # hosts that answered BUSY last time
         self._acceptances: list[common_pb2.Signed] = []
 
     @property

@@ -69,11 +69,7 @@ class PlannerShell:
         answers = await asyncio.gather(*(self._describe(peer) for peer in request.probe))
         found = dict(zip(request.probe, answers, strict=True))
         absent = tuple(peer for peer, reply in found.items() if reply is None)
-        rooms = {
-            peer: reply.room_bytes
-            for peer, reply in found.items()
-            if reply is not None and reply.HasField("room_bytes")  # older versions omit it
-        }
+        rooms = {peer: reply.room_bytes for peer, reply in found.items() if reply is not None}
         members = [member for member in self._swarm.members() if member.alive]
         barred = {*request.exclude, *absent}
         policy, now_ms = self._swarm.policy(), wall_ms()

@@ -99,7 +99,7 @@ class Overview:
         if job.end is not None:
             row.state, row.detail = job.end.state, job.end.detail
         elif (status := self._status_of(log.network_id)) is not None:
-            step, row.seconds_left = status.step, status.job.progress.seconds_left
+            step = status.step
             row.progress.CopyFrom(status.job.progress)
             if status.state != "training":
                 row.state, row.detail = "waiting", status.detail

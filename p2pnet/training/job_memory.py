@@ -58,10 +58,9 @@ async def check_job_fits(
         request = DescribeRequest(network_id=status.network_id, weights=weights, without=without)
         missing = dict.fromkeys(peers, 0)
         for peer, reply in (await call_each(session, peers, request, ROOM_TIMEOUT_S)).items():
-            if reply.HasField("room_bytes"):
-                shared = sum(weights.get(key, 0) for key in reply.weights)
-                needed = min(least_bytes, host_bytes(graph, tokens=tokens) - shared)
-                missing[peer] = needed - reply.room_bytes
+            shared = sum(weights.get(key, 0) for key in reply.weights)
+            needed = min(least_bytes, host_bytes(graph, tokens=tokens) - shared)
+            missing[peer] = needed - reply.room_bytes
         return min((size_bytes, peer) for peer, size_bytes in missing.items())
 
     async def fits_without(network_ids: Sequence[str]) -> bool:

@@ -7,7 +7,7 @@ from p2pnet.base.waits import Wait
 COMPUTING_STEP = "its hosts compute a step"
 PREPARING_DATA = "its orchestrator fetches the data, or validates"
 BETWEEN_ROUNDS = "the model is being saved or tested"
-# A status has only a sentence, in released versions too. Any other is reported as a stall.
+# A status has only a sentence. Any other is reported as a stall.
 _ORDINARY_REASONS = frozenset({
     COMPUTING_STEP,
     PREPARING_DATA,

@@ -104,12 +104,9 @@ class VerifiedSteps(StepVerifier):
                 return assignment
             case Compare() as found:
                 network.emit("repeated", step=step, epoch=network.term, within_rounding=True)
-                if network.feeder.begin.says_fed:
-                    self._to_compare = step, found
-                    which = orchestrator_pb2.WhichBatch(epoch=network.term, step=step)
-                    network.send_to_feeder(orchestrator_pb2.TrainEvent(which=which))
-                else:
-                    self._compare(step, found)
+                self._to_compare = step, found
+                which = orchestrator_pb2.WhichBatch(epoch=network.term, step=step)
+                network.send_to_feeder(orchestrator_pb2.TrainEvent(which=which))
             case Unverifiable(without):
                 for host in without:
                     network.hosts.exclude_temporarily(host, network.now)
@@ -138,7 +135,7 @@ class VerifiedSteps(StepVerifier):
         else:
             self._compare(step, found, fed.answers, fed.micro_batches)
 
-    def _compare(self, step: int, found: Compare, answers: int = 0, packs: int = 0) -> None:
+    def _compare(self, step: int, found: Compare, answers: int, packs: int) -> None:
         """Sends the comparison requests for a step.
 
         `answers` is the batch's number of targets according to the feeder; 0 uses the loss's host.
@@ -227,8 +224,7 @@ class VerifiedSteps(StepVerifier):
         That requires the feeder to still have the batches since the previous commit.
         """
         network, before = self._network, self._network.history.before
-        held_after = network.feeder.held_after
-        if before is None or held_after is None or held_after > before.step:
+        if before is None or network.feeder.held_after > before.step:
             return False
         step = network.committed_step
         for host, is_faulty in verdicts.items():

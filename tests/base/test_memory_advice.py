@@ -23,5 +23,5 @@ def test_memory_is_rounded_up(size_bytes: int, size: str) -> None:
     assert text.startswith(f"`p2pnet join --memory {size}`")
 
 
-def test_an_older_nodes_reason_is_introduced() -> None:
+def test_a_reason_without_a_command_is_introduced() -> None:
     assert refusal_text("lm", "it is too small") == "lm cannot be placed: it is too small"

@@ -44,9 +44,6 @@ async def test_generations_add_up_even_if_one_is_cancelled(tmp_path: Path) -> No
 
         rows = await community_credits(session)
         assert {row["peer_id"]: row["samples"] for row in rows} == expected
-        for name in "ab":  # as in earlier versions
-            swarm[name].methods.pop("Orchestrator/Overview")
-        assert await community_credits(session) == rows
 
         for node in trusted:
             swarm.kill(node)

@@ -99,7 +99,7 @@ def test_refusing_host_is_retried_with_backoff(code: str) -> None:
 
 
 def test_host_that_is_busy_twice_is_excluded() -> None:
-    """A host that is too old to read the network's log always answers BUSY."""
+    """A host that cannot read the network's log always answers BUSY."""
     one = SingleController(hosts=(B, C))
     one.refuses[B] = common_pb2.REFUSAL_CODE_BUSY
     one.feed(m.Begin("submitted"))

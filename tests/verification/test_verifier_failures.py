@@ -33,7 +33,7 @@ BATCH = {output_name(0, "x"): b"digest"}
 class Network:
     """A ready network with two replicas, whose recoveries are only recorded."""
 
-    def __init__(self, *, says_fed: bool = False) -> None:
+    def __init__(self) -> None:
         self.recoveries: list[tuple[str, str]] = []
         manifest = common_pb2.Signed()
         self.state = state = ControllerState(
@@ -49,7 +49,7 @@ class Network:
             term=1,
         )
         state.placed(dict.fromkeys(GRAPH.vnodes(), (HOST, VERIFIER)))
-        state.assignment, state.feeder.begin.says_fed = state.assignment.keeping(1), says_fed
+        state.assignment = state.assignment.keeping(1)
         arbiter = Arbiter(ALL, Reputation(), lambda: 0.0)
         self.verifier = VerifiedSteps(state, StepVerification(GRAPH, arbiter), Journal())
 
@@ -68,6 +68,11 @@ class Network:
         for host, fingerprint in fingerprints.items():
             assert self.verifier.reported(host, (host,), self.report(host, fingerprint))
         assert self.verifier.complete(1, 0, is_last=False) is None
+
+    def compare(self) -> None:
+        """Takes step 1 as far as the request for a comparison."""
+        self.complete(COMPARABLE)
+        self.verifier.fed(TrainFed(epoch=1, step=1, digests=BATCH))
 
     def calls(self) -> list[m.CallHost]:
         return [effect for effect in self.state.out if isinstance(effect, m.CallHost)]
@@ -104,7 +109,7 @@ def test_host_whose_results_repeatedly_cannot_be_compared_is_excluded() -> None:
     network = Network()
     for _ in range(BLAMES):
         assert not network.excluded()
-        network.complete(COMPARABLE)
+        network.compare()
         assert network.verifier.compared(m.HostFailed(network.calls()[-1], "no tensors")) is None
     why = f"peer {short(VERIFIER)} cannot verify step 1: no tensors"
     assert (network.recoveries, network.excluded()) == ([(why, "")] * BLAMES, {HOST})
@@ -113,14 +118,14 @@ def test_host_whose_results_repeatedly_cannot_be_compared_is_excluded() -> None:
 def test_timeout_of_a_comparison_doubles_only_when_it_has_expired() -> None:
     network = Network()
     for seconds in (1, 60, 120, 1):
-        network.complete(COMPARABLE)
+        network.compare()
         network.state.now += seconds
         network.verifier.compared(m.HostFailed(network.calls()[-1], "no answer"))
     assert [call.timeout_s for call in network.calls()] == [60, 60, 120, 240]
 
 
 def test_comparison_waits_for_the_feeders_digests_of_that_step() -> None:
-    network = Network(says_fed=True)
+    network = Network()
     network.complete(COMPARABLE)
     network.verifier.fed(TrainFed(epoch=1, step=2, digests=BATCH))
     network.verifier.fed(TrainFed(epoch=0, step=1, digests=BATCH))
@@ -130,7 +135,7 @@ def test_comparison_waits_for_the_feeders_digests_of_that_step() -> None:
 
 
 def test_feeders_digests_are_ignored_during_a_recovery() -> None:
-    network = Network(says_fed=True)
+    network = Network()
     network.complete(COMPARABLE)
     network.state.phase = Phase.PLANNING
     network.verifier.fed(TrainFed(epoch=1, step=1, digests=dict.fromkeys(BATCH, b"other")))
@@ -138,7 +143,7 @@ def test_feeders_digests_are_ignored_during_a_recovery() -> None:
 
 
 def test_host_that_contradicts_the_feeder_is_excluded_without_a_verdict() -> None:
-    network = Network(says_fed=True)
+    network = Network()
     network.complete(COMPARABLE)
     network.verifier.fed(TrainFed(epoch=1, step=1, digests=dict.fromkeys(BATCH, b"other")))
     assert (network.calls(), network.excluded(), network.state.verdicts) == ([], {HOST}, [])

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pnet.cli.options import Command, CommonOptions, client_options, query
-from p2pnet.errors import P2PNetError, RefusedError, UsageError
+from p2pnet.errors import P2PNetError, UsageError
 
 if TYPE_CHECKING:
     from p2pnet.inspection.doctor import Finding
@@ -59,7 +59,7 @@ def _examine(common: CommonOptions) -> list[Finding]:
     from p2pnet.inspection import doctor as examine
     from p2pnet.inspection.describe import member_json
     from p2pnet.node.private_swarm import read_key
-    from p2pnet.v1.control_pb2 import CheckReachReply, CheckReachRequest
+    from p2pnet.v1.control_pb2 import CheckReachRequest
 
     found: list[examine.Finding] = []
     sources, alive, clocks = None, [], None
@@ -70,12 +70,10 @@ def _examine(common: CommonOptions) -> list[Finding]:
             found += examine.of_program(info)
             alive = [row["peer_id"] for row in members if row["state"] == "alive"]
             clocks = client.run(examine.compare_clocks(client.session))
-            try:
-                checked = client.run(client.session.ask_node(CheckReachRequest()))
-                sources, tests = list(checked.bootstrap), list(examine.of_reach(checked))
-            except RefusedError:  # the node runs an older version
-                checked, tests = CheckReachReply(), []
-            found += examine.of_swarm(info.peer_id, members, announces=checked.announces) + tests
+            checked = client.run(client.session.ask_node(CheckReachRequest()))
+            sources = list(checked.bootstrap)
+            found += examine.of_swarm(info.peer_id, members, announces=checked.announces)
+            found += examine.of_reach(checked)
     except UsageError:
         found.append(examine.Finding("node", "none runs here", "start one with `p2pnet join`"))
     except P2PNetError as error:

@@ -2,8 +2,7 @@
 
 Leaving first writes the file `left_community`, which keeps `join` from starting the node. A second
 file exists during the deletion, so that `join` finishes an interrupted one, and no node starts with
-half of its files. Both are empty, since the disk may be full. The remembered link stays, so that a
-version that does not know these files runs a member, and not an open node.
+half of its files. Both are empty, since the disk may be full. The remembered link stays.
 """
 
 from __future__ import annotations

@@ -14,17 +14,16 @@ from p2pnet.client.connection import online_trusted
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.log_reading import read_log
 from p2pnet.client.machine_names import machine_names
-from p2pnet.client.replicated_logs import find_logs, read_replicated_log
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import LISTS_ASKED_MAX, find, find_all, find_names, publish
 from p2pnet.community.charters import charters
 from p2pnet.community.membership import communities
 from p2pnet.community.membership.trusted_overview import ask_overview
-from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.graph.compiler import from_json
 from p2pnet.inspection import verdicts
 from p2pnet.inspection.describe import fields
-from p2pnet.log.community_credits import COUNTS, ROUND_COUNTS, by_peer, credits_in, current_logs
+from p2pnet.log.community_credits import COUNTS, ROUND_COUNTS
 from p2pnet.net import identity
 from p2pnet.records.display_names import choose
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
@@ -70,16 +69,8 @@ async def community_credits(session: Session) -> list[dict[str, Any]]:
     community, _ = await communities.joined(session)
     await Recipients(session, community).check_any_is_up()
     online = await online_trusted(session, community)
-    try:
-        reply = await ask_overview(session, online, OverviewRequest(all_credits=True))
-        found = list(reply.credits)
-    except UnreachableError:  # earlier versions only serve the logs
-        logs = await find_logs(session) | await find_logs(session, closed=True)
-        if not logs:
-            raise
-        histories = [await read_replicated_log(session, log) for log in logs.values()]
-        own = current_logs(community.community_id, histories)
-        found = list(by_peer(row for log in own for row in credits_in(log)).values())
+    reply = await ask_overview(session, online, OverviewRequest(all_credits=True))
+    found = list(reply.credits)
     found.sort(key=lambda row: (-row.samples, -row.flops_per_sample, row.peer_id))
     names = await credited_names(session, [row.peer_id for row in found])
     counts = " ".join(("peer_id", *COUNTS, *ROUND_COUNTS))

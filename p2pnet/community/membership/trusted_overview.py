@@ -20,14 +20,14 @@ async def ask_overview(
     """Asks one of the `online` trusted nodes, and the orchestrators of the jobs that it names.
 
     Raises:
-        UnreachableError: none answers. Those of earlier versions do not.
+        UnreachableError: none answers.
     """
     for peer_id in random.sample(online, len(online)):
         with suppress(P2PNetError):
             reply = await connection.call(peer_id, request, timeout_s=OVERVIEW_TIMEOUT_S)
             break
     else:
-        raise UnreachableError("the trusted nodes do not answer, or run a version before 0.3.0")
+        raise UnreachableError("the trusted nodes do not answer")
     orchestrators = {job.orchestrator for job in reply.jobs if job.state in UNDER_WAY}
     for_jobs = OverviewRequest(peer_id=request.peer_id, all_machines=request.all_machines)
     for other in orchestrators.intersection(online) - {peer_id}:

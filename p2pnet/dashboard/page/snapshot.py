@@ -70,7 +70,7 @@ def _is_complete(view: Mapping[str, Any]) -> bool:
     if state and state["state"] == "offline":
         raise _unreadable("too few trusted nodes are online")
     if state and state["state"] == "unknown":
-        raise _unreadable("the trusted nodes do not answer, or run a version before 0.3.0")
+        raise _unreadable("the trusted nodes do not answer")
     return not any(_missing(view)) and not any(_missing_details(view))
 
 

@@ -5,7 +5,7 @@
 The relay only copies bytes, so TLS and Noise stay end-to-end, and a relay can neither read nor
 change anything. Callers arrive through a tunnel on the relay's libp2p port
 (`p2pnet.net.nat.tunnel`), or on random ports that it reserves for the peer. Firewalls usually block
-those ports, but any libp2p peer and any earlier version can dial them. Runs on trio.
+those ports, but any libp2p peer can dial them. Runs on trio.
 """
 
 from __future__ import annotations
@@ -162,9 +162,7 @@ class Relay:
         reservation.scope.deadline = trio.current_time() + RESERVED_S
         rate = int(min(self.pace.bytes_per_s, _RATE_MAX))
         port = self._own_port(peer_id)
-        return reach_pb2.RelayReply(
-            ports=reservation.ports, meet=port, bytes_per_s=rate, tunnels=True
-        )
+        return reach_pb2.RelayReply(ports=reservation.ports, meet=port, bytes_per_s=rate)
 
     def _own_port(self, peer_id: str) -> int:
         """The libp2p port that this node announces for the IP version that a peer uses."""
@@ -314,8 +312,7 @@ class RelayRoute:
 
     Attributes:
         ports: the reserved ports, in the order of this node's listeners.
-        meet: the relay's port on which this node picks up callers.
-        tunnels: whether the relay also accepts tunnels on that port.
+        meet: the relay's port on which this node picks up callers, and which accepts tunnels.
         tunnelled: whether callers use the tunnel, because the reserved ports are blocked.
     """
 
@@ -324,7 +321,6 @@ class RelayRoute:
     ports: tuple[int, ...]
     meet: int
     bytes_per_s: int = 0  # the relay's bandwidth limit; 0 if unknown
-    tunnels: bool = False
     tunnelled: bool = False
 
     @property
@@ -386,9 +382,7 @@ class RelayClient:
             self._routes.pop(relay, None)
             raise
         tunnelled = relay in self._routes and self._routes[relay].tunnelled
-        route = RelayRoute(
-            relay, host, ports, reply.meet, reply.bytes_per_s, reply.tunnels, tunnelled
-        )
+        route = RelayRoute(relay, host, ports, reply.meet, reply.bytes_per_s, tunnelled)
         self._routes[relay] = route
         return route
 

@@ -6,7 +6,7 @@ So a relay needs no additional port to be opened in its firewall. The protocol i
 gRPC opens its connections itself, and can use an HTTP proxy. Runs on trio.
 
 A member record announces a tunnel as the relay's own multiaddr, which ends in the relay's peer id,
-and as the gRPC target "relay:HOST:PORT". Versions without tunnels skip both.
+and as the gRPC target "relay:HOST:PORT".
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Sanitizes the human-readable fields of the messages that peers exchange.
 
 They quote exceptions, which may have local paths, and end up in terminals and logs. Both sides
-sanitize them, since the other one may be older or hostile. Signed statements are not touched.
+sanitize them, since the other one may be hostile. Signed statements are not touched.
 """
 
 from __future__ import annotations

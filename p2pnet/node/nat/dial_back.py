@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Sequence
-from contextlib import suppress
 
 import trio
 
-from p2pnet.base.keys import parse_message
+from p2pnet.base.keys import parse_message, short
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.gossip.gossip_events import Member
 from p2pnet.gossip.gossip_shell import Gossip
@@ -16,6 +16,8 @@ from p2pnet.net.interfaces import in_our_networks
 from p2pnet.net.multiaddr import can_dial, ip_group, is_loopback, parse
 from p2pnet.net.network import Network
 from p2pnet.v1 import reach_pb2
+
+logger = logging.getLogger(__name__)
 
 REACH_PROTOCOL = "/p2pnet/reach/1"
 TESTERS = 3
@@ -88,12 +90,14 @@ class DialBack:
         answers: list[Sequence[int]] = []
 
         async def ask(peer_id: str, is_outsider: bool) -> None:
-            with suppress(RemoteError):  # the peer runs an older version, or is gone
+            try:
                 reply = await self._network.request(
                     peer_id, REACH_PROTOCOL, request, timeout_s=ASK_PEER_S
                 )
                 answers.append(parse_message(reach_pb2.ReachReply, reply).reached)
                 self.outsider_has_answered |= is_outsider
+            except RemoteError as error:
+                logger.info("peer %s did not test this node's ports: %s", short(peer_id), error)
 
         async with trio.open_nursery() as nursery:
             for peer_id in self._pick_testers():

@@ -75,8 +75,6 @@ class Reachability:
         # relays whose ports are unreachable, with the time to retry
         self._closed: dict[str, float] = {}
         self._closed_for_s: dict[str, float] = {}  # the wait after the next failure
-        # relays that work only through a tunnel, with the time to retry
-        self._firewalled: dict[str, float] = {}
         self._dial_back = DialBack(self.network, self.gossip, self.rng)
         self._mapped: Mapped | None = None
         self._map_at = -math.inf
@@ -235,11 +233,7 @@ class Reachability:
         return DIRECT if 2 * sum(answers) >= len(answers) else BY_RELAY
 
     async def _renew_relays(self) -> None:
-        """Renews the relays in use, and asks further members if there are too few.
-
-        Older versions cannot use tunnels. So while a relay needs a tunnel, each call asks one more
-        member whether it has open ports and can replace it.
-        """
+        """Renews the relays in use, and asks further members if there are too few."""
         using = [way.relay for way in self.ways]
         now = trio.current_time()
         others = [
@@ -248,15 +242,6 @@ class Reachability:
         for peer_id in to_ask(using, others, self.rng):
             if peer_id in using or len(self.ways) < RELAYS:
                 await self._ask_relay(peer_id, is_new=peer_id not in using)
-        tunnelled = [way.relay for way in self.ways if way.tunnelled]
-        spare = [
-            peer for peer in others if peer not in using and self._firewalled.get(peer, now) <= now
-        ]
-        if tunnelled and spare and [way.relay for way in self.ways] == using:
-            await self._ask_relay(self.rng.choice(spare), is_new=True)
-            if len(self.ways) > RELAYS:
-                newest = self.ways[-1]
-                self.relayed.leave(newest.relay if newest.tunnelled else tunnelled[0])
 
     async def _ask_relay(self, peer_id: str, *, is_new: bool) -> None:
         """Asks a member to relay. A new relay is used only if a test connection through it
@@ -270,9 +255,8 @@ class Reachability:
         if not is_new or await self.leads_here(way.host, way.ports[LIBP2P_LISTENER], ""):
             self._closed_for_s.pop(peer_id, None)
             return
-        if way.tunnels and await self.leads_here(way.host, way.meet, self.network.peer_id):
+        if await self.leads_here(way.host, way.meet, self.network.peer_id):
             self.relayed.use_tunnel(peer_id)
-            keep_latest(self._firewalled, peer_id, trio.current_time() + CLOSED_S, CLOSED_MAX)
         else:
             logger.info("no relay: peer %s is busy, or has a firewall", short(peer_id))
             self.relayed.leave(peer_id)

@@ -21,8 +21,7 @@ class Feeder:
         dirty: a feeder may have started steps after the commit, so a new run needs a new term.
         waits: it is connected, but its run has not started yet.
         begin: its first message.
-        held_after: it still has all batches after this step. -1 until its run starts; None if
-            it drops batches once they are committed.
+        held_after: it still has all batches after this step. -1 until its run starts.
     """
 
     stream: int | None = None
@@ -32,7 +31,7 @@ class Feeder:
     dirty: bool = False
     waits: bool = False
     begin: orchestrator_pb2.TrainBegin = field(default_factory=orchestrator_pb2.TrainBegin)
-    held_after: int | None = None
+    held_after: int = -1
 
     @property
     def connected(self) -> bool:
@@ -47,7 +46,7 @@ class Feeder:
         """Registers a new feeder."""
         self.stream, self.peer_id, self.allowed = event.feeder, event.peer_id, event.allowed
         begin = self.begin = event.begin
-        self.held_after = int(begin.first_step_held) - 1 if begin.keeps_more else None
+        self.held_after = int(begin.first_step_held) - 1
         self.last_step = None
         self.waits = True
 

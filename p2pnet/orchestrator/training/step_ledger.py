@@ -7,7 +7,7 @@ decided in order.
 A snapshot is taken after each step divisible by `cut_every`, on request, and when the last one is
 too old. Replicating it takes long on a slow link. Hosts keep a periodic snapshot in memory until
 the next one, so training continues, and decisions pause only before a host might drop the snapshot
-that is being stored. For any other snapshot, or with hosts of older versions, decisions pause
+that is being stored. For any other snapshot, or without `keeps_states`, decisions pause
 immediately. `local` VNodes do not wait for decisions: they keep two periodic snapshots, and can
 take no others except after a run's last step. Steps never wait for a snapshot to be committed.
 
@@ -36,7 +36,6 @@ class Reported:
         squares: the squared norm of each gradient tensor, if gradients are clipped.
         results: (shard, loss, correct, samples) for each data-parallel shard computed here.
         attempt: the number of the replica assignment under which the step was computed.
-        keeps: the host keeps each periodic snapshot in memory until the next one.
     """
 
     vnodes: tuple[str, ...]
@@ -48,7 +47,6 @@ class Reported:
     squares: tuple[float, ...] = ()
     results: tuple[tuple[int, float, int, int], ...] = ()
     attempt: int = 0
-    keeps: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +161,7 @@ class StepLedger:
         cut_every: the interval of periodic snapshots, in steps.
         window: how many undecided steps VNodes may work on.
         local: VNodes apply gradients before a step is decided.
+        keeps_states: hosts keep each periodic snapshot in memory until the next one.
         clips: reports include squared norms.
         norms_kept: how many decided steps' norms are remembered.
         attempt: the current replica assignment's number; other reports are ignored.
@@ -178,6 +177,7 @@ class StepLedger:
     cut_every: int
     window: int = 2
     local: bool = False
+    keeps_states: bool = False
     clips: bool = False
     norms_kept: int = 1
     attempt: int = 0
@@ -190,7 +190,6 @@ class StepLedger:
     decided: int = field(init=False)
     saved: int = field(init=False)
     _storing: int | None = field(init=False, default=None)
-    _keeps: bool = field(init=False, default=False)  # true of all hosts; see `Reported`
     # Undecided steps: step -> VNode -> its report.
     _held: dict[int, dict[str, Reported]] = field(init=False, default_factory=dict)
     _progress_at: float | None = field(init=False, default=None)
@@ -340,7 +339,8 @@ class StepLedger:
         if self.local:
             one_after = next_snapshot + self.cut_every
             return following <= next_snapshot and following + self.window < one_after
-        return self._keeps and self._storing % self.cut_every == 0 and following < next_snapshot
+        is_kept = self.keeps_states and self._storing % self.cut_every == 0
+        return is_kept and following < next_snapshot
 
     def _decide(self, now: float) -> Decide | NotFinite:
         step = self.decided + 1
@@ -352,7 +352,7 @@ class StepLedger:
         if self.clips and not math.isfinite(norm):
             self._diverged = True
             return NotFinite(step)
-        self.decided, self._keeps = step, all(report.keeps for report in reports.values())
+        self.decided = step
         if self.clips:
             self.norms = (*self.norms, norm)[-self.norms_kept :]
         loss = _loss_of(list(whole.values()))

@@ -11,7 +11,7 @@ import math
 from p2pnet.base.core import Tick
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import LOCAL
-from p2pnet.graph.training_mode import mode_of
+from p2pnet.graph.training_mode import keeps_states, mode_of
 from p2pnet.hops.timings import STEP_STALL_S, WORKING_EVERY_S
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -117,6 +117,7 @@ class SynchronousTraining(TrainingStrategy):
             cut_every=graph.cut_every,
             window=graph.window,
             local=graph.learning == LOCAL,
+            keeps_states=keeps_states(graph),
             clips=graph.clip_norm > 0,
             norms_kept=graph.staleness + 1,
             attempt=network.assignment.number,
@@ -209,7 +210,6 @@ class SynchronousTraining(TrainingStrategy):
                 tuple(held.squares),
                 tuple((row.lane, row.loss, row.correct, row.samples) for row in held.lanes),
                 report.id.attempt,
-                held.keeps_states,
             )
         )
 

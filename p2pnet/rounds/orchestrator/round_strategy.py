@@ -273,10 +273,7 @@ class RoundStrategy(TrainingStrategy):
             self._workers.tell(peer, pnode_pb2.RoundRequest(after_step=after, wrap_up=True))
 
     def _stop_peers(self, after: int) -> None:
-        """Frees the peers of a job that ends early, which would work on for a lease.
-
-        Earlier versions only wrap up their inner loop of the round after that step.
-        """
+        """Frees the peers of a job that ends early, which would work on for a lease."""
         for peer, worker in self._workers.by_peer.items():
             if worker.invited:
                 request = pnode_pb2.RoundRequest(after_step=after, wrap_up=True, stop=True)

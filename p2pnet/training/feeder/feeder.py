@@ -269,11 +269,8 @@ class FeederCore:
             raise RefusedError(detail, code=refusal.code)
 
     def _resume(self, ready: pb.TrainReady, now: float) -> None:
-        """Resumes after the network's current step, and repeats later ones.
-
-        That step is the last commit, or a later step that all VNodes still have (`live_step`).
-        """
-        term, why, step = self._link.term, self._link.why, max(ready.step, ready.live_step)
+        """Resumes after the network's last commit, and repeats later steps."""
+        term, why, step = self._link.term, self._link.why, ready.step
         if not self._link.accept(ready.epoch, now):
             return
         if not self._started:
@@ -301,9 +298,9 @@ class FeederCore:
         self._assignment = ReplicaAssignment(self._assignment.shards, replicas)
         self._recovery_reported = False
         self._decided = self._out = self._sent_decision = step
-        self._norms = tuple(ready.norms[-NORMS_MAX:])
+        self._norms = ()
         self._results.await_until(step, now)
-        self._commit(ready.step)
+        self._commit(step)
 
     def _step_decided(self, decided: pb.StepDecided, now: float) -> None:
         step = decided.step
@@ -384,11 +381,7 @@ class FeederCore:
             self._begun_stream = link.stream
             held = min(self._held, default=0)
             begin = pb.TrainBegin(
-                network_id=self._network_id,
-                first_step_held=held,
-                for_job=self._for_job,
-                keeps_more=True,
-                says_fed=True,
+                network_id=self._network_id, first_step_held=held, for_job=self._for_job
             )
             self._emit(ev.Send(link.stream, pb.TrainCommand(begin=begin)))
             self._repeat_end()

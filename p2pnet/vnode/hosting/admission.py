@@ -113,10 +113,9 @@ def validate_allocation(
         raise bad_request(f"the allocation's claim is invalid: {error}") from None
     if entry.WhichOneof("what") != "claim":
         raise bad_request("the allocation's log entry is not a claim")
-    legacy = [request.job] if request.HasField("job") else []  # from older orchestrators
     try:
-        terms = open_terms(request.terms or legacy, request.network_id)
-    except RemoteError as error:  # perhaps from a newer version; never train with other terms
+        terms = open_terms(request.terms, request.network_id)
+    except RemoteError as error:  # never train with other terms
         raise bad_request(f"the allocation's training terms are invalid: {error}") from None
     _check_claim(request, entry, signer, caller)
     if sorted(request.vnodes) != [vnode for vnode in placed if placed[vnode] == limits.me]:

@@ -37,7 +37,7 @@ from p2pnet.vnode.hosting.spare_memory import SpareMemory
 from p2pnet.vnode.router import HopRouter
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
-from p2pnet.vnode.training.step_events import Report, keeps_states
+from p2pnet.vnode.training.step_events import Report
 
 logger = logging.getLogger(__name__)
 
@@ -316,13 +316,13 @@ class Reporter:
         self._statements = statements
         self._net = net
         self._vnodes = tuple(vnodes)
-        self._hosted, self._keeps_states = hosted, keeps_states(net.graph)
+        self._hosted = hosted
         self._swarm, self._compute = context.swarm, context.compute
 
     async def report_held(self, effect: Report, late: Mapping[str, float]) -> None:
         """Reports that the VNodes hold a step's gradients, and how late other replicas were."""
         step, graph = effect.step, self._net.graph
-        held, vnodes = orchestrator_pb2.Held(keeps_states=self._keeps_states), self._vnodes
+        held, vnodes = orchestrator_pb2.Held(), self._vnodes
         if self._net.assignment.copied:
             # Every replica has the full gradients; the first of each VNode reports the norm.
             assignment, me = self._net.assignment, self._swarm.keypair.peer_id

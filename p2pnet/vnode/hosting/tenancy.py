@@ -17,7 +17,7 @@ from typing import Self
 
 from p2pnet.base.core import Tick
 from p2pnet.errors import LocalError, RefusedError, RemoteError
-from p2pnet.hops.refusals import BAD_REQUEST, FAILED, NOT_GRANTED, NOT_IN_SERVICE, refused_as
+from p2pnet.hops.refusals import BAD_REQUEST, NOT_GRANTED, NOT_IN_SERVICE, refused_as
 from p2pnet.log.entries import parse_entry, placement_of
 from p2pnet.log.timings import ALLOCATE_WAIT_S, PREFETCH_WAIT_S, QUIET_BEATS, QUIET_S
 from p2pnet.v1 import common_pb2
@@ -243,9 +243,6 @@ class Tenancy:
             net.lease_until = max(net.lease_until, now + request.lease_s)
             net.look_at = now + QUIET_S
             return [m.Reply(ask)]
-        if request.live_step:  # older versions resumed from memory after a failure
-            why = f"this peer resumes only from a commit, not from step {request.live_step}"
-            raise RefusedError(why, code=FAILED, epoch=offer.term)
         self._set_tenant(net, offer)
         net.lease_until = now + request.lease_s
         net.look_at = now + QUIET_S

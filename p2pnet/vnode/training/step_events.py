@@ -14,10 +14,10 @@ import numpy as np
 
 from p2pnet.errors import MalformedError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import LOCAL, OFF
+from p2pnet.graph.draft import LOCAL
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
-from p2pnet.graph.training_mode import mode_of
+from p2pnet.graph.training_mode import keeps_states, mode_of
 from p2pnet.hops.refusals import TOO_LARGE, bad_request
 from p2pnet.hops.tensors import Array, Buffer, decode, digest_of, dtype_name
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -306,16 +306,6 @@ Effect = (
 # Training messages. A message's header is validated before its tensor is decoded.
 
 FORWARD, BACKWARD = vnode_pb2.DIRECTION_FORWARD, vnode_pb2.DIRECTION_BACKWARD
-
-
-def keeps_states(graph: CompiledGraph) -> bool:
-    """Whether hosts keep an in-memory snapshot of their states until they take the next one.
-
-    They do not if some states are frozen, or if decided steps may be recomputed for verification.
-    """
-    if graph.learning == LOCAL:
-        return True
-    return graph.checked == OFF and not any(map(graph.is_frozen, graph.vnodes()))
 
 
 def pace_of(graph: CompiledGraph, *, shared: bool = False) -> PipelineConfig:

@@ -77,7 +77,7 @@ async def test_forwarding_uses_a_reversed_connection() -> None:
         assert await opened.target_for(home.peer_id) == target, "it stays"
 
 
-async def test_forwarding_falls_back_to_the_relay_of_an_older_peer() -> None:
+async def test_forwarding_falls_back_to_the_relay() -> None:
     async with a_node() as (opened, home, _, _):
         target = await opened.target_for(home.peer_id)
         assert await receive_all(target) == b"by a relay"

@@ -64,9 +64,10 @@ def test_periodic_snapshot_holds_back_the_next_decision() -> None:
 
 def test_steps_continue_during_a_snapshot_until_a_host_might_drop_it() -> None:
     core = ledger(cut_every=3)
+    core.keeps_states = True
 
     def kept(step: int) -> Event:
-        return Reported(VNODES, 3, step, 0.5, samples=8, keeps=True)
+        return Reported(VNODES, 3, step, 0.5, samples=8)
 
     snapshot = [Decide(6, 0.5, 0, 8), Snapshot(Decide(6, 0.5, 0, 8))]
     assert feed(core, kept(5), kept(6))[1:] == snapshot

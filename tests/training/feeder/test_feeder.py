@@ -59,20 +59,11 @@ ALONE = FeederConfig(window=1, norms=0)  # a step at a time
 AHEAD = FeederConfig(window=3, norms=2)
 
 
-def ready(
-    term: int = 1, step: int = 0, live: int = 0, norms: Sequence[float] = ()
-) -> pb.TrainEvent:
+def ready(term: int = 1, step: int = 0) -> pb.TrainEvent:
     place = pnode_pb2.Location(vnode="v", host=f"host-{term}", epoch=term)
     standby = pnode_pb2.Location(vnode="v", host="another", epoch=term, standby=True)
     return pb.TrainEvent(
-        ready=pb.TrainReady(
-            epoch=term,
-            step=step,
-            locations=[place, standby],
-            graph=b"g",
-            live_step=live,
-            norms=norms,
-        )
+        ready=pb.TrainReady(epoch=term, step=step, locations=[place, standby], graph=b"g")
     )
 
 
@@ -181,7 +172,7 @@ def training(steps: int = 3, batches: int = 5, pace: FeederConfig = ALONE) -> Ru
 def test_run_starts_at_the_known_orchestrator() -> None:
     run = Run()
     assert only(OpenStream, run.seen).peer == A
-    begin = pb.TrainBegin(network_id=NETWORK, keeps_more=True, says_fed=True)
+    begin = pb.TrainBegin(network_id=NETWORK)
     assert only(Send, run.seen).command.begin == begin
     run.take(StreamOpened(1))
     started = only(Started, run.take(ready(3, step=7)))
@@ -240,9 +231,9 @@ def test_initial_step_is_not_sent_as_a_decision() -> None:
     run = training(3, batches=3, pace=AHEAD)
     run.take(committed(3))
     run.take(recovering())
-    assert not of(SendDecision, run.take(ready(2, step=3, norms=[1.0, 1.5])))
+    assert not of(SendDecision, run.take(ready(2, step=3)))
     fed_next = only(FeedStep, run.give())
-    assert (fed_next.step, fed_next.decided_step, fed_next.norms) == (4, 3, (1.0, 1.5))
+    assert (fed_next.step, fed_next.decided_step, fed_next.norms) == (4, 3, ())
 
 
 def test_a_wider_window_is_used_at_once() -> None:
@@ -250,36 +241,11 @@ def test_a_wider_window_is_used_at_once() -> None:
     assert fed(run.take(AHEAD)) == [2, 3]
 
 
-def test_run_resumes_from_the_live_step() -> None:
-    run = training(4, batches=6, pace=AHEAD)
-    run.take(committed(2))
-    run.take(recovering())
-    effects = run.take(ready(2, step=2, live=4, norms=[1.5, 2.0]))
-    assert fed(effects) == [5, 6]
-    assert of(FeedStep, effects)[0].norms == (1.5, 2.0)
-    run.take(decided(5, term=2))
-    run.take(recovering())
-    assert fed(run.take(ready(3, step=2))) == [3, 4, 5]  # no commit has covered these
-    for step in range(3, 7):
-        run.take(decided(step, term=3))
-    assert run.delivered == [1, 2, 3, 4, 5, 6]
-
-
-def test_run_started_at_an_uncommitted_step_fails_on_rollback() -> None:
-    run = Run(OrchestratorFound(A, 1), ready(1, step=2, live=4))
-    assert only(Started, run.seen).step == 4
-    assert fed(run.give()) == [5]
-    run.take(recovering())
-    error = only(GiveUp, run.take(ready(2, step=2))).error
-    assert isinstance(error, RolledBackError)
-    assert error.step == 3
-
-
 @pytest.mark.parametrize("notified", [True, False])
 def test_several_steps_decided_while_disconnected(notified: bool) -> None:
     run = training(1, batches=5, pace=AHEAD)
     run.take(recovering())
-    assert fed(run.take(ready(2, step=0, live=4))) == [5]
+    assert fed(run.take(ready(2, step=4))) == [5]
     if notified:
         results = of(Deliver, run.take(decided(3, term=2)))
         assert [(each.result.step, each.result.known) for each in results] == [
@@ -635,7 +601,7 @@ def states() -> dict[str, Run]:
     ahead = training(2, pace=AHEAD)
     behind = training(1, pace=AHEAD)
     behind.take(recovering())
-    behind.take(ready(2, live=3))
+    behind.take(ready(2, step=3))
     finished = training(2, batches=2)
     finished.take(BatchesEnded())
     finished.take(done(2))
@@ -664,8 +630,6 @@ EVENTS: dict[str, Event | pb.TrainEvent] = {
     "ready": ready(1, step=1),
     "ready later": ready(4, step=2),
     "ready beyond": ready(4, step=99),
-    "ready alive": ready(4, step=1, live=2),
-    "ready alive beyond": ready(4, step=1, live=99),
     "pace": FeederConfig(2, 1),
     "decided": decided(3),
     "decided old": decided(1),
@@ -773,18 +737,14 @@ class World:
             self.at = self.committed
         elif self.begun:
             self.deliver(recovering())
-            live = self.rng.random() < 0.5
-            self.at = self.at if live else self.committed
-            self.resume(live)
+            self.resume()
         else:
             self.at = self.committed
 
-    def resume(self, live: bool = False) -> None:
-        """Resumes from the live step `at`, or from the last commit."""
-        if not live:
-            self.at = self.committed
-        self.notified = self.at
-        self.deliver(ready(self.term, self.committed, self.at if live else 0))
+    def resume(self) -> None:
+        """Resumes from the last commit."""
+        self.notified = self.at = self.committed
+        self.deliver(ready(self.term, self.committed))
         if self.committed and self.rng.random() < 0.5:
             self.deliver(decided(self.committed, self.term))
 

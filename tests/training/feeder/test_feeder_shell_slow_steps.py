@@ -73,7 +73,7 @@ async def test_steps_slower_than_estimated_do_not_restart(
 
 
 @pytest.mark.medium
-async def test_timeouts_adapt_to_older_hosts_that_report_no_work(
+async def test_timeouts_adapt_to_hosts_that_report_no_work(
     tmp_path: Path, slow: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(TrainingVNodes, "is_working", False)

@@ -93,12 +93,3 @@ def test_host_may_have_only_secondary_replicas() -> None:
     signed = claim(log, dict.fromkeys(VNODES, "other"), dict.fromkeys(VNODES, ME))
     assert ask(rig, log, signed, VNODES) == ""
     assert not any(rig.core.tenants()[0].vnodes.values())
-
-
-def test_resuming_from_a_step_in_memory_is_refused() -> None:
-    """Older versions request that, and then fall back to the last commit."""
-    rig, log = started()
-    newer = claim(log, PROMOTED, {})
-    assert ask(rig, log, newer, live_step=5) == "FAILED"
-    assert ask(rig, log, newer) == ""
-    assert ends(rig)
