@@ -322,7 +322,7 @@ def run(seed: int, **mutant: Any) -> World:
 
 # Enough seeds to catch the mutants below, and a few more.
 SEEDS = [range(start, start + 15) for start in range(0, 60 if SCALE.as_written else 30, 15)]
-CROWDED = [range(start, start + 10) for start in range(0 if SCALE.as_written else 25, 45, 10)]
+CROWDED = [range(start, start + 10) for start in range(50 if SCALE.as_written else 80, 100, 10)]
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
