@@ -19,7 +19,6 @@ import pytest
 import p2pnet
 from p2pnet import errors
 from p2pnet.cli import cli
-from p2pnet.client.networks import NetworkInfo
 from p2pnet.data import corpora, datasets
 
 FILE = Path(__file__).parent / "public_api.json"
@@ -109,12 +108,6 @@ def test_public_classes_load_no_heavy_library() -> None:
     code = "import sys; from p2pnet import Client; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"gguf", "pydantic", "torch"} & {*loaded}
-
-
-def test_renamed_attributes_keep_their_released_names() -> None:
-    info = NetworkInfo("id", "name", "peer", (), term=3, state_url="", log_replicas=("a",))
-    assert (info.epoch, info.keepers) == (3, ("a",))
-    assert corpora.pick is corpora.sample_token
 
 
 if __name__ == "__main__":

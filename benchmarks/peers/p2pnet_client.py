@@ -19,7 +19,7 @@ import numpy as np
 
 import p2pnet
 from benchmarks.peers import control, timing
-from p2pnet.client import Network
+from p2pnet import Network
 from p2pnet.client.inference.own_node import STANDBY
 from p2pnet.client.inference.serving import Serving
 from p2pnet.graph.colocation import regrouped

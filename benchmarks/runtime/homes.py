@@ -143,7 +143,7 @@ def measure_speculative_decoding(directory: Path, run: Run) -> Results:
     ):
         clients: dict[str, Process] = {}
         for model in dict.fromkeys(row[0] for row in _WRITTEN):
-            draft_model = _MODELS[model][1].get("guesser", "")
+            draft_model = _MODELS[model][1].get("draft_model", "")
             # The client's node can hold the draft model; no node can hold the whole target model.
             room = (
                 {"memory": "316MiB", "first_memory": "676MiB"}
@@ -195,7 +195,7 @@ _POINT = """    def add(self, other):
 """
 _CODE = 2 * _POINT + _POINT[:55]  # repetitive, so that prompt lookup can draft tokens
 _PROSE = "It was a cold morning when she came to the village, and nobody was in the street. She"
-_GPT2 = {"context": 1024, "weights": "bfloat16", "guesser": "distilgpt2"}
+_GPT2 = {"context": 1024, "weights": "bfloat16", "draft_model": "distilgpt2"}
 _MODELS: dict[str, tuple[str, dict[str, Any]]] = {  # source and import options
     "SmolLM2-135M": (SMOL, {}),
     "gpt2": (GPT2, _GPT2),

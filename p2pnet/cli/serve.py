@@ -24,7 +24,7 @@ def _parse_replicas(text: str) -> int:
 @click.command(cls=Command, example="serve digits --replicas 2")
 @click.argument("name")
 @option(
-    "--replicas", alias="--copies", type=Parsed("number", _parse_replicas), default=_AUTO,
+    "--replicas", type=Parsed("number", _parse_replicas), default=_AUTO,
     show_default=True, metavar="N|auto",
     help="How many peers serve the network, up to 64; idle ones are chosen first. `auto` takes all "
     "peers that host no VNodes.",

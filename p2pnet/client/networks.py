@@ -46,10 +46,6 @@ class NetworkInfo:
     may_be_held: bool = field(default=False, repr=False, compare=False)
     stands_in_for: str = field(default="", repr=False, compare=False)
 
-    # The released names of two fields.
-    epoch = property(lambda self: self.term)
-    keepers = property(lambda self: self.log_replicas)
-
     @property
     def lineage(self) -> tuple[str, ...]:
         """Its id, then those of the networks that it continues."""

@@ -130,9 +130,6 @@ def sample_token(
     return int(order[(weights / times[order]).argmax()])
 
 
-pick = sample_token  # its released name
-
-
 def _likeliest(logits: Array, temperature: float, top_k: int, top_p: float) -> Array:
     """Returns the candidate tokens, sorted by probability if `top_k` or `top_p` applies."""
     if len(logits) <= SORTED_MAX:

@@ -16,7 +16,7 @@ from p2pnet.cli.output import print_result
 @click.option("--nodes", type=Integer(3, 32), default=5, show_default=True, help="Number of nodes.")
 @click.option("--no-kill", is_flag=True, help="Do not kill any nodes.")
 @option(
-    "--faulty-host", alias="--liar", is_flag=True,
+    "--faulty-host", is_flag=True,
     help="Instead of killing nodes, make one host return wrong results, which others detect.",
 )  # fmt: skip
 @click.option(

@@ -71,9 +71,9 @@ def sim(
     passed, and `replay` is the command that repeats the run.
     """
     from p2pnet.sim.plot import check_can_plot, plot
-    from p2pnet.sim.scenarios import SCENARIOS, find_scenario
+    from p2pnet.sim.scenarios import SCENARIOS
 
-    scenario = find_scenario(name)
+    scenario = SCENARIOS.get(name)
     if scenario is None:
         raise click.UsageError(f"unknown scenario {name!r}; choose one of {', '.join(SCENARIOS)}")
     if plot_file is not None and seeds > 1:

@@ -147,7 +147,6 @@ class Scenario:
     nodes_min: int = 2
     nodes_max: int = 20_000
     options: Mapping[str, float] = field(default_factory=dict)
-    alias: str = ""  # an older name that is still accepted
 
     def play(self, nodes: int, seed: int, options: Mapping[str, float] | None = None) -> Report:
         """Runs it once. Raises UsageError for an invalid number of nodes or an unknown option."""

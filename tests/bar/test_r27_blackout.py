@@ -35,7 +35,7 @@ def _evaluate(reports: list[dict[str, Any]], figure: Callable[[str], None]) -> N
 
 def _nights(nodes: int, off_s: int, seeds: range, nights: int) -> list[dict[str, Any]]:
     options = ["--nodes", str(nodes), "--option", f"off_s={off_s}", "--option", f"nights={nights}"]
-    return play("nights", seeds, options)
+    return play("blackout", seeds, options)
 
 
 @pytest.mark.parametrize("seeds", parts(3, as_written=20), ids=str)

@@ -14,8 +14,8 @@ from job_swarm import FedSwarm, ended
 from released_models import MODEL_BYTES, TOKENS, X, model  # noqa: F401
 from released_models import large_models as large_models
 
+from p2pnet import AsyncNetwork
 from p2pnet.base.tasks import cancel_all
-from p2pnet.client import AsyncNetwork
 from p2pnet.community.releases import release_pruning
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.graph import memory

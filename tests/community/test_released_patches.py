@@ -15,7 +15,7 @@ from community_club import Club, founded
 from patchable_model import model as model
 from released_models import TOKENS
 
-from p2pnet.client import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.community.releases import releases
 from p2pnet.errors import MalformedError, RefusedError
 from p2pnet.graph.adapters import adapters_of

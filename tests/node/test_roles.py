@@ -18,8 +18,8 @@ from typing import Any, cast
 import pytest
 import trio
 
+from p2pnet import Client
 from p2pnet.base.datadir import DataDir
-from p2pnet.client import Client
 from p2pnet.errors import CancelledByUs
 from p2pnet.node import roles as roles_module
 from p2pnet.node.context import NodeContext

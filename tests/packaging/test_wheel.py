@@ -20,8 +20,8 @@ from pathlib import Path
 
 import pytest
 
+from p2pnet import Client
 from p2pnet.base.keys import sha256
-from p2pnet.client import Client
 
 pytestmark = pytest.mark.more
 

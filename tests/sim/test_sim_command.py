@@ -34,10 +34,9 @@ def _sim(*arguments: str) -> Result:
     return CliRunner().invoke(sim, ["--scenario", "coin", *arguments])
 
 
-@pytest.mark.parametrize("name", ["all-reduce", "exchange"])
-def test_a_scenario_is_reported_under_the_name_or_alias_given(name: str) -> None:
-    result = _sim("--scenario", name, "--nodes", "2", "--option", "mbytes=1", "--json")
-    assert json.loads(result.stdout)["scenario"] == name
+def test_a_scenario_is_reported_under_its_name() -> None:
+    result = _sim("--scenario", "all-reduce", "--nodes", "2", "--option", "mbytes=1", "--json")
+    assert json.loads(result.stdout)["scenario"] == "all-reduce"
 
 
 def test_text_report() -> None:

@@ -12,22 +12,22 @@ from pathlib import Path
 
 import pytest
 
-from p2pnet.sim.scenarios import SCENARIOS, find_scenario
+from p2pnet.sim.scenarios import SCENARIOS
 
 TRACES = Path(__file__).parent / "traces.json"
 SEED = 7
 RUNS: dict[str, tuple[int, dict[str, float]]] = {
     "accusers": (20, {"lasts_s": 2, "colluders": 4}),
-    "apart": (6, {"steps": 4, "lasts_s": 600}),
+    "all-reduce": (6, {}),
+    "blackout": (3, {"nights": 1, "steps": 10}),
     "churn": (10, {"duration_s": 5}),
     "detection": (12, {"dead": 2}),
+    "diloco": (6, {"steps": 4, "lasts_s": 600}),
     "distribution": (6, {"mbytes": 10}),
     "eclipse": (60, {"sybils": 16, "reads": 10}),
-    "exchange": (6, {}),
     "jobs": (8, {"duration_s": 30, "steps": 10}),
     "log": (5, {"storm_s": 4}),
     "lookups": (40, {"lookups": 10}),
-    "nights": (3, {"nights": 1, "steps": 10}),
     "orchestration": (6, {"storm_s": 6}),
     "partition": (8, {"apart_s": 20, "steps": 10}),
     "pauses": (12, {"lasts_s": 10}),
@@ -44,13 +44,11 @@ RUNS: dict[str, tuple[int, dict[str, float]]] = {
 
 def trace(name: str) -> str:
     nodes, options = RUNS[name]
-    scenario = find_scenario(name)
-    assert scenario is not None
-    return scenario.play(nodes, SEED, options).trace
+    return SCENARIOS[name].play(nodes, SEED, options).trace
 
 
 def test_every_scenario_has_its_trace() -> None:
-    names = [scenario.alias or scenario.name for scenario in SCENARIOS.values()]
+    names = list(SCENARIOS)
     names.remove("community")  # its DHT keys follow from weights, and so from the CPU's rounding
     assert sorted(RUNS) == sorted(names) == sorted(json.loads(TRACES.read_text()))
 

@@ -83,8 +83,6 @@ class Piece:
     logprob: TokenLogprob | None = None
     stop: str = ""
 
-    chance = property(lambda self: self.logprob)  # its released name
-
 
 class TextGenerator:
     """Generates text, logprobs and embeddings with one network.
@@ -139,7 +137,6 @@ class TextGenerator:
         continues: bool = False,
         endless: bool = False,
         top_logprobs: int | None = None,
-        chances: int | None = None,
     ) -> AsyncGenerator[Piece, None]:
         """Yields a piece for each generated token; the last piece has the finish reason.
 
@@ -148,14 +145,12 @@ class TextGenerator:
             continues: the prompt contains the start of that reply.
             endless: when the text exceeds the context, continue with its last half.
             top_logprobs: report each token's logprob, and this many top logprobs.
-            chances: the released name of `top_logprobs`.
 
         Raises:
             TooLongError: the prompt exceeds the model's context.
             UsageError: the network refuses the prompt.
             UnreachableError: the network did not reply in time.
         """
-        top_logprobs = chances if top_logprobs is None else top_logprobs
         matcher = await self.check(sampling)
         decoder = self.tokenizer.decoder()
         if begins:

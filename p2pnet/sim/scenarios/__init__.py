@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pkgutil
-from dataclasses import replace
 from importlib import import_module
 
 from p2pnet.sim.scenario import Scenario
@@ -14,9 +13,3 @@ SCENARIOS: dict[str, Scenario] = {
         import_module(f"{__name__}.{info.name}") for info in pkgutil.iter_modules(__path__)
     )
 }
-
-
-def find_scenario(name: str) -> Scenario | None:
-    """Looks up a scenario by name or alias. Its reports use the given spelling."""
-    found = (scenario for scenario in SCENARIOS.values() if name in (scenario.name, scenario.alias))
-    return next((replace(scenario, name=name) for scenario in found if name), None)

@@ -147,7 +147,6 @@ SCENARIO = Scenario(
     "all-reduce",
     "all-reduce over slow links: how long does a step take?",
     _Step.run,
-    alias="exchange",
     nodes=100,
     nodes_max=200,
     options={

@@ -167,7 +167,6 @@ SCENARIO = Scenario(
     "blackout",
     "all machines are switched off and on again: does everything recover?",
     Blackout.run,
-    alias="nights",
     nodes=5,
     nodes_min=1,
     nodes_max=64,

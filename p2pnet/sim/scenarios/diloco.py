@@ -298,7 +298,6 @@ SCENARIO = Scenario(
     "diloco",
     "DiLoCo rounds under churn: how much of the work is committed?",
     _Swarm.run,
-    alias="apart",
     nodes=100,
     nodes_max=1000,
     options={

@@ -66,7 +66,7 @@ def test_r30_on_processes(tmp_path: Path) -> None:
         for name in ("digits", "club"):
             network = governor.network(name)
             assert {row["peer_id"] for row in network.locate()} <= trusted
-            assert {*network.info.keepers} == trusted
+            assert {*network.info.log_replicas} == trusted
 
         second.kill()
         before = wait_for_rounds(founder)

@@ -78,7 +78,7 @@ class Year:
             refused = self.swarm.cli(command, charter, flag, "Hi", node=cleo)
             assert "digits-45 is not a language model" in refused.sentence()
         here = ("--json", "--data-dir", str(cleo.data_dir))
-        serving = self.swarm.process("serve", charter, "--copies", "1", *here)
+        serving = self.swarm.process("serve", charter, "--replicas", "1", *here)
         assert len(json.loads(serving.next_line() or "")["peers"]) == 1
         api = self.swarm.process("api", "--listen", "127.0.0.1:0", *here)
         with pytest.raises(HTTPError) as refused:

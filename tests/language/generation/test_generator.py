@@ -259,15 +259,6 @@ async def test_logprobs_match_plain_torch(tmp_path: Path, hosts: str) -> None:
             assert [logprob for _, logprob in entry.top] == pytest.approx(row[best], abs=1e-5)
 
 
-async def test_logprobs_keep_their_released_names(tmp_path: Path) -> None:
-    async with MemorySwarm(tmp_path, "a") as swarm:
-        writer = TextGenerator(InferenceRouter(*await submit(swarm), GRAPH), ByteTokenizer())
-        pieces = writer.write(encode(PROMPT).tolist(), Sampling(tokens=1), chances=2)
-        first, _ = [piece async for piece in pieces]
-    assert first.chance is first.logprob
-    assert len(first.chance.top) == 2
-
-
 async def test_host_failure_does_not_change_the_text(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await submit(swarm, terms=Terms(hosts_min=4))

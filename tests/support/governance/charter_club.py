@@ -14,8 +14,8 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import SMALL
 
+from p2pnet import AsyncClient, AsyncNetwork
 from p2pnet.base.keys import KeyPair
-from p2pnet.client import AsyncClient, AsyncNetwork
 from p2pnet.client.session import Session
 from p2pnet.community.charters import charters
 from p2pnet.records.charter import Changes

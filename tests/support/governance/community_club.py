@@ -13,7 +13,7 @@ from job_swarm import FedSwarm, data
 from memory_swarm import MemorySwarm
 from small_network import SMALL
 
-from p2pnet.client import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.orchestrator.stored_networks import USED_S
 from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore

@@ -11,7 +11,7 @@ from charter_club import STEP, Club
 from model_families import saved
 from tokenizer_files import KINDS, files
 
-from p2pnet.client import AsyncNetwork
+from p2pnet import AsyncNetwork
 from p2pnet.graph import memory
 
 TOKENS = np.random.default_rng(0).integers(6, 90, (8 * STEP, 16))
