@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TypeVar
@@ -19,6 +19,7 @@ import base58
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from google.protobuf.message import DecodeError, Message
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from p2pnet.base.checked_messages import CheckedMessages
 from p2pnet.base.text import unwrapped
@@ -30,6 +31,12 @@ _ED25519_ID_PREFIX = bytes.fromhex("002408011220")
 _PUBLIC_KEY_BYTES = 32
 _SIGNATURE_BYTES = 64
 PEER_ID_CHARS_MAX = 64
+
+# A signed message's fields from this number on may be ignored; see `parse_canonical`.
+IGNORABLE_FIELDS_FROM = 1000
+IGNORED_BYTES_MAX = 1024
+# No signature covers these, so whoever forwards one could pad it.
+_ENVELOPES = frozenset({"Signed", "SignedService", "Signature", "Objection"})
 
 # Signature domains: a signature for one is invalid in all others.
 MEMBER_RECORD = b"p2pnet/v1/advert"
@@ -255,11 +262,14 @@ def parse_canonical(kind: type[MessageT], data: bytes, size_bytes_max: int) -> M
     """Parses a protobuf message that must be serialised exactly as we would do it.
 
     Otherwise one statement could have many byte strings with different digests; a network
-    id, for example, is such a digest. Unknown fields are refused too, so new fields need a
-    new kind of record.
+    id, for example, is such a digest.
+
+    An unknown field may restrict what the statement allows, so it is refused, like a critical
+    extension in X.509 (RFC 5280, section 4.2). Only one from IGNORABLE_FIELDS_FROM on is accepted,
+    and stays in the message.
 
     Raises:
-        NewerError: it has fields that this version does not know.
+        NewerError: it has fields that this version neither knows nor may ignore.
         MalformedError: too long, not such a message, or not in canonical form.
     """
     name = kind.DESCRIPTOR.name
@@ -268,8 +278,27 @@ def parse_canonical(kind: type[MessageT], data: bytes, size_bytes_max: int) -> M
     message = parse_message(kind, data)
     size_bytes = message.ByteSize()
     message.DiscardUnknownFields()
-    if message.ByteSize() < size_bytes:
-        raise NewerError(f"a {name}")
+    if unknown_bytes := size_bytes - message.ByteSize():
+        message = parse_message(kind, data)
+        if unknown_bytes > IGNORED_BYTES_MAX or not _may_ignore_unknown(message):
+            raise NewerError(f"a {name}")
     if message.SerializeToString(deterministic=True) != data:
         raise MalformedError(f"a {name} is not serialised in canonical form")
     return message
+
+
+def _may_ignore_unknown(message: Message) -> bool:
+    unknown = [field.field_number for field in UnknownFieldSet(message)]
+    if unknown and (message.DESCRIPTOR.name in _ENVELOPES or min(unknown) < IGNORABLE_FIELDS_FROM):
+        return False
+    return all(map(_may_ignore_unknown, _nested(message)))
+
+
+def _nested(message: Message) -> Iterator[Message]:
+    for field, value in message.ListFields():
+        if field.message_type is None:
+            continue
+        if field.message_type.GetOptions().map_entry:
+            yield from (each for each in value.values() if isinstance(each, Message))
+        else:
+            yield from value if field.is_repeated else [value]

@@ -16,8 +16,8 @@ from p2pnet.base.keys import (
     short,
     verify,
 )
-from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.v1 import common_pb2
+from p2pnet.errors import ForgedError, MalformedError, NewerError
+from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 KEY = KeyPair.from_seed(bytes(range(32)))
 DOMAINS = (
@@ -144,3 +144,61 @@ def test_a_peer_id_may_be_a_cid() -> None:
         text = digits[digit] + text
     assert text.startswith("51qz")
     assert peer_id_from_bytes(peer_id_bytes(f"k{text}")) == ours
+
+
+CRITICAL, IGNORABLE = b"\xb8\x3e\x01", b"\xc0\x3e\x01"  # the fields 999 and 1000, both 1
+
+
+def manifests_with(field: bytes) -> list[bytes]:
+    """A later version's manifests, with that field at the top and in a nested message."""
+    limits = records_pb2.Limits.FromString(b"\x08\x01" + field)
+    return [
+        records_pb2.Manifest(name="a").SerializeToString() + field,
+        records_pb2.Manifest(name="a", limits=limits, community="c").SerializeToString(),
+    ]
+
+
+@pytest.mark.parametrize("payload", manifests_with(IGNORABLE))
+def test_ignorable_field_is_accepted_and_kept(payload: bytes) -> None:
+    manifest = keys.parse_canonical(records_pb2.Manifest, payload, 100)
+    assert (manifest.name, manifest.SerializeToString()) == ("a", payload)
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        *manifests_with(CRITICAL),
+        *manifests_with(CRITICAL + IGNORABLE),
+        *manifests_with(IGNORABLE * keys.IGNORED_BYTES_MAX),
+    ],
+    ids=range(6),
+)
+def test_other_unknown_fields_ask_for_an_update(payload: bytes) -> None:
+    with pytest.raises(NewerError):
+        keys.parse_canonical(records_pb2.Manifest, payload, 8192)
+
+
+def test_unknown_fields_are_found_in_lists_and_maps() -> None:
+    def messages(field: bytes) -> list[log_pb2.Commit | records_pb2.Dataset]:
+        return [
+            log_pb2.Commit(states={"a": common_pb2.BlobRef.FromString(field)}),
+            records_pb2.Dataset(columns=[records_pb2.Column.FromString(field)]),
+        ]
+
+    for message in messages(IGNORABLE):
+        assert keys.parse_canonical(type(message), message.SerializeToString(), 100) == message
+    for message in messages(CRITICAL):
+        with pytest.raises(NewerError):
+            keys.parse_canonical(type(message), message.SerializeToString(), 100)
+
+
+def test_ignorable_field_must_come_last() -> None:
+    payload = IGNORABLE + records_pb2.Manifest(name="a").SerializeToString()
+    with pytest.raises(MalformedError, match="canonical form"):
+        keys.parse_canonical(records_pb2.Manifest, payload, 100)
+
+
+@pytest.mark.parametrize("envelope", [common_pb2.Signed, records_pb2.SignedService])
+def test_envelope_cannot_be_padded(envelope: type[common_pb2.Signed]) -> None:
+    with pytest.raises(NewerError):
+        keys.parse_canonical(envelope, envelope(payload=b"a").SerializeToString() + IGNORABLE, 100)
