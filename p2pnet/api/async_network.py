@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -16,10 +17,8 @@ from p2pnet.api.network_weights import NetworkWeights
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.exported_files import FILE_SUFFIXES, GGUF, Exported
 from p2pnet.errors import UsageError
-from p2pnet.training.data.chosen_columns import with_columns
 from p2pnet.training.data.community_data import mix_references
-from p2pnet.training.data.data_sources import Data, opened
-from p2pnet.training.epochs import from_hugging_face, is_data
+from p2pnet.training.data.intake import Data, recognize, whole_dataset
 from p2pnet.training.fine_tuning import USUAL_ADAPTER, BaseModel, FineTuning, resolve
 
 # The options of `train` and of `begin_job` that are no part of a job's terms.
@@ -33,7 +32,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
     async def fine_tune(
         self,
         /,
-        data: Data | Path | None = None,
+        data: Data | None = None,
         *,
         name: str = "",
         adapter: str | None = None,
@@ -76,7 +75,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
 
     async def _prepare_fine_tuning(
         self,
-        data: Data | Path | None,
+        data: Data | None,
         *,
         name: str = "",
         adapter: str | None = None,
@@ -92,25 +91,16 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
         for key in _DETACHED_OPTIONS if detach else _ATTACHED_OPTIONS:
             if key in options:
                 how[key] = options.pop(key)
-        data = await with_columns(data, columns, label, max_length)
+        read = partial(recognize, columns=columns, label=label, max_length=max_length)
         if (validation := options.get("validation", options.pop("validate", None))) is not None:
-            validation = await with_columns(validation, columns, label, max_length)
-        if is_data(validation):
-            validation = await opened(validation, held_out=True, max_length=max_length)
+            validation = await read(validation, self._data, held_out=True)
         if adapter is None:
             adapter = "" if (await self.graph()).trainable and not name else USUAL_ADAPTER
         options["validation"] = validation
         request = FineTuning.parse(adapter, name, max_length, **options)
-        if isinstance(data, Path):
-            data = str(data)
-        elif data is None:
+        if data is None and not (columns or label):
             data = await with_timeout(mix_references(session))
-        if not is_data(data := await from_hugging_face(self._data, data)):
-            raise UsageError(
-                "fine_tune needs a file's name, a list of records or a Hugging Face dataset: for "
-                "batches, use `train`"
-            )
-        tuned, source = self, await opened(data, max_length=max_length)
+        tuned, source = self, whole_dataset(await read(data, self._data), "fine_tune")
         if request.adaptation is not None:
             model = await with_timeout(BaseModel.of(session, self.info))
             settings = await resolve(session, model, request, source)

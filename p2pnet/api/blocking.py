@@ -57,7 +57,9 @@ from p2pnet.net.bridge import AsyncioThread
 from p2pnet.platforms.processes import next_of
 from p2pnet.records.manifest import community_of
 from p2pnet.training.audit.audited_run import Audit
-from p2pnet.training.epochs import EpochBatches, epochs_of, is_data
+from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.intake import recognize
+from p2pnet.training.epochs import EpochBatches, Recognized, epochs_of
 
 if TYPE_CHECKING:
     from torch import nn
@@ -394,10 +396,11 @@ class Network:
         # Peers cut the batches in rounds, so a stored corpus need not be downloaded. A community
         # checks whose dataset it is, which its samples would not show.
         as_whole = (graph.rounds and graph.is_packed) or community_of(self._twin.info.manifest)
-        is_for_peers = batches is None or (as_whole and is_data(batches))
-        here = batches if is_for_peers else self._local_batches(portal, batches, **options)
+        data = None if batches is None else self._wait(recognize(batches, self._twin._data))
+        if data is not None and not (as_whole and isinstance(data, TrainingData)):
+            data = self._local_batches(portal, data, **options)
         try:
-            return portal.run(lambda: self._twin.train(here, callbacks=called, **options))
+            return portal.run(lambda: self._twin.train(data, callbacks=called, **options))
         finally:  # after Ctrl-C, the portal no longer forwards calls
             for callback in callbacks:
                 callback.on_end()
@@ -414,7 +417,7 @@ class Network:
     def _local_batches(
         self,
         portal: Portal,
-        batches: Any,
+        data: Recognized,
         *,
         epochs: int | Literal["auto"] = 1,
         batch_size: int | None = None,
@@ -423,7 +426,7 @@ class Network:
     ) -> EpochBatches:
         """Returns each epoch's batches, arranged so that the program's thread creates them."""
         count = 1 if epochs == "auto" else epochs
-        fed = self._wait(epochs_of(self._twin._data, batches, count, batch_size, seed))
+        fed = self._wait(epochs_of(self._twin._data, data, count, batch_size, seed))
         batches_of: Any = fed.of
         return replace(fed, of=lambda epoch: portal.iterate(lambda: batches_of(epoch)))
 
@@ -442,11 +445,11 @@ class Network:
     def audit(self, batches: Any, **options: Any) -> Audit:
         """Replays the steps between two commits on this machine; see `AsyncNetwork.audit`."""
         portal = Portal(self._client.thread)
-        graph = self.graph
+        graph, data = self.graph, self._wait(recognize(batches, self._twin._data))
         # A job's objective decides how its records become samples, so the audit reads them itself.
-        if not (graph.rounds and graph.is_packed and is_data(batches)):
-            batches = self._local_batches(portal, batches, **options)
-        return portal.run(lambda: self._twin.audit(batches, **options))
+        if not (graph.rounds and graph.is_packed and isinstance(data, TrainingData)):
+            data = self._local_batches(portal, data, **options)
+        return portal.run(lambda: self._twin.audit(data, **options))
 
     train_step = blocking(AsyncNetwork.train_step)
     backward = blocking(AsyncNetwork.backward)

@@ -21,8 +21,10 @@ from p2pnet.inspection.network_json import where_json
 from p2pnet.log.tickets import new_ticket
 from p2pnet.records.access import TICKET_MS_MAX
 from p2pnet.training import commits
-from p2pnet.training.data.data_sources import Data, TrainingData
+from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.intake import Data, recognize, whole_dataset
 from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.epochs import all_samples
 from p2pnet.training.feeder.step_queue import QueuedBatch, StepQueue
 from p2pnet.v1 import orchestrator_pb2
 
@@ -69,7 +71,7 @@ class NetworkBase:
 
     async def inputs(self, data: str | TrainingData, name: str = "") -> Array:
         """Returns only the samples, for the input `name` if there are several. See `samples`."""
-        return await self._data.inputs(data, name)
+        return await self._data.inputs(whole_dataset(await recognize(data), "inputs"), name)
 
     async def classes(self) -> tuple[str, ...]:
         """Returns the network's class names, in the order of its outputs.
@@ -95,7 +97,8 @@ class NetworkBase:
         Raises:
             UsageError: the data does not fit the network, or a label is not one of its classes.
         """
-        x, y = await self._data.samples(data, held_out=held_out)
+        source = await recognize(data, self._data, held_out=held_out)
+        x, y = await all_samples(self._data, source, held_out=held_out)
         if lazy or samples_of(x, y) is None:
             return x, y
         return await asyncio.to_thread(lambda: (x[:], y[:]))
@@ -110,7 +113,8 @@ class NetworkBase:
             UsageError: the data does not fit the network.
         """
         session, owner = self._client.session, self._client.owner()
-        dataset_id, _ = await self._data.upload(data)
+        source = whole_dataset(await recognize(data, self._data), "register_data")
+        dataset_id, _ = await self._data.upload(source)
         dataset, holders = await with_timeout(datasets.existing(session, dataset_id))
         if not dataset.about.expires_at_ms:
             return dataset_id

@@ -22,7 +22,8 @@ from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.training.data.data_sources import TrainingData
-from p2pnet.training.epochs import all_samples, from_hugging_face, is_data
+from p2pnet.training.data.intake import recognize
+from p2pnet.training.epochs import Recognized, all_samples
 from p2pnet.training.evaluation import ErrorMetrics, evaluate, score_json
 from p2pnet.training.jobs import reward_terms
 from p2pnet.v1 import log_pb2
@@ -155,6 +156,7 @@ class NetworkInference(NetworkBase):
         from p2pnet.training.reward_evaluation import score_replies
 
         terms = reward_terms(reward, reply_length)
+        data = await recognize(data, self._data, held_out=True)
         if not terms.kind and isinstance(data, TrainingData) and data.objective.reference_log_odds:
             terms = data.objective  # the validation pairs of a DPO job, with its reference
         router = await self._evaluation_router()
@@ -196,15 +198,14 @@ class NetworkInference(NetworkBase):
         """Returns more keys for `evaluate`. The language feature implements it."""
         return {}
 
-    async def _held_out(self, data: Any, terms: log_pb2.Objective) -> tuple[Any, Array]:
+    async def _held_out(self, data: Recognized, terms: log_pb2.Objective) -> tuple[Any, Array]:
         if terms.kind:
-            graph, data = await self.graph(), await from_hugging_face(self._data, data)
-            if not (scores_whole_samples(graph) and is_data(data)):
+            if not (scores_whole_samples(await self.graph()) and isinstance(data, TrainingData)):
                 raise UsageError(
                     "a reward scores the replies of an imported language model to rows of prompt "
                     "and answer: give those, or leave out --reward"
                 )
-            data = await self._data.open(data, held_out=True)
+            data = await self._data.open(data)
         if isinstance(data, TrainingData):
             data.read_for(terms)
         return await all_samples(self._data, data, whole=True)

@@ -38,19 +38,11 @@ from p2pnet.training.audit.audited_run import Audit, AuditedRun
 from p2pnet.training.batch_size import usual_batch_size
 from p2pnet.training.batches import as_array
 from p2pnet.training.data.community_data import mix_references
-from p2pnet.training.data.data_sources import Data, TrainingData
+from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.epoch_size import loaded_size, stored_size
+from p2pnet.training.data.intake import Data, recognize
 from p2pnet.training.data.overlap import overlap_message, overlap_warning
-from p2pnet.training.epochs import (
-    Batches,
-    EpochBatches,
-    Epochs,
-    all_samples,
-    epochs_of,
-    from_hugging_face,
-    is_data,
-    job_data,
-)
+from p2pnet.training.epochs import Batches, Epochs, Recognized, all_samples, epochs_of, job_data
 from p2pnet.training.expected_time import state_recipe
 from p2pnet.training.feeder.step_queue import QueuedBatch
 from p2pnet.training.followed_jobs import follow
@@ -145,24 +137,24 @@ class NetworkTrainer(NetworkBase):
         jobs.check_schedule(graph, terms)
         check_rehearsal(graph, terms)
         warn_of_unused_auto(graph, terms, {**options, "epochs": epochs})
-        if batches is None:
-            batches = await mix_references(self._network.session)
+        data, validation = await self._recognize(batches, options.get("validation"))
         needs_job = strategy_of(graph).hosts_read_data or terms.HasField("objective")
         if needs_job or access_of(await self.status(), graph).restricts_data:
             callbacks = all_callbacks(callbacks, log, progress)
             given = cast("JobOptions", {**options, "epochs": epochs, "lr": lr})
-            return await self._train_by_job(batches, callbacks, terms, given, resume=resume)
+            return await self._train_by_job(
+                data, validation, callbacks, terms, given, resume=resume
+            )
         size, seed = options.get("batch_size"), options.get("seed")
-        by_epoch = await epochs_of(self._data, batches, terms.epochs, size, seed)
-        if (validation := options.get("validation")) is not None:
-            validation = await all_samples(self._data, validation)
-            if by_epoch.samples is not None:
-                await self._warn_of_overlap(by_epoch.samples, validation)
+        by_epoch = await epochs_of(self._data, data, terms.epochs, size, seed)
+        held_out = None if validation is None else await all_samples(self._data, validation)
+        if held_out is not None and by_epoch.samples is not None:
+            await self._warn_of_overlap(by_epoch.samples, held_out)
         if graph.tokenizer and by_epoch.samples is not None:
             stated = copy(terms)  # a run's own terms identify it when it is resumed
             stated.batch_size = size or mode_of(graph).default_batch_size
             await state_recipe(self._network, stated, loaded_size(graph, *by_epoch.samples))
-        run = AttachedRun(self._steps, terms, by_epoch, validation)
+        run = AttachedRun(self._steps, terms, by_epoch, held_out)
         callbacks = all_callbacks(callbacks, log, progress)
         try:
             return await run.train(callbacks, resume=resume)
@@ -174,9 +166,27 @@ class NetworkTrainer(NetworkBase):
         finally:
             await run_callbacks(callback.on_end() for callback in callbacks)
 
+    async def _recognize(self, data: Any, validation: Any) -> tuple[Recognized, Recognized | None]:
+        """Recognizes a run's data, by default the training mix, and its validation data."""
+        if data is None:
+            data = await mix_references(self._network.session)
+        data = await recognize(data, self._data)
+        if validation is None:
+            return data, None
+        return data, await recognize(validation, self._data, held_out=True)
+
+    async def _job_data(
+        self, data: Recognized, validation: Recognized | None
+    ) -> tuple[TrainingData, TrainingData | None]:
+        source = await job_data(self._data, data)
+        if validation is None:
+            return source, None
+        return source, await job_data(self._data, validation, held_out=True)
+
     async def _train_by_job(
         self,
-        batches: Any,
+        data: Recognized,
+        validation: Recognized | None,
         callbacks: Sequence[Callback],
         terms: log_pb2.JobBegin,
         options: JobOptions,
@@ -188,11 +198,8 @@ class NetworkTrainer(NetworkBase):
         Only Ctrl-C or a callback stops the job. It outlasts any other end of this call.
         """
         network, file = self._network, ResumeFile(self._network)
-        notify, validation = self._steps.on_notice or logger.warning, options.get("validation")
-        validation = await from_hugging_face(self._data, validation)
-        if validation is not None and not is_data(validation):
-            validation = await all_samples(self._data, validation)
-        data = await job_data(self._data, batches)
+        notify = self._steps.on_notice or logger.warning
+        data, validation = await self._job_data(data, validation)
         if resume:
             terms, samples = await self._upload_to_resume(terms, data, validation, options)
         else:
@@ -250,7 +257,11 @@ class NetworkTrainer(NetworkBase):
         notify(f"its job may still be running: `p2pnet stop {self.name}` ends it")
 
     async def _upload_to_resume(
-        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, options: JobOptions
+        self,
+        terms: log_pb2.JobBegin,
+        data: TrainingData,
+        validation: TrainingData | None,
+        options: JobOptions,
     ) -> tuple[log_pb2.JobBegin, int]:
         """Like `_upload`, but also returns the terms: a resumed run keeps its reward and recipe.
 
@@ -273,7 +284,11 @@ class NetworkTrainer(NetworkBase):
         return terms, await self._upload(terms, data, validation, options)
 
     async def _upload(
-        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, options: JobOptions
+        self,
+        terms: log_pb2.JobBegin,
+        data: TrainingData,
+        validation: TrainingData | None,
+        options: JobOptions,
     ) -> int:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
         from p2pnet.language.objectives.terms import check_network, preset_objective
@@ -302,7 +317,7 @@ class NetworkTrainer(NetworkBase):
         if set_aside is not None:
             await self._hold_out(terms, set_aside, samples)
         if validation is not None:
-            validation = await self._data.open(validation, held_out=True)
+            validation = await self._data.open(validation)
             validation.read_for(terms.objective)
             terms.validation, count = await self._data.upload(validation, held_out=True)
             if terms.validation == terms.dataset:
@@ -373,9 +388,8 @@ class NetworkTrainer(NetworkBase):
         if after and (earlier := await with_timeout(job_to_wait_for(network, network_name(after)))):
             terms.after.CopyFrom(earlier)
         validation = options.get("validation", options.get("validate"))
-        if data is None:
-            data = await mix_references(network.session)
-        samples = await self._upload(terms, data, validation, options)
+        source, held_out = await self._job_data(*await self._recognize(data, validation))
+        samples = await self._upload(terms, source, held_out, options)
         await self._state_recipe(terms)
         begin = jobs.begin(network.session, network.info, network.owner(), terms, samples)
         steps = await with_timeout(begin, jobs.begin_timeout_s(terms))
@@ -394,7 +408,7 @@ class NetworkTrainer(NetworkBase):
 
     async def audit(
         self,
-        batches: Batches | Epochs | Data | EpochBatches,
+        batches: Batches | Epochs | Data | Recognized,
         *,
         epochs: int = 1,
         batch_size: int | None = None,
@@ -416,7 +430,8 @@ class NetworkTrainer(NetworkBase):
         """
         from p2pnet.training.audit.audit import audit
 
-        run = AuditedRun(self._data, batches, epochs, batch_size, seed, began_after)
+        data = await recognize(batches, self._data)
+        run = AuditedRun(self._data, data, epochs, batch_size, seed, began_after)
         return await audit(run, commits)
 
     async def train_step(self, x: Any, y: Any) -> float:

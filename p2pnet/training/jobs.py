@@ -55,7 +55,6 @@ from p2pnet.log.timings import APPEND_TIMEOUT_S
 from p2pnet.orchestrator.training.job_progress import steps_computed
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.readers import may_read_dataset, who_reads_dataset
-from p2pnet.training.data.data_sources import Data
 from p2pnet.training.evaluation import accuracy_of, score_json
 from p2pnet.training.job_memory import check_job_fits, job_memory_bytes
 from p2pnet.training.job_queue import earlier_failure
@@ -121,7 +120,7 @@ class JobOptions(TrainingOptions, total=False):
 
     epochs: int | Literal["auto"]
     lr: float | None
-    validate: Data | None
+    validate: Any
 
 
 def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:

@@ -32,7 +32,7 @@ from p2pnet.dashboard.governing.actions import Train
 from p2pnet.data.token_samples import samples_of
 from p2pnet.log.jobs import begun
 from p2pnet.training.adapter_plan import plan_adapter
-from p2pnet.training.data.data_sources import opened
+from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.fine_tuning import FineTuning
 from p2pnet.training.quality import own_conversations, rehearsal_data
 from p2pnet.training.quality.chat_format import ChatFormat
@@ -105,7 +105,7 @@ async def test_r38(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -
             await ann.propose(add_data=[name], **more)
 
         async def planned() -> dict[str, Any]:
-            data = await opened(await ann.training_mix())
+            data = TrainingData(await ann.training_mix())
             return (await plan_adapter(ann.session, "tiny", FineTuning.parse("r=8"), data=data))[
                 "job"
             ]

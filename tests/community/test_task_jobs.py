@@ -21,7 +21,7 @@ from p2pnet.log.jobs import begun
 from p2pnet.training import recipe, task_recipe
 from p2pnet.training.adapter_plan import plan_adapter
 from p2pnet.training.audit import audit
-from p2pnet.training.data.data_sources import opened
+from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.fine_tuning import FineTuning
 from p2pnet.training.quality import own_conversations, rehearsal_data
 from p2pnet.training.quality.chat_format import ChatFormat
@@ -46,7 +46,7 @@ async def test_a_task_in_the_mix(tmp_path: Path, caplog: pytest.LogCaptureFixtur
         await ann.register_data("first", rows(300, "high", "low"), **CHOICE)
         await ann.register_data("second", rows(1, "slack"), **CHOICE)
         await ann.propose(add_data=["first", "second"])
-        mix = await opened(await ann.training_mix())
+        mix = TrainingData(await ann.training_mix())
         planned = await plan_adapter(ann.session, "tiny", FineTuning.parse("r=8"), data=mix)
         tuned = await base.fine_tune(detach=True)
         await tuned.stop_job()

@@ -12,6 +12,7 @@ from model_families import saved
 from tokenizer_files import KINDS, files
 
 from p2pnet.errors import UsageError
+from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.epochs import all_samples
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -68,7 +69,7 @@ async def test_a_swarm_of_earlier_versions_trains_on_windows(
             assert f"{network.name} will train on windows of 128 tokens" in caplog.text
         adapter, text = await base.adapter(2), f"text:{model.parent / 'notes.txt'}"
         # Validation data is part of the digest by which an interrupted run is recognized.
-        held_out, _ = await all_samples(adapter._data, text)
+        held_out, _ = await all_samples(adapter._data, TrainingData(text, held_out=True))
         assert np.array_equal(held_out, (await adapter.samples(text))[0])
         with pytest.raises(UsageError, match="update p2pnet on them"):
             await base.adapter(2, name="whole", max_length=CONTEXT)

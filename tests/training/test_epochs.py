@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ClassVar
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pyarrow as pa
@@ -15,11 +17,17 @@ from pyarrow import parquet
 from small_network import SMALL, batch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
+from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import batches, sample_order
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.training.epochs import by_epoch, is_data
+from p2pnet.graph.spec import load_spec
+from p2pnet.training.data.intake import recognize
+from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.epochs import Epochs, epochs_of
 
 X, Y = (np.concatenate(parts) for parts in zip(*map(batch, range(1, 12)), strict=True))
+GRAPH = load_spec(SMALL)
+SMALLEST = batching_of(GRAPH).smallest_batch(8)
 
 
 class Stream(IterableDataset[Any]):
@@ -39,34 +47,34 @@ class Named(Dataset[Any]):
         return {"x": X[place], "y": Y[place]}
 
 
-def test_whole_datasets_are_distinguished_from_batches() -> None:
-    assert is_data((X, Y))
-    assert is_data((torch.from_numpy(X), Y.tolist()))
-    assert is_data("digits:train")
-    assert not is_data(((X, Y), (X, Y)))
-    assert is_data([X, Y])
-    assert not is_data([(X, Y), (X, Y)])
-    assert not is_data([(X, Y)])
+async def by_epoch(given: Any, epochs: int, size: int | None = None) -> Epochs:
+    network: Any = SimpleNamespace(graph=AsyncMock(return_value=GRAPH))
+    return (await epochs_of(NetworkData(network), await recognize(given), epochs, size)).of
+
+
+@pytest.mark.runs_on("asyncio")
+async def test_samples_need_targets() -> None:
     for alone in (X, torch.from_numpy(X), None):
         with pytest.raises(UsageError, match=r"has no targets: pass samples and"):
-            by_epoch(alone, 1, 8, 1)
+            await by_epoch(alone, 1)
 
 
-def test_a_dataset_is_divided_into_batches() -> None:
+@pytest.mark.runs_on("asyncio")
+async def test_a_dataset_is_divided_into_batches() -> None:
     dataset = TensorDataset(torch.from_numpy(X), torch.from_numpy(Y))
-    of = by_epoch(dataset, 2, 8, 1)
+    of = await by_epoch(dataset, 2, 8)
     for epoch in (1, 2):
-        expected = list(batches(X, Y, 8, 0, epoch))
+        expected = list(batches(X, Y, 8, 0, epoch, smallest=SMALLEST))
         found: Any = list(of(epoch))  # type: ignore[arg-type]
         assert len(found) == len(expected)
         for (x, y), (its_x, its_y) in zip(found, expected, strict=True):
             assert np.array_equal(x, its_x)
             assert np.array_equal(y, its_y)
-    streamed: Any = list(by_epoch(Stream(), 2, 8, 4)(1))  # type: ignore[arg-type]
-    whole = len(X) - len(X) % 8 if len(X) % 8 < 4 else len(X)
+    streamed: Any = list((await by_epoch(Stream(), 2, 8))(1))  # type: ignore[arg-type]
+    whole = len(X) - len(X) % 8 if len(X) % 8 < SMALLEST else len(X)
     assert np.array_equal(np.concatenate([x for x, _ in streamed]), X[:whole])
     with pytest.raises(UsageError, match=r"is a dict, not a pair \(x, y\)"):
-        list(by_epoch(Named(), 1, 8, 1)(1))  # type: ignore[arg-type]
+        list((await by_epoch(Named(), 1, 8))(1))  # type: ignore[arg-type]
 
 
 class ClassLabel:
@@ -98,13 +106,14 @@ async def test_hugging_face_dataset_trains_a_network(tmp_path: Path) -> None:
         assert await net.digest() == await other.digest()
 
 
-def test_one_shot_iterator_is_refused_for_several_epochs() -> None:
+@pytest.mark.runs_on("asyncio")
+async def test_one_shot_iterator_is_refused_for_several_epochs() -> None:
     once = (batch(step) for step in (1, 2))
     with pytest.raises(UsageError, match="a generator can be read only once, but there are 2"):
-        by_epoch(once, 2, 8, 1)
-    assert len(list(by_epoch(once, 1, 8, 1)(1))) == 2  # type: ignore[arg-type]
+        await by_epoch(once, 2)
+    assert len(list((await by_epoch(once, 1))(1))) == 2  # type: ignore[arg-type]
     loader = DataLoader(TensorDataset(torch.from_numpy(X), torch.from_numpy(Y)), 8)
-    assert by_epoch(loader, 2, 8, 1)(2) is loader
+    assert (await by_epoch(loader, 2))(2) is loader
 
 
 @pytest.mark.runs_on("virtual asyncio")

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pnet.api.async_network import AsyncNetwork
+from p2pnet.base.tasks import cancellable
 from p2pnet.base.waits import announce, working
 from p2pnet.client.log_reading import history_of
 from p2pnet.client.network_handle import Connected
@@ -26,7 +27,7 @@ from p2pnet.log.reward_versions import reward_options
 from p2pnet.log.scores import best_score, jobs_before, reward_job, score_of
 from p2pnet.records.community import Community
 from p2pnet.records.policy import OPEN_SWARM
-from p2pnet.training.data.data_sources import MEM_SCHEME, TrainingData, opened
+from p2pnet.training.data.data_sources import MEM_SCHEME, TrainingData
 from p2pnet.training.evaluation import score_json
 from p2pnet.training.jobs import with_reward
 from p2pnet.training.quality.comparison_text import TASK_ROWS, reply_warnings
@@ -145,9 +146,10 @@ async def _evaluated(
     try:
         proposed = await _network_of(client, state, candidate)
         if refs:
-            data, row["data"] = await opened(list(refs), held_out=True), " + ".join(refs)
+            data = await cancellable(lambda: TrainingData(refs, held_out=True))
+            row["data"] = " + ".join(refs)
             if await _is_task(client, proposed):  # both models get the columns that it remembers
-                data = await AsyncNetwork(client, proposed)._data.open(data, held_out=True)
+                data = await AsyncNetwork(client, proposed)._data.open(data)
             terms = await _objective(client.session, candidate)
         else:
             releases = [candidate] if current is None else [candidate, current]

@@ -11,16 +11,16 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
-
-from pydantic import ValidationError
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from p2pnet.errors import UsageError
 from p2pnet.language.data.report import SKIPPED, Remark
-from p2pnet.language.text import chat_messages
-from p2pnet.language.text.chat_messages import Tool
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
 
 Message = Mapping[str, Any]
+_Model = TypeVar("_Model", bound="BaseModel")
 
 NOT_TEXT = Remark(SKIPPED, "the model reads only text, not images, audio or other content")
 _CALL = "function_call"  # ShareGPT's role for a message whose text is a tool call
@@ -101,6 +101,8 @@ def role_of(given: Any) -> str:
 
 def read_tools(given: Any) -> list[Message]:
     """Reads a list of tools, with or without OpenAI's wrapper. Raises UsageError."""
+    from p2pnet.language.text.chat_messages import Tool  # pydantic is slow to import
+
     tools = decoded(given) or []
     if not isinstance(tools, list):
         raise UsageError(f"tools must be a list, not {repr(given)[:60]}")
@@ -113,10 +115,7 @@ def read_tools(given: Any) -> list[Message]:
                 **tool,
                 "function": function | {"parameters": decoded(function.get("parameters"))},
             }
-        try:
-            function = Tool.model_validate(tool).function.for_template()
-        except ValidationError as error:
-            raise _invalid("a tool", error) from None
+        function = _validated(Tool, tool, "a tool").function.for_template()
         found.append({"type": "function", "function": function})
     return found
 
@@ -128,6 +127,8 @@ def read_messages(prompt: Sequence[Any], rest: Sequence[Any]) -> tuple[list[Mess
         UsageError: a message is invalid.
         SkippedError: it has content that the model cannot read.
     """
+    from p2pnet.language.text import chat_messages  # pydantic is slow to import
+
     found: list[dict[str, Any]] = []
     trained: list[int] = []
     for place, given in enumerate((*prompt, *rest)):
@@ -141,10 +142,8 @@ def read_messages(prompt: Sequence[Any], rest: Sequence[Any]) -> tuple[list[Mess
         trained += [len(found)] * is_trained
         found.append(message)
     _link_calls(found)
-    try:
-        return [chat_messages.Message.model_validate(message).plain() for message in found], trained
-    except ValidationError as error:
-        raise _invalid("a message", error) from None
+    messages = [_validated(chat_messages.Message, message, "a message") for message in found]
+    return [message.plain() for message in messages], trained
 
 
 def _translated(given: Any) -> tuple[dict[str, Any], bool]:
@@ -235,6 +234,11 @@ def _link_calls(messages: Sequence[dict[str, Any]]) -> None:
         unanswered = [call["id"] for call in message["tool_calls"]]
 
 
-def _invalid(what: str, error: ValidationError) -> UsageError:
-    first = error.errors()[0]
-    return UsageError(f"{what} is invalid: {'.'.join(map(str, first['loc']))}: {first['msg']}")
+def _validated(model: type[_Model], given: Any, what: str) -> _Model:
+    from pydantic import ValidationError
+
+    try:
+        return model.model_validate(given)
+    except ValidationError as error:
+        first = error.errors()[0]
+    raise UsageError(f"{what} is invalid: {'.'.join(map(str, first['loc']))}: {first['msg']}")

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2pnet.training.data.data_sources import Data
 from p2pnet.training.data.network_data import NetworkData
-from p2pnet.training.epochs import Batches, EpochBatches, Epochs
+from p2pnet.training.epochs import Recognized
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +51,7 @@ class AuditedRun:
     """The training run that an audit replays; see `AsyncNetwork.audit`."""
 
     data: NetworkData
-    batches: Batches | Epochs | Data | EpochBatches
+    batches: Recognized
     epochs: int = 1
     batch_size: int | None = None
     seed: int | None = None

@@ -1,12 +1,11 @@
-"""Turns the training data that a user names into a network's samples, and stores it on peers."""
+"""Turns opened training data into a network's samples, and stores it on peers."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeGuard
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -31,11 +30,7 @@ from p2pnet.data.fitting import (
     sequences,
 )
 from p2pnet.data.images import ImageFolder
-from p2pnet.data.labels import (
-    Names,
-    remap_labels,
-    reorder_columns,
-)
+from p2pnet.data.labels import Names, remap_labels, reorder_columns
 from p2pnet.data.mixtures import NoSamplesError, mix
 from p2pnet.data.sorted_slices import warn_if_sorted_by_reply
 from p2pnet.data.stored_documents import stored_corpus
@@ -47,12 +42,12 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
+from p2pnet.language.data.row_dates import with_earlier_dates
+from p2pnet.language.data.sources import RecordSource, program_rows
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.training.data.language_data import MixedPart, Records
-from p2pnet.training.data.local_data import program_samples, records_in
 from p2pnet.training.data.opened_data import MEM_SCHEME, Mixture, OpenedData
 
-__all__ = ["MEM_SCHEME", "Data", "TokenizedPart", "TrainingData", "is_references", "opened"]
+__all__ = ["MEM_SCHEME", "Data", "TokenizedPart", "TrainingData", "opened"]
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +79,7 @@ class TrainingData(OpenedData):
         elif isinstance(self._raw, Corpus):
             self._check_whole()
             return datasets.content_json(*stored_corpus(self._raw, self.ref))
-        elif isinstance(self._raw, Records):
+        elif isinstance(self._raw, RecordSource):
             self._check_whole()
             return datasets.content_json(*self._raw.stored())
         if self._raw is not None:
@@ -113,6 +108,8 @@ class TrainingData(OpenedData):
 
     async def tokenized_parts(self, session: Session, graph: CompiledGraph) -> list[TokenizedPart]:
         """The datasets that `samples` consists of; none if it has arrays. Raises like that."""
+        from p2pnet.language.feedback.contributing import are_saved
+
         await self.table_names(session)
         whole = await self.samples(session, graph)
         loaded = self._raw.loaded if isinstance(self._raw, Mixture) else {self: whole}
@@ -120,10 +117,10 @@ class TrainingData(OpenedData):
         for part, weight in self.parts:
             if part in loaded and (samples := samples_of(*loaded[part])):
                 raw = part._raw
-                are_saved = isinstance(raw, Records) and await cancellable(raw.are_corrections)
+                is_saved = isinstance(raw, RecordSource) and await cancellable(are_saved, raw)
                 name = part._title.partition("#")[0] if part._is_task else part._title
                 name = name or "the data"
-                found.append(TokenizedPart(name, weight, samples, are_saved, part._is_task))
+                found.append(TokenizedPart(name, weight, samples, is_saved, part._is_task))
         return found
 
     async def _samples(
@@ -162,7 +159,7 @@ class TrainingData(OpenedData):
             source = (await datasets.download(session, *stored))[:2]
         is_tokenized = self._is_stored and isinstance(source, tuple) and samples_of(*source)
         if (kind := self.objective.kind) and not (
-            is_tokenized or isinstance(source, Records | Mixture)
+            is_tokenized or isinstance(source, RecordSource | Mixture)
         ):
             raise NoSamplesError(
                 f"{self._title or 'the data'} has texts or arrays, but {kind} needs records: give "
@@ -176,11 +173,11 @@ class TrainingData(OpenedData):
         elif isinstance(source, Mixture):
             source = await self._mixed(session, graph, source, length)
         elif not isinstance(source, tuple):
-            source = await source.samples(session, graph, length, self.objective)
+            source = await self._tokenized(session, graph, source, length)
         x, y = source[:2]
         by_share = self._share and slice(*(int(share * len(y)) for share in self._share))
         rows = by_share or self._rows
-        if rows and isinstance(self._raw, Records) and (whole := samples_of(x, y)):
+        if rows and isinstance(self._raw, RecordSource) and (whole := samples_of(x, y)):
             await asyncio.to_thread(
                 warn_if_sorted_by_reply, self.ref.partition("#")[0], whole, rows
             )
@@ -189,10 +186,17 @@ class TrainingData(OpenedData):
             check_max_length(self.ref, longest_sample(y), self.max_length)
         return x, y
 
+    async def _tokenized(
+        self, session: Session, graph: CompiledGraph, records: RecordSource, max_length: int
+    ) -> Samples:
+        from p2pnet.training.data.language_samples import tokenize_records
+
+        return await tokenize_records(session, graph, records, max_length, self.objective)
+
     async def _mixed(
         self, session: Session, graph: CompiledGraph, mixture: Mixture, max_length: int
     ) -> Samples:
-        """Like `Records.samples`, but the parts know their own objective."""
+        """Like `_tokenized`, but the parts know their own objective."""
         if not reads_tokens(graph):
             raise UsageError(
                 f"only a language model's data can be mixed or weighted, and {graph.name} is "
@@ -307,7 +311,7 @@ class TrainingData(OpenedData):
             if isinstance(raw, Mixture):
                 self._use(await self._mixed(session, graph, raw, 0))
             else:
-                self._use(await raw.samples(session, graph, 0, self.objective))
+                self._use(await self._tokenized(session, graph, raw, 0))
 
     async def _has_text(self, session: Session) -> bool:
         if self.arrays is not None:
@@ -394,13 +398,13 @@ class TrainingData(OpenedData):
             raise UsageError("--max-length counts the tokens of a model: name it with --model")
         if self.unread:
             await cancellable(self._read_text_table)
-        if isinstance(self._raw, Records | Corpus):
+        if isinstance(self._raw, RecordSource | Corpus):
             self._check_no_share()
             self._check_whole()
             if isinstance(self._raw, Corpus):
                 (x, y, _), source = await cancellable(stored_corpus, self._raw, self.ref)
             else:
-                records = await self._raw.with_earlier_dates(session, owner)
+                records = await with_earlier_dates(session, owner, self._raw)
                 (x, y, _), source = await asyncio.to_thread(records.stored)
             return await store(x, y, source)
         if self.arrays is not None or self._raw is not None or self.unread is not None:
@@ -453,18 +457,18 @@ async def _with_newest_replies(
     max_length: int,
 ) -> dict[TrainingData, tuple[Array, Array]]:
     """Where the records of a job's datasets answer the same question, the newest reply wins."""
-    from p2pnet.training.data import language_samples
+    from p2pnet.training.data.language_samples import with_newest_replies
+    from p2pnet.training.quality.newest_replies import Part
 
     parts = {}
     for data, pair in loaded.items():
-        if data._held_out or data.objective.kind or not isinstance(data._raw, Records):
+        if data._held_out or data.objective.kind or not isinstance(data._raw, RecordSource):
             continue
         if not data._is_task and (samples := samples_of(*pair)):
-            parts[data] = MixedPart(data._title, data._raw, samples)
+            parts[data] = Part(data._title, data._raw, samples)
     if not parts:
         return loaded
-    language = language_samples
-    newest = await language.with_newest_replies(session, graph, list(parts.values()), max_length)
+    newest = await with_newest_replies(session, graph, list(parts.values()), max_length)
     return loaded | {data: (each.x, each.y) for data, each in zip(parts, newest, strict=True)}
 
 
@@ -472,24 +476,15 @@ Data = str | TrainingData | tuple[Any, Any] | list[Any]
 """Training data: one or several references as for `--data`, `(x, y)`, or a list of records."""
 
 
-def is_references(data: object) -> TypeGuard[Sequence[str]]:
-    """Whether `data` is several references, to be mixed."""
-    return isinstance(data, tuple | list) and {type(ref) for ref in data} == {str}
-
-
-async def opened(
-    data: Data, *, held_out: bool = False, max_length: int | None = None
-) -> TrainingData:
+async def opened(data: Data) -> TrainingData:
     """Opens training data; see `TrainingData`."""
-    if isinstance(data, str) or is_references(data):
-        return await cancellable(
-            partial(TrainingData, data, held_out=held_out, max_length=max_length)
-        )
-    if records := await records_in(data):
-        return TrainingData("the data", records, max_length=max_length)
-    if isinstance(data, tuple | list):
-        return TrainingData("", program_samples(data[0], data[1]))
-    return data
+    if isinstance(data, TrainingData):
+        return data
+    if isinstance(data[0], str):
+        return await cancellable(TrainingData, data)
+    if isinstance(data[0], dict):
+        return TrainingData("the data", program_rows(data))
+    return TrainingData.of_arrays(data[0], data[1])
 
 
 def _network_needed_error(ref: str) -> UsageError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import Any
 
 import numpy as np
@@ -15,22 +16,22 @@ from p2pnet.data.references import rows_of
 from p2pnet.data.stored_records import Fields, holds_records
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import ForgedError, UsageError
+from p2pnet.language.data.records import fields_of
+from p2pnet.language.data.sources import RecordSource, fetch_records
 
 READ_BY_DEFAULT = 10
 
 
 async def read_samples(session: Session, ref: str) -> dict[str, Any]:
     """Returns as text the samples of a stored dataset that `NAME[START:STOP]` selects."""
-    from p2pnet.training.data import language_samples
-
     name, rows = rows_of(ref)
     dataset, holders = await datasets.existing(session, name.removeprefix("mem://"))
     about, rows = dataset.about, rows or slice(READ_BY_DEFAULT)
     x_column, unit, total = about.columns[0], "sample", int(about.samples)
     shown: list[Fields] = []
     if holds_records(about):
-        records = await language_samples.fetch_records(session, dataset, holders)
-        unit, (total, shown) = "record", await asyncio.to_thread(records.read, rows)
+        records = await fetch_records(session, dataset, holders)
+        unit, (total, shown) = "record", await asyncio.to_thread(_records, records, rows)
     elif holds_text(x_column.dtype, tuple(x_column.shape)) and not holds_tokens(about):
         text = await datasets.download(session, dataset, holders)
         unit, (total, shown) = "line", await asyncio.to_thread(_lines, text, rows)
@@ -51,6 +52,15 @@ async def read_samples(session: Session, ref: str) -> dict[str, Any]:
             for number, fields in enumerate(shown, start=rows.start or 0)
         ],
     }
+
+
+def _records(source: RecordSource, rows: slice) -> tuple[int, list[Fields]]:
+    """Returns the number of records, and everything that a model would read of some of them."""
+    wanted, total, shown = range(sys.maxsize)[rows], 0, []
+    for total, row in enumerate(source.rows(), start=1):
+        if total - 1 in wanted:
+            shown.append(fields_of(row.text))
+    return total, shown
 
 
 def _lines(text: Samples, rows: slice) -> tuple[int, list[Fields]]:

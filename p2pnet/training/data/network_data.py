@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.records.community import Community
 from p2pnet.training.batches import inputs_by_name, table_of
 from p2pnet.training.data.community_data import check_sources, mixed_tables
-from p2pnet.training.data.data_sources import Data, TrainingData, is_references, opened
+from p2pnet.training.data.data_sources import TrainingData
 
 
 class NetworkData:
@@ -28,34 +29,35 @@ class NetworkData:
         self.network = network
 
     async def samples(
-        self, data: Data, *, held_out: bool = False, whole: bool = False
-    ) -> tuple[Any, Array]:
+        self, data: TrainingData, *, held_out: bool = False, whole: bool = False
+    ) -> tuple[Array, Array]:
         """See `AsyncNetwork.samples`, with `lazy`.
 
         Args:
             whole: a language model without a `max_length` gets whole samples too, not windows.
         """
-        session, graph = self.network.session, await self.network.graph()
-        if len(graph.inputs) == 1 or not isinstance(data, tuple | list) or is_references(data):
-            source = await self._aligned(data, held_out)
-            graph = source.for_held_out(graph) if whole else for_training(graph)
-            return await source.samples(session, graph)
-        x = {
-            name: fit_input(graph, name, array)
-            for name, array in inputs_by_name(graph, data[0]).items()
-        }
-        placeholder = np.arange(len(data[1]))  # labels are converted independently of the inputs
-        labels = await self._aligned((placeholder, data[1]), held_out)
-        _, y = await labels.samples(session, graph)
+        graph, source = await self.network.graph(), await self._aligned(data, held_out)
+        graph = source.for_held_out(graph) if whole else for_training(graph)
+        return await source.samples(self.network.session, graph)
+
+    async def samples_by_input(
+        self, inputs: Mapping[str, Array], targets: Any, *, held_out: bool
+    ) -> tuple[dict[str, Array], Array]:
+        """Like `samples`, for a network with several inputs."""
+        graph = await self.network.graph()
+        x = {name: fit_input(graph, name, array) for name, array in inputs.items()}
+        placeholder = np.arange(len(targets))  # labels are converted independently of the inputs
+        labels = await self._aligned(TrainingData.of_arrays(placeholder, targets), held_out)
+        _, y = await labels.samples(self.network.session, graph)
         if sizes := {name: len(array) for name, array in x.items() if len(array) != len(y)}:
             raise UsageError(f"there are {len(y)} targets, but other numbers of samples: {sizes}")
         return x, y
 
-    async def inputs(self, data: str | TrainingData, name: str = "") -> Array:
+    async def inputs(self, data: TrainingData, name: str = "") -> Array:
         """Returns only the samples, for the input `name` if there are several. See `samples`."""
-        graph, source = await self.network.graph(), await opened(data)
-        await source.locate(self.network.session)
-        source = await self._with_own_columns(source)
+        graph = await self.network.graph()
+        await data.locate(self.network.session)
+        source = await self._with_own_columns(data)
         x = await source.inputs(self.network.session, graph)
         if source.names.columns:
             wanted = (await self.names()).columns
@@ -74,7 +76,7 @@ class NetworkData:
         network = self.network
         return await with_timeout(names.find(network.session, network.info, await network.graph()))
 
-    async def upload(self, data: Data, *, held_out: bool = False) -> tuple[str, int]:
+    async def upload(self, data: TrainingData, *, held_out: bool = False) -> tuple[str, int]:
         """Stores data on peers in the form that a job reads; see `TrainingData.upload`.
 
         Without a `max_length`, held-out data is in windows too: earlier feeders read only those.
@@ -83,24 +85,23 @@ class NetworkData:
         source = await self.for_job(data, held_out=held_out)
         return await source.upload(network.session, network.owner(), graph, held_out=held_out)
 
-    async def for_job(self, data: Data, *, held_out: bool = False) -> TrainingData:
+    async def for_job(self, data: TrainingData, *, held_out: bool = False) -> TrainingData:
         """What `upload` stores. Raises UsageError if this user may not start a job on it."""
         network, graph = self.network, await self.network.graph()
         if isinstance(community := await network.session.policy(), Community):
-            data = await self.open(data, held_out=held_out)
+            data = await self.open(data)
             await check_sources(network.session, community, network.owner(), data, graph)
             if data.parts[0][0] is not data and not reads_tokens(graph):
                 data = await mixed_tables(network.session, data.parts)
         return await self._aligned(data, held_out)
 
-    async def open(self, data: Data, *, held_out: bool = False) -> TrainingData:
-        """Opens data. Of a table with text columns, it selects the columns that the network has."""
-        source = await opened(data, held_out=held_out)
-        await source.locate(self.network.session)
+    async def open(self, data: TrainingData) -> TrainingData:
+        """Locates the data. Of a table with text, it selects the columns that the network has."""
+        await data.locate(self.network.session)
         graph = await self.network.graph()
-        if predicts_tokens(graph) and await cancellable(source.may_use_remembered):
-            await cancellable(source.as_records, await self.names())
-        return await self._with_own_columns(source)
+        if predicts_tokens(graph) and await cancellable(data.may_use_remembered):
+            await cancellable(data.as_records, await self.names())
+        return await self._with_own_columns(data)
 
     async def _with_own_columns(self, source: TrainingData) -> TrainingData:
         if source.unread is None:
@@ -119,10 +120,10 @@ class NetworkData:
             names.remember_table(session, network.info, network.owner(), known, table)
         )
 
-    async def _aligned(self, data: Data, held_out: bool) -> TrainingData:
-        """Opens data, and numbers its classes and columns as the network does."""
+    async def _aligned(self, data: TrainingData, held_out: bool) -> TrainingData:
+        """Numbers the data's classes and columns as the network does."""
         network, session = self.network, self.network.session
-        graph, source = await network.graph(), await self.open(data, held_out=held_out)
+        graph, source = await network.graph(), await self.open(data)
         if graph.tokenizer and graph.trainable and not held_out:
             await self._remember_table(source)
         if (given := await source.find_names(session)) == NAMELESS:

@@ -1,36 +1,37 @@
-"""Opens the training data that a user names: a file, a URL, or a dataset on the hub or on peers."""
+"""Opens training data for any network: arrays, files, URLs, or datasets on the hub or on peers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, Self
 
 from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.data import hub
-from p2pnet.data.arrays import Samples
+from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
 from p2pnet.data.corpora import TEXT_PREFIX, is_text
-from p2pnet.data.corpus_files import Corpus, open_corpus
-from p2pnet.data.datasets import is_local
-from p2pnet.data.images import ImageFolder
-from p2pnet.data.labels import (
-    NAMELESS,
-    Names,
-    joined_tables,
-)
+from p2pnet.data.corpus_files import Corpus, corpus_of, names_text_column, open_corpus
+from p2pnet.data.datasets import JSON_SUFFIXES, is_local, read_reference
+from p2pnet.data.downloads import URLS
+from p2pnet.data.images import ImageFolder, has_images
+from p2pnet.data.labels import NAMELESS, Names, joined_tables, labels_as_text, read_labels
 from p2pnet.data.mixtures import split_weight
+from p2pnet.data.record_files import plain_suffix
 from p2pnet.data.references import Reference, parse_reference, rows_of, share_of, with_choice
 from p2pnet.data.split_files import with_files
 from p2pnet.data.stored_documents import StoredDocuments, documents_info
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.text_bytes import text_samples
+from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.hops.tensors import Array
-from p2pnet.training.data.language_data import Records
-from p2pnet.training.data.local_data import is_text_table, open_files
+from p2pnet.language.data import table_records
+from p2pnet.language.data.sources import RecordSource, fetch_records, open_records
+from p2pnet.training.batches import as_array, table_of
 from p2pnet.v1 import log_pb2
 
 MEM_SCHEME = "mem://"  # optional prefix of a stored dataset's id
@@ -71,7 +72,7 @@ class OpenedData:
     def __init__(
         self,
         ref: str | Sequence[str],
-        samples: Samples | Records | None = None,
+        samples: Samples | RecordSource | None = None,
         *,
         needs_labels: bool = True,
         max_length: int | None = None,
@@ -90,13 +91,13 @@ class OpenedData:
         self.objective = log_pb2.Objective()
         self._title = self._given  # for messages
         self._held_out, self._may_be_on_hub = held_out, False
-        self._raw: Records | Mixture | ImageFolder | Corpus | None = None
+        self._raw: RecordSource | Mixture | ImageFolder | Corpus | None = None
         self._whole: dict[tuple[str, int, bool], tuple[Array, Array]] = {}  # see `samples`
         self._parts: list[tuple[Self, float]] | None = None
         self._named: Reference | None = None  # if it is in files
         self._remembered: Names | None = None  # see `as_records`
         self._table: Names | None = None  # see `table_names`
-        if isinstance(samples, Records):
+        if isinstance(samples, RecordSource):
             self._raw = samples
         elif samples is not None:
             self._use(samples)
@@ -124,11 +125,33 @@ class OpenedData:
             )
         self._is_stored = self.arrays is None and self._raw is None and self.unread is None
 
+    @classmethod
+    def of_arrays(cls, inputs: Any, targets: Any) -> Self:
+        """Converts a program's arrays, tensors or data frames. Raises UsageError."""
+        if isinstance(inputs, Mapping):
+            raise UsageError(
+                "a stored dataset has one input: train a network with several inputs by `train`, "
+                "while this program runs"
+            )
+        if samples_of(inputs, targets) is not None:
+            return cls("", Samples(inputs, targets))
+        (x, columns), y = table_of(inputs), as_array(targets)
+        if x.shape[:1] != y.shape[:1]:
+            raise UsageError(f"there are {len(x)} samples, but {len(y)} targets")
+        classes: tuple[str, ...] = ()
+        if y.dtype.kind in "OUS":
+            y, classes = read_labels(labels_as_text(y))
+        x, y = (
+            as_numbers("the data", key, array) if array.dtype.kind == "f" else array
+            for key, array in (("x", x), ("y", y))
+        )
+        return cls("", Samples(x, y, Names(classes, columns)))
+
     def _open(self, ref: str) -> None:
         """Opens files, on this machine or elsewhere."""
         self._named = with_files(parse_reference(ref), held_out=self._held_out)
         try:
-            found = open_files(self._named, needs_labels=self._needs_labels)
+            found = _open_files(self._named, needs_labels=self._needs_labels)
         except ColumnsError as error:
             self.unread = error
             return
@@ -198,12 +221,14 @@ class OpenedData:
     def may_use_remembered(self) -> bool:
         """Whether `as_records` still needs the columns that a language model remembers."""
         return self._remembered is None and any(
-            part._raw.has_columns() if isinstance(part._raw, Records) else part._is_table()
+            table_records.has_columns(part._raw)
+            if isinstance(part._raw, RecordSource)
+            else part._is_table()
             for part, _ in self.parts
         )
 
     def _is_table(self) -> bool:
-        if self._named is None or isinstance(self._raw, Records):
+        if self._named is None or isinstance(self._raw, RecordSource):
             return False
         if self.arrays is not None and self.arrays[1].ndim > 1:  # lists of tokens
             return False
@@ -225,33 +250,29 @@ class OpenedData:
                 part._table = None
         self._remembered = remembered or self._remembered
 
-    def _records_by(self, known: Names) -> Records | None:
-        from p2pnet.training.data import language_samples
-
-        if isinstance(self._raw, Records):
-            return self._raw.with_remembered(known) if known.reply else None
+    def _records_by(self, known: Names) -> RecordSource | None:
+        if isinstance(self._raw, RecordSource):
+            return table_records.with_remembered(self._raw, known) if known.reply else None
         if isinstance(self._raw, Corpus) and not known.reply:
             return None
         if self._named and self._is_table():
-            return language_samples.open_table(self._named, known)
+            return table_records.open_table(self._named, known)
         return None
 
     def _read_text_table(self) -> None:
         """Without a network, a table becomes records only if nothing else could read it."""
-        if self.unread and self._named and is_text_table(self._named):
+        if self.unread and self._named and _is_text_table(self._named):
             self.as_records()
 
     async def table_names(self, session: Session) -> Names:
         """The columns and labels that a language model learns, and whether it is all tasks."""
-        from p2pnet.training.data import language_samples
-
         parts = [part for part, _ in self.parts]
         if any(part._table is None for part in parts):
             await self._locate_records(session)
             for part in parts:
                 await part._fetch_records(session, documents=False)
-            records = {part: part._raw for part in parts if isinstance(part._raw, Records)}
-            count, known = language_samples.table_names, self._remembered or NAMELESS
+            records = {part: part._raw for part in parts if isinstance(part._raw, RecordSource)}
+            count, known = table_records.table_names, self._remembered or NAMELESS
             found = iter(await cancellable(count, list(records.values()), known))
             for part in parts:
                 part._table = next(found) if part in records else NAMELESS
@@ -268,16 +289,50 @@ class OpenedData:
 
     async def _fetch_records(self, session: Session, *, documents: bool = True) -> None:
         """Downloads the dataset, if the reference names stored conversations or documents."""
-        from p2pnet.training.data import language_samples
-
         if self.arrays is None and self._raw is None and self.unread is None:
             dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
             self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
             if holds_records(dataset.about):
-                self._raw = await language_samples.fetch_records(session, dataset, holders)
+                self._raw = await fetch_records(session, dataset, holders)
             elif documents and documents_info(dataset.about):
                 text = await datasets.download(session, dataset, holders)
                 self._raw = StoredDocuments(dataset.about.name or self.ref, text)
 
     def _use(self, samples: Samples) -> None:
         self.arrays, self.names, self._raw = (samples.x, samples.y), samples.names, None
+
+
+def _open_files(
+    named: Reference, *, needs_labels: bool
+) -> RecordSource | ImageFolder | Corpus | Samples:
+    """Opens files, on this machine or elsewhere. Only `Samples` are sliced already.
+
+    Raises:
+        ColumnsError: it is a table that a network may still read, by its own columns or as text.
+        UsageError: it cannot be read.
+    """
+    if not named.files and not named.place.startswith(URLS) and has_images(named.place):
+        return ImageFolder(named.place, needs_labels=needs_labels)
+    if names_text_column(named):
+        return corpus_of(named)
+    choice, is_json = named.choice, plain_suffix(Path(named.place)) in JSON_SUFFIXES
+    if choice == ALL_COLUMNS and (records := open_records(named)):
+        return records
+    is_for_text = choice.is_task is not None or (is_json and choice.columns and choice.label)
+    if is_for_text and (records := table_records.open_table(named)):
+        return records
+    if choice != ALL_COLUMNS and is_json:
+        raise ColumnsError(f"{named.place} is not a table: leave out --label and --columns")
+    try:
+        return read_reference(named, needs_labels=needs_labels)
+    except UsageError as error:
+        if isinstance(error, ColumnsError) or not _is_text_table(named):
+            raise
+        raise ColumnsError(str(error)) from None
+
+
+def _is_text_table(named: Reference) -> bool:
+    """Whether only a language model can read a table. A URL is fetched only if it names a label."""
+    if named.place.startswith(URLS) and not (named.files or named.choice.label):
+        return False
+    return table_records.has_text_inputs(named)

@@ -25,6 +25,7 @@ from p2pnet.log.new_entries import new_commit
 from p2pnet.orchestrator.training import commits
 from p2pnet.training.audit import audit, step_replayer
 from p2pnet.training.audit.audited_run import Audit, AuditedRun
+from p2pnet.training.data.intake import recognize
 from p2pnet.training.data.network_data import NetworkData
 from p2pnet.v1.log_pb2 import Claim, Commit, Genesis, LogEntry
 from p2pnet.verification.step_verification import StepVerification
@@ -59,7 +60,8 @@ async def audited(
 ) -> Audit:
     handle = NetworkHandle(SimpleNamespace(session=session), network)
     handle._graph = small_graph(**changes)
-    run = AuditedRun(NetworkData(handle), fed(steps, corrupt_at), began_after=began_after)
+    data = await recognize(fed(steps, corrupt_at))
+    run = AuditedRun(NetworkData(handle), data, began_after=began_after)
     return await audit.audit(run, commits)
 
 

@@ -28,8 +28,9 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.language.data.whole_samples import RecordEncoder
 from p2pnet.training import jobs
 from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.intake import recognize
 from p2pnet.training.data.network_data import NetworkData
-from p2pnet.training.epochs import all_samples, is_data
+from p2pnet.training.epochs import all_samples
 
 
 def test_conversations_need_a_language_model(tmp_path: Path) -> None:
@@ -82,7 +83,6 @@ def test_stored_conversations_give_the_samples_and_lines_of_their_file(
 @pytest.mark.parametrize("graph", [PACKED, WINDOWED], ids=["packed", "windowed"])
 def test_conversations_and_texts_are_mixed(session: Any, chats: str, graph: CompiledGraph) -> None:
     refs = [f"{chats}#weight=3", "text:corpus[:2]"]
-    assert is_data(refs)
     assert len(samples(session, refs, graph)[1]) == 3 * len(samples(session, chats, graph)[1]) + 2
     with pytest.raises(UsageError, match="only a language model's data can be mixed"):
         samples(session, ["digits:train", "digits:test"], small_graph())
@@ -105,10 +105,14 @@ def data_of(session: Any, graph: CompiledGraph) -> NetworkData:
 
 
 def test_a_jobs_validation_data_is_in_windows_without_max_length(session: Any, chats: str) -> None:
-    name, _ = asyncio.run(data_of(session, WINDOWED).upload(chats, held_out=True))
+    name, _ = asyncio.run(data_of(session, WINDOWED).upload(TrainingData(chats), held_out=True))
     dataset, _ = asyncio.run(datasets.existing(session, name))
     assert not holds_tokens(dataset.about)
     assert samples(session, name, WINDOWED) == samples(session, chats, WINDOWED)
+
+
+async def samples_of_program(network: NetworkData, given: Any) -> tuple[Any, Any]:
+    return await all_samples(network, await recognize(given, network), held_out=False)
 
 
 class Stream:
@@ -139,7 +143,7 @@ def test_a_programs_records_give_the_samples_of_their_file(
 ) -> None:
     for answers in ("ab", "ac", "abc"):
         rows = [{"prompt": "Q", "completion": answer} for answer in answers]
-        x, y = asyncio.run(all_samples(data_of(session, graph), kind(rows), held_out=False))
+        x, y = asyncio.run(samples_of_program(data_of(session, graph), kind(rows)))
         expected = samples(session, str(written(Path("a.jsonl"), *rows)), graph)
         assert (x[:].tolist(), y[:].tolist()) == expected
 
@@ -155,7 +159,7 @@ def test_a_programs_records_give_the_samples_of_their_file(
 )
 def test_a_programs_unusable_records_are_refused(session: Any, given: Any, words: str) -> None:
     with pytest.raises(UsageError, match=words):
-        asyncio.run(all_samples(data_of(session, PACKED), given))
+        asyncio.run(samples_of_program(data_of(session, PACKED), given))
 
 
 def test_preview_needs_no_node(chats: str, tmp_path: Path) -> None:

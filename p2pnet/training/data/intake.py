@@ -1,0 +1,175 @@
+"""Recognizes the data that a program passes to the Python API. Does not import torch.
+
+Every method that takes data calls `recognize` first. The rest of the code sees only its result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pnet.base.tasks import cancellable
+from p2pnet.data.arrays import Samples, read_samples
+from p2pnet.data.column_selection import Selection
+from p2pnet.data.fitting import reads_tokens
+from p2pnet.data.references import with_choice
+from p2pnet.errors import UsageError
+from p2pnet.language.data.sources import program_records, program_rows
+from p2pnet.language.data.table_records import TableRecords
+from p2pnet.training.batches import inputs_by_name
+from p2pnet.training.data.data_sources import TrainingData
+from p2pnet.training.data.network_data import NetworkData
+from p2pnet.training.epochs import (
+    BatchFunction,
+    BatchIterable,
+    Recognized,
+    SeveralInputs,
+    TorchDataset,
+)
+
+Data = str | Path | TrainingData | tuple[Any, Any] | list[Any]
+"""Training data: one or several references as for `--data`, `(x, y)`, or a list of records."""
+
+
+async def recognize(
+    given: Any,
+    network: NetworkData | None = None,
+    *,
+    columns: str | Sequence[str] = (),
+    label: str = "",
+    max_length: int | None = None,
+    held_out: bool = False,
+) -> Recognized:
+    """Converts data in any form that `train` accepts. Files are opened, but no batch is read.
+
+    Args:
+        network: the one that will read the data, if that is known.
+        columns, label: those of a table, as for `--columns` and `--label`.
+        max_length, held_out: see `OpenedData`.
+
+    Raises:
+        UsageError: the data cannot be read, or has no columns to choose from.
+    """
+    is_chosen = bool(columns or label)
+    names = (columns,) if isinstance(columns, str) else tuple(columns or ())
+    if refs := _references(given):
+        if is_chosen:
+            refs = [with_choice(ref, label, names) for ref in refs]
+        return await cancellable(
+            partial(TrainingData, refs, max_length=max_length, held_out=held_out)
+        )
+    if (is_list := _is_records(given)) or _is_hugging_face(given):
+        if is_chosen:
+            return await _table(given, Selection(label, names), max_length)
+        if is_list:
+            return TrainingData("the data", program_rows(given), max_length=max_length)
+        return await _hugging_face(given, network, max_length)
+    if is_chosen:
+        raise UsageError(
+            "columns and label need a table: give a file, a list of dicts or a Hugging Face dataset"
+        )
+    if isinstance(given, Recognized):
+        return given
+    if _is_samples_and_targets(given):
+        x, y = given
+        if network and len((graph := await network.network.graph()).inputs) > 1:
+            return SeveralInputs(inputs_by_name(graph, x), y)
+        return TrainingData.of_arrays(x, y)
+    if _is_torch_dataset(given):
+        return TorchDataset(given)
+    return BatchFunction(given) if callable(given) else BatchIterable(given)
+
+
+def whole_dataset(data: Recognized, caller: str) -> TrainingData:
+    """For methods that take no batches. Raises UsageError, which names the `caller`."""
+    match data:
+        case TrainingData():
+            return data
+        case SeveralInputs(x, y):
+            return TrainingData.of_arrays(x, y)
+    raise UsageError(
+        f"{caller} needs a file's name, a list of records or a Hugging Face dataset: for batches, "
+        "use `train`"
+    )
+
+
+def _references(given: object) -> list[str]:
+    """The names or paths that `given` consists of; none if it is other data."""
+    parts = given if isinstance(given, tuple | list) else [given]
+    return list(map(str, parts)) if all(isinstance(part, str | Path) for part in parts) else []
+
+
+def _is_records(given: object) -> bool:
+    """Whether it is a list of records, each a dict or a conversation's list of messages."""
+
+    def is_record(row: object) -> bool:
+        parts = row if isinstance(row, list) and row else [row]
+        return all(isinstance(part, Mapping) for part in parts)
+
+    return isinstance(given, tuple | list) and bool(given) and all(map(is_record, given))
+
+
+def _is_hugging_face(given: object) -> bool:
+    """Whether it is an object of Hugging Face's `datasets`. Raises UsageError for splits."""
+    if (kind := type(given)).__module__.partition(".")[0] != "datasets":
+        return False
+    if isinstance(given, Mapping):
+        raise UsageError(f"this is a {kind.__name__}: choose one of {', '.join(map(str, given))}")
+    return True
+
+
+def _is_samples_and_targets(given: Any) -> bool:
+    """Whether it is `(x, y)`, as opposed to two batches."""
+
+    def is_pair(value: Any) -> bool:
+        return isinstance(value, tuple | list) and len(value) == 2
+
+    def is_batch(value: Any) -> bool:
+        return is_pair(value) and not np.isscalar(value[1])
+
+    return is_pair(given) and not all(map(is_batch, given))
+
+
+def _is_torch_dataset(given: object) -> bool:
+    return any(
+        kind.__module__.startswith("torch.utils.data") and kind.__name__ == "Dataset"
+        for kind in type(given).__mro__
+    )
+
+
+async def _table(rows: Any, choice: Selection, max_length: int | None) -> TrainingData:
+    records = await asyncio.to_thread(TableRecords, program_rows(rows), choice)
+    return TrainingData("the data", records, max_length=max_length)
+
+
+async def _hugging_face(
+    dataset: Any, network: NetworkData | None, max_length: int | None
+) -> Recognized:
+    """Its rows are records, have the columns that a language model remembers, or are numbers."""
+    graph = await network.network.graph() if network else None
+    may_be_records = graph is None or reads_tokens(graph)
+    if may_be_records and (records := await asyncio.to_thread(program_records, dataset)):
+        return TrainingData("the data", records, max_length=max_length)
+    if network and graph and graph.tokenizer and (known := await network.names()).reply:
+        return await _table(dataset, Selection(known.reply, known.columns), max_length)
+    if not hasattr(dataset, "to_parquet"):
+        return BatchIterable(dataset)
+    return TrainingData("", await asyncio.to_thread(_numeric_table, dataset))
+
+
+def _numeric_table(dataset: Any) -> Samples:
+    table = io.BytesIO()
+    dataset.to_parquet(table)
+    table.seek(0)
+    samples = read_samples(Path("the dataset.parquet"), None, table)
+    kinds = dataset.features.values()
+    labels = [kind.names for kind in kinds if type(kind).__name__ == "ClassLabel"]
+    if len(labels) == 1:  # the table has numbers, and the class names are separate
+        return samples._replace(names=samples.names._replace(classes=tuple(labels[0])))
+    return samples
