@@ -2,32 +2,33 @@
 
 A host that no longer has a VNode names the new host and term, and the request is redirected there.
 After any other failure, the caller retries. Nothing is sent to a peer that `Recipients` rules out.
+The routes come from `route_lookup` and `local_route`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
 from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short
 from p2pnet.base.progress_shell import report_progress
-from p2pnet.base.tasks import all_of, call_each
+from p2pnet.base.tasks import all_of
 from p2pnet.base.waits import working
 from p2pnet.client.connection import RetryBudget
-from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer, SessionBalancer
-from p2pnet.client.inference.own_node import STANDBY, LocalRelease, Place
-from p2pnet.client.inference.prompt_choice import HOW_TO_ALLOW, PromptChoice
+from p2pnet.client.inference.load_balancer import FAILURE_LATENCY_S, LoadBalancer
+from p2pnet.client.inference.local_route import LocalRoute
+from p2pnet.client.inference.own_node import LocalRelease, Place
+from p2pnet.client.inference.prompt_choice import PromptChoice
 from p2pnet.client.inference.recipients import Recipients
-from p2pnet.client.inference.stored_network import OnDemand
+from p2pnet.client.inference.route_lookup import Route, RouteLookup
+from p2pnet.client.inference.session_routes import SessionRoutes
 from p2pnet.client.networks import is_pinned
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import (
@@ -40,18 +41,14 @@ from p2pnet.errors import (
 )
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TRAIN
 from p2pnet.hops.otlp import begin_tracing
 from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
 from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.sessions import EVICTED, LACKS_MEMORY
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
-
-logger = logging.getLogger(__name__)
 
 REDIRECTS_MAX = 4
 REROUTE_PAUSE_S = 0.05
@@ -59,7 +56,6 @@ OUTPUT_TIMEOUT_S = 15.0  # see `output_timeout_s`
 LONG_AT_ONCE = 2  # concurrent prefill chunks per host, which computes them one after another anyway
 WAITING = "waiting"  # the state of a network that cannot be placed at present
 ASK_ROUTE_S = 5.0
-LOADS_FRESH_S, ASK_LOAD_S = 1.0, 2.0
 NOT_ALLOWED = "its host is down, or is neither a trusted node nor has a governor's credential"
 
 Answer = tuple[vnode_pb2.HopReply, memoryview | None]
@@ -143,7 +139,6 @@ async def send_to_vnode(
 
 
 REQUEST_ID_BYTES = 16
-FIND_SERVERS_S = 1.0  # interval between lookups of peers that serve the whole network
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,27 +173,6 @@ class TokenChunk:
 _NO_SESSION = TokenChunk(b"", 0)  # complete samples, without a KV cache
 
 
-@dataclass(frozen=True, slots=True)
-class _Route:
-    """The hosts that a request passes through.
-
-    These are the primaries (`replica` 0), each VNode's r-th other replica, or, if `served`, a
-    single peer that serves the whole network.
-    """
-
-    replica: int
-    places: dict[str, Place]  # by VNode
-    served: bool = False
-    after_step: int = 0
-
-    def host(self, vnode: str) -> str:
-        return self.places.get(vnode, ("", 0))[0]
-
-    @property
-    def is_pipeline(self) -> bool:
-        return len({host for host, _ in self.places.values()}) > 1
-
-
 class InferenceRouter:
     """Sends a client's inference requests (forward passes) to a network. Runs on an asyncio loop.
 
@@ -223,24 +197,16 @@ class InferenceRouter:
         self._session = session
         self._network = network
         self._recipients = Recipients(session, network.manifest)
-        self._local = LocalRelease(session, network, graph)
-        self._is_local_only = False
-        self._choice: PromptChoice | None = None  # see `for_prompts`
-        self._was_local = False  # as the user has last been told, or the last request has run
-        self._on_demand = OnDemand(session, network, graph, self._recipients)
-        self._only = [] if at is None else [_Route(0, dict(at), served=True)]
-        self._routes: list[_Route] = []  # empty until they are looked up
-        self._lookup = asyncio.Lock()
-        self._lookup_error: P2PNetError | None = None  # of the last lookup that failed
-        self._moved: dict[str, Place] = {}  # from redirects, which may be newer than the DHT
-        self._served: list[_Route] = []  # one for each peer that serves the whole network
-        self._looked_at = -math.inf  # when `_served` was last refreshed
+        self._lookup = RouteLookup(session, network, graph, self._recipients)
+        self._local = LocalRoute(network, LocalRelease(session, network, graph))
+        self._only = [] if at is None else [Route(0, dict(at), served=True)]
         self._after_step = 0
+        self._outlet = graph.home(graph.output)
         self._chooser = LoadBalancer(os.urandom(1)[0])
-        self._is_release = self._recipients.are_restricted and is_pinned(network)
-        self._balancer = SessionBalancer()
-        self._polling, self._polled_at = asyncio.Lock(), -math.inf  # for the hosts' loads
-        self._release_hosts: list[str] = []  # as of the last chunk
+        is_release = self._recipients.are_restricted and is_pinned(network)
+        self._sessions = SessionRoutes(
+            session, network.network_id, self._outlet, is_release=is_release
+        )
         self._long: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by host
         self._token_s = slowdown * OUTPUT_TIMEOUT_S
         self._slow_s = slowdown * output_timeout_s(graph)
@@ -255,15 +221,15 @@ class InferenceRouter:
         """A router that raises ResourceError instead of going against the user's `PromptChoice`."""
         router = InferenceRouter(self._session, self._network, self.graph)
         community_id = self._recipients.community_id
-        router._choice = PromptChoice(self._session.prompt_choices, community_id)
-        if self._local.is_default:  # so that both know when the node drops the network
-            router._local = self._local
+        router._local.choice = PromptChoice(self._session.prompt_choices, community_id)
+        if self._local.release.is_default:  # so that both know when the node drops the network
+            router._local.release = self._local.release
         return router
 
     def local(self) -> InferenceRouter:
         """A router that asks only the user's own node, and otherwise raises ResourceError."""
         router = self.for_prompts()
-        router._is_local_only = True
+        router._local.is_required = True
         return router
 
     def require_step(self, step: int) -> None:
@@ -291,32 +257,36 @@ class InferenceRouter:
             routes = self._only or await self._allowed_routes()
             if part is not None:
                 return await self._send_chunk(inputs, part, routes, after_step)
-            hosts = list(map(self._output_host, routes))
+            hosts = [route.host(self._outlet) for route in routes]
             chosen = self._chooser.choose(hosts)
             began_s, took_s = loop_time(), FAILURE_LATENCY_S
             try:
-                route = _for_request(routes[chosen], after_step)
+                route = routes[chosen].for_request(after_step)
                 output = await self._send(inputs, _NO_SESSION, route, self._slow_s)
                 took_s = min(loop_time() - began_s, FAILURE_LATENCY_S / 2)
                 return output
             finally:
                 self._chooser.ended(hosts[chosen], took_s)
         except (TransientError, MalformedError, NotFoundError, UnreachableError) as error:
-            self._routes, self._looked_at = [], -math.inf
-            self._local.failed()
-            self._on_demand.failed()
+            self._lookup.failed()
+            self._local.release.failed()
             if isinstance(error, TransientError):
                 raise
             raise TransientError(str(error)) from None
 
-    def _output_host(self, route: _Route) -> str:
-        return route.host(self.graph.home(self.graph.output))
+    async def _allowed_routes(self) -> list[Route]:
+        """The routes on which every host may see the inputs; raises TransientError if none is."""
+        if local := await self._local.route():
+            return [local]
+        if allowed := await self._lookup.allowed_routes():
+            return allowed
+        raise TransientError(f"a part of {self._network.name} cannot be asked: {NOT_ALLOWED}")
 
     async def _send_chunk(
-        self, inputs: Mapping[str, Array], part: TokenChunk, routes: list[_Route], after_step: int
+        self, inputs: Mapping[str, Array], part: TokenChunk, routes: list[Route], after_step: int
     ) -> Array:
-        route = _for_request(await self._route_of(part.session, routes), after_step)
-        host, prefills_s = self._output_host(route), LONG_AT_ONCE * self._slow_s
+        route = (await self._sessions.choose(part.session, routes)).for_request(after_step)
+        host, prefills_s = route.host(self._outlet), LONG_AT_ONCE * self._slow_s
         try:
             if next(iter(inputs.values())).shape[1] == 1:
                 # A decode step may be queued behind prefills, and a timeout would add another.
@@ -328,76 +298,20 @@ class InferenceRouter:
                 return await self._send(inputs, part, route, prefills_s)
         except (TransientError, MalformedError, TooLongError) as error:
             if EVICTED not in str(error):  # as after any long pause in a chat
-                self._balancer.failed(host, loop_time())
+                self._sessions.failed(host)
             raise
-
-    async def _route_of(self, session: bytes, routes: list[_Route]) -> _Route:
-        """Only a community's hosts are asked for their load: strangers could attract prompts."""
-        if not self._is_release:
-            return routes[session[-1] % len(routes)]
-        # A host that serves it whole may still be in the DHT with VNodes that it has dropped.
-        by_host = {self._output_host(route): route for route in routes}
-        hosts = self._release_hosts = list(by_host)
-        if len(hosts) > 1 and not self._balancer.is_placed(session, hosts):
-            await self._poll_loads(hosts)
-        return by_host[hosts[self._balancer.choose(session, hosts, loop_time())]]
 
     async def should_move(self, session: bytes) -> bool:
         """See `SessionBalancer.should_move`."""
-        hosts = self._release_hosts
-        if len(hosts) < 2 or not self._balancer.is_placed(session, hosts):
-            return False
-        await self._poll_loads(hosts)
-        return self._balancer.should_move(session, loop_time())
-
-    async def _poll_loads(self, hosts: list[str]) -> None:
-        async with self._polling:
-            if loop_time() < self._polled_at + LOADS_FRESH_S:
-                return
-            request = vnode_pb2.HealthRequest(network_id=self._network.network_id)
-            replies = await call_each(self._session, filter(None, hosts), request, ASK_LOAD_S)
-            self._polled_at = loop_time()
-            loads = {host: reply.sessions for host, reply in replies.items()}
-            self._balancer.reported(loads, loop_time())
+        return await self._sessions.should_move(session)
 
     async def runs_locally(self) -> bool:
         """Whether the next request goes to the user's own node."""
-        return bool(await self._local_places())
-
-    async def _local_places(self) -> dict[str, Place] | None:
-        """Raises ResourceError instead of returning None, if the inputs must stay here."""
-        local, choice = self._local, self._choice
-        if choice is None:
-            return await local.places()
-        stays = partial(choice.keeps_local, self._network)
-        places: dict[str, Place] | None
-        if self._is_local_only:
-            places = await local.require()
-        elif stays(could_run=local.could_run):
-            places = await local.require(HOW_TO_ALLOW)
-        else:
-            places = await local.places()  # this finds out whether it could run
-            if not places and stays(could_run=local.could_run):
-                raise local.refusal(HOW_TO_ALLOW)
-        if places and local.is_default:
-            choice.note_run(self._network)
-        return places
+        return bool(await self._local.places())
 
     async def who_answers(self) -> str:
-        """A sentence on where a community's network runs; "" for any other network."""
-        if not (self._recipients.are_restricted or self._is_local_only):
-            return ""
-        name, newer = self._network.name, self._network.stands_in_for
-        until = newer and f" It answers until this machine has verified the new release, {newer}."
-        self._was_local = await self.runs_locally()
-        if self._was_local:
-            return f"{name} runs on this machine: your prompts do not leave it.{until}"
-        why = self._local.why_not and f" This machine does not run it: {self._local.why_not}."
-        hosts = ", ".join(await self._recipients.names()) or "none is online"
-        return (
-            f"{name} runs on its community's trusted hosts, which see your prompts: {hosts}."
-            f"{why}{until}"
-        )
+        """See `LocalRoute.who_answers`."""
+        return await self._local.who_answers(self._recipients)
 
     async def wait_to_retry(self, patience: RetryBudget, error: TransientError) -> None:
         """Waits before a retry.
@@ -407,7 +321,7 @@ class InferenceRouter:
         """
         if not (self._only or await self.runs_locally()):
             await self._recipients.check_any_is_up()
-        if cause := await self._why_unrecoverable(error.host):
+        if cause := await self._lookup.why_unrecoverable(error.host):
             raise UnreachableError(cause) from error
         try:
             await patience.wait(error)
@@ -421,101 +335,14 @@ class InferenceRouter:
                 raise UnreachableError(f"{self._network.name}: {detail}") from late
             raise
 
-    async def _why_unrecoverable(self, host: str) -> str:
-        """Explains why a failed host cannot be replaced; "" if it is alive or replaceable."""
-        network = self._network
-        try:
-            network = await self._session.look_up(network.network_id) or network
-            present = {each.peer_id for each in await self._session.present_member_records()}
-        except P2PNetError:
-            return ""
-        away = [short(holder) for holder in network.log_replicas if holder not in present]
-        if (
-            host in present
-            or network.state_url
-            or 2 * len(away) < max(1, len(network.log_replicas))
-        ):
-            return ""
-        return (
-            f"a machine that hosts part of {network.name} is gone, and cannot be replaced without "
-            f"{' and '.join(away)}, where the network's log is: start `p2pnet join` there again. "
-            "With three or more machines, any one of them may fail"
-        )
-
-    async def _allowed_routes(self) -> list[_Route]:
-        """The routes on which every host may see the inputs; raises TransientError if none is."""
-        if places := await self._local_places():
-            self._was_local = True
-            return [_Route(0, places, served=True)]
-        if self._was_local:
-            self._was_local = False
-            logger.warning(
-                "from now on the community's trusted hosts answer, and see your prompts: this "
-                "machine no longer runs %s (%s)", self._network.name, self._local.why_not,
-            )  # fmt: skip
-        routes = [*await self._replica_routes(), *await self._serving_routes()]
-        allow = self._recipients.allow
-        if allowed := [way for way in routes if await allow(map(way.host, way.places))]:
-            return allowed
-        raise TransientError(f"a part of {self._network.name} cannot be asked: {NOT_ALLOWED}")
-
-    async def _replica_routes(self) -> list[_Route]:
-        if loaded := await self._on_demand.load():
-            self._routes = [_Route(0, loaded)]
-        return self._routes or await self._look_up_once()
-
-    async def _look_up_once(self) -> list[_Route]:
-        """Concurrent requests share one lookup, or its error, as it takes a DHT query per VNode."""
-        earlier_error = self._lookup_error
-        async with self._lookup:
-            if self._lookup_error and self._lookup_error is not earlier_error:
-                raise self._lookup_error
-            try:
-                self._routes = self._routes or await self._look_up()
-            except P2PNetError as error:
-                self._lookup_error = error
-                raise
-            return self._routes
-
-    async def _look_up(self) -> list[_Route]:
-        rows = await self._session.where_is(self._network)
-        places: dict[str, Place] = {}
-        standbys: dict[str, list[Place]] = {}
-        for row in rows:
-            if row.role == STANDBY:
-                standbys.setdefault(row.vnode, []).append((row.peer_id, row.epoch))
-            else:
-                places[row.vnode] = (row.peer_id, row.epoch)
-        for vnode, told in self._moved.items():
-            if vnode not in places or places[vnode][1] < told[1]:
-                places[vnode] = told
-        self._moved = {}  # used only once, because a host may have been wrong
-        others = min((len(standbys.get(vnode, ())) for vnode in places), default=0)
-        routes = [_Route(0, places)]
-        if self.graph.experts == TRAIN:
-            return routes  # the other replicas apply steps later, so they may be stale
-        for r in range(others):
-            routes.append(_Route(r + 1, {vnode: standbys[vnode][r] for vnode in places}))
-        return routes
-
-    async def _serving_routes(self) -> list[_Route]:
-        if self.graph.experts != TRAIN and loop_time() >= self._looked_at + FIND_SERVERS_S:
-            self._looked_at = loop_time()
-            self._served = [
-                _Route(0, dict.fromkeys(self.graph.vnodes(), (peer, SERVED_TERM)), served=True)
-                for peer in await self._session.who_serves(self._network)
-            ]
-        return self._served
-
     async def _send(
-        self, inputs: Mapping[str, Array], part: TokenChunk, route: _Route, output_s: float
+        self, inputs: Mapping[str, Array], part: TokenChunk, route: Route, output_s: float
     ) -> Array:
-        graph, began_ns = self.graph, time.time_ns()
+        graph, outlet, began_ns = self.graph, self._outlet, time.time_ns()
         request_id = os.urandom(REQUEST_ID_BYTES)
         sent = {name: encode(array) for name, array in inputs.items()}
         sent_bytes = sum(len(sent[name][1]) for name, _, _ in self._edges)
         output_s = hop_timeout_s(sent_bytes, output_s)
-        outlet = graph.home(graph.output)
         answering = next(  # an input on the output's host, whose reply can carry the output
             (edge for edge in self._edges if route.host(graph.home(edge[1])) == route.host(outlet)),
             None,
@@ -596,7 +423,7 @@ class InferenceRouter:
 
     async def _reach(
         self,
-        route: _Route,
+        route: Route,
         vnode: str,
         request: vnode_pb2.ForwardRequest | vnode_pb2.CollectRequest,
         payload: Buffer | None,
@@ -607,7 +434,8 @@ class InferenceRouter:
             raise TransientError(f"the DHT has no host for {vnode}", vnode)
 
         def moved(place: Place) -> None:
-            route.places[vnode] = self._moved[vnode] = place
+            route.places[vnode] = place
+            self._lookup.moved(vnode, place)
 
         return await send_to_vnode(
             self._session,
@@ -630,8 +458,3 @@ def _checked_tokens(answer: Answer, count: int, vocabulary_size: int) -> Array:
     ):
         raise MalformedError("a host sent something other than tokens")
     return tokens
-
-
-def _for_request(route: _Route, after_step: int) -> _Route:
-    """Copies a route for one request, which may update it after redirects."""
-    return replace(route, places=dict(route.places), after_step=after_step)

@@ -38,8 +38,10 @@ def hosts(swarm: MemorySwarm) -> list[str]:
 async def ask_only(swarm: MemorySwarm, session: Any, network: Any, peers: Any) -> Any:
     """Returns the output when every request must go to one of these peers."""
     router = InferenceRouter(session, network, GRAPH)
-    router._only = [route for route in await router._serving_routes() if route.host("fc1") in peers]
-    router._served = []
+    router._only = [
+        route for route in await router._lookup._serving_routes() if route.host("fc1") in peers
+    ]
+    router._lookup._served = []
     return (await batched.infer_all(router, {"x": X})).output
 
 
