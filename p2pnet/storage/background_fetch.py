@@ -21,7 +21,8 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NO_MEMORY, refused_as
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.manifest import check_network_id
-from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.transfers import BLOB_BYTES_MAX
 from p2pnet.v1 import common_pb2, data_pb2
 
 logger = logging.getLogger(__name__)
@@ -107,7 +108,7 @@ class BackgroundFetcher:
             try:
                 for ref in request.states:
                     async with self._downlink:
-                        await self._blobs.hold_for_caller(ref, network_id)
+                        await self._blobs.finder.hold_for_caller(ref, network_id)
             except P2PNetError as error:  # even if all holders are offline: they may return
                 logger.info("states of network %s are not here yet: %s", network_id, error)
                 await asyncio.sleep(backoff.failed())

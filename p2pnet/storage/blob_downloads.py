@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from typing import IO
 from weakref import WeakValueDictionary
 
@@ -13,7 +14,6 @@ from p2pnet.base.keys import short
 from p2pnet.errors import ForgedError, RefusedError, RemoteError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NO_ACCESS, STATE_LOST
-from p2pnet.storage.blob_server import BlobServer
 from p2pnet.storage.chunk_download import ChunkDownload, is_shared
 from p2pnet.storage.download_history import DownloadHistory
 from p2pnet.storage.patches import probe
@@ -23,11 +23,39 @@ from p2pnet.v1 import common_pb2
 logger = logging.getLogger(__name__)
 
 
-class BlobDownloads:
-    """This node's downloads. Lives on the gRPC thread."""
+@dataclass(frozen=True, slots=True)
+class DownloadRequest:
+    """A blob to download, and the network that its holders are told it is for.
 
-    def __init__(self, swarm: Peers, server: BlobServer) -> None:
-        self._swarm, self._server = swarm, server
+    Attributes:
+        is_public: others may fetch its chunks meanwhile.
+        is_unreadable: it may be on this disk, so it does not count as lost.
+        bytes_max: as for `BlobService.hold`; such a blob is fetched only from its holders.
+        accepts_delta: raise DeltaOffered if a trusted holder has one.
+        dataset_id: if it is a shard, its dataset.
+    """
+
+    ref: common_pb2.BlobRef
+    network_id: str
+    is_public: bool = False
+    is_unreadable: bool = False
+    bytes_max: int = 0
+    accepts_delta: bool = False
+    dataset_id: str = ""
+
+
+class BlobDownloads:
+    """This node's downloads. Lives on the gRPC thread.
+
+    Attributes:
+        public: those in progress whose chunks other peers may fetch, by digest.
+        is_paused: whether the node is paused. A volunteer then sends no chunks.
+    """
+
+    def __init__(self, swarm: Peers) -> None:
+        self._swarm = swarm
+        self.public: dict[bytes, ChunkDownload] = {}
+        self.is_paused: Callable[[], bool] = lambda: False
         self.history = DownloadHistory()
         self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
@@ -38,38 +66,25 @@ class BlobDownloads:
         return self._locks.setdefault(ref.digest, asyncio.Lock())
 
     @asynccontextmanager
-    async def download(
-        self,
-        ref: common_pb2.BlobRef,
-        network_id: str,
-        into: IO[bytes],
-        *,
-        is_public: bool,
-        is_unreadable: bool,
-        bytes_max: int,
-        accepts_delta: bool,
-    ) -> AsyncIterator[None]:
+    async def download(self, request: DownloadRequest, into: IO[bytes]) -> AsyncIterator[None]:
         """Completes and verifies a file. Raises as `BlobService.fetch`.
 
-        Args:
-            is_public: others may fetch its chunks meanwhile, and within the `with` block.
-            is_unreadable: it may be on this disk, so it does not count as lost.
-            bytes_max: as for `BlobService.hold`; such a blob is fetched only from its holders.
-            accepts_delta: raise DeltaOffered if a trusted holder has one.
+        The chunks of a public one can still be fetched within the `with` block.
         """
+        ref = request.ref
         trusted, me = self._swarm.policy().trusted, self._swarm.keypair.peer_id
-        if is_shared(ref, trusted, me) and not bytes_max:
+        if is_shared(ref, trusted, me) and not request.bytes_max:
 
             def serves() -> bool:
-                return is_public and not self._server.is_paused()
+                return request.is_public and not self.is_paused()
 
             download = ChunkDownload(
-                self._swarm, me, ref, network_id, trusted, self.history, serves
+                self._swarm, me, ref, request.network_id, trusted, self.history, serves
             )
-            if is_public:
-                self._server.downloads[ref.digest] = download
+            if request.is_public:
+                self.public[ref.digest] = download
             try:
-                if await download.run(into, accepts_delta=accepts_delta):
+                if await download.run(into, accepts_delta=request.accepts_delta):
                     self._swarm.emit(
                         "downloaded",
                         digest=ref.digest.hex(),
@@ -79,17 +94,17 @@ class BlobDownloads:
                     yield
                     return
             finally:
-                self._server.downloads.pop(ref.digest, None)
+                self.public.pop(ref.digest, None)
                 if download.file is not None:
                     download.file.detach()
-        await self._from_holders(ref, network_id, into, is_unreadable, bytes_max, accepts_delta)
+        await self._from_holders(request, into)
         yield
 
     async def download_shard(
         self, ref: common_pb2.BlobRef, dataset_id: str, network_id: str, into: IO[bytes]
     ) -> None:
         """Like `download`, but only from the holders: other members do not pass shards on."""
-        await self._from_holders(ref, network_id, into, dataset_id=dataset_id)
+        await self._from_holders(DownloadRequest(ref, network_id, dataset_id=dataset_id), into)
 
     async def is_permitted(self, ref: common_pb2.BlobRef, network_id: str) -> bool:
         """Whether a trusted holder would send this node a state for that network."""
@@ -102,19 +117,10 @@ class BlobDownloads:
                     return True
         return False
 
-    async def _from_holders(
-        self,
-        ref: common_pb2.BlobRef,
-        network_id: str,
-        into: IO[bytes],
-        is_unreadable: bool = False,
-        bytes_max: int = 0,
-        accepts_delta: bool = False,
-        dataset_id: str = "",
-    ) -> None:
-        what = "a shard" if dataset_id else "a state"
+    async def _from_holders(self, request: DownloadRequest, into: IO[bytes]) -> None:
+        ref, what = request.ref, "a shard" if request.dataset_id else "a state"
         trusted, me = self._swarm.policy().trusted, self._swarm.keypair.peer_id
-        unsure = {me} if is_unreadable else set()  # holders that may still have it
+        unsure = {me} if request.is_unreadable else set()  # holders that may still have it
         denied: RemoteError | None = None
         here = dict.fromkeys(m.peer_id for m in self._swarm.members() if m.alive)
         for holder in while_progressing([peer for peer in ref.holders if peer != me], into):
@@ -123,11 +129,11 @@ class BlobDownloads:
                     holder,
                     ref.digest,
                     into,
-                    network_id=network_id,
-                    dataset_id=dataset_id,
+                    network_id=request.network_id,
+                    dataset_id=request.dataset_id,
                     timeout_s=transfer_s(ref.size_bytes),
-                    bytes_max=bytes_max,
-                    accepts_delta=accepts_delta and holder in trusted,
+                    bytes_max=request.bytes_max,
+                    accepts_delta=request.accepts_delta and holder in trusted,
                 )
             except RemoteError as error:
                 logger.info("cannot fetch %s from peer %s: %s", what, short(holder), error)

@@ -1,35 +1,48 @@
-"""Sends blobs to peers: whole, as patches, or in chunks, also while they are still arriving."""
+"""Answers other peers' requests for blobs: to send, store and retain them.
+
+A blob is sent whole, as a patch, or in chunks, also while it is still arriving.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import io
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import IO
-from weakref import WeakValueDictionary
 
-from p2pnet.base.core import add_count, keep_latest
+from p2pnet.base.core import add_count
 from p2pnet.base.keys import sha256
-from p2pnet.errors import LocalError, NotFoundError, RefusedError
+from p2pnet.errors import LocalError, MalformedError, NotFoundError, RefusedError, ResourceError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, STATE_LOST, refused_as
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_MEMORY, NOT_GRANTED, STATE_LOST, refused_as
+from p2pnet.log.entries import HOLDERS_MAX
+from p2pnet.log.history import open_manifest_of
 from p2pnet.net.rpc.methods import Caller, Method, served
+from p2pnet.records.manifest import check_network_id
 from p2pnet.storage import transfers
-from p2pnet.storage.blob_store import BlobStore
-from p2pnet.storage.chunk_download import RECEIVERS_MAX, ChunkDownload
+from p2pnet.storage.chunk_download import RECEIVERS_MAX
 from p2pnet.storage.chunk_file import chunk_count
 from p2pnet.storage.chunk_picker import from_bitmap, indexes, to_bitmap
-from p2pnet.storage.delta_store import DeltaStore
-from p2pnet.storage.patches import is_worth_sending
-from p2pnet.storage.tracker import BLOBS_MAX, Key, Tracker, Urgency
-from p2pnet.v1.common_pb2 import BlobRef
+from p2pnet.storage.community_networks import CommunityNetworks
+from p2pnet.storage.delta_store import DeltaStore, StoredDelta
+from p2pnet.storage.local_blobs import LocalBlobs, Ownership
+from p2pnet.storage.patches import PATCH_BYTES_MAX, is_worth_sending
+from p2pnet.storage.shard_store import ShardStore
+from p2pnet.storage.state_finder import StateFinder, WantedState
+from p2pnet.storage.tracker import Key, Tracker, Urgency
+from p2pnet.v1.common_pb2 import BlobRef, Signed
 from p2pnet.v1.vnode_pb2 import (
     BlobChunk,
     BlobDelta,
     BlobGetRequest,
+    BlobPutReply,
     ChunksRequest,
+    RetainReply,
+    RetainRequest,
+    RoomReply,
+    RoomRequest,
     TrackReply,
     TrackRequest,
 )
@@ -38,43 +51,135 @@ UPLOADS_MAX = 64  # of a volunteer; RECEIVERS_MAX for each blob
 LONG_POLL_S, POLL_S_MAX = 1.0, 20.0  # how long a request waits for news
 POLLS_PER_S = 100  # with many downloaders they wait longer, so that they ask about this often
 
+# (network id, caller, its claim): raises RefusedError if it does not orchestrate that network.
+CheckClaimant = Callable[[str, str, Signed], Awaitable[None]]
+
 
 class BlobServer:
-    """Serves Get, Chunks and Track of the gRPC service Blob. Lives on the gRPC thread.
-
-    Args:
-        check_state: (digest, network id, caller); raises RefusedError unless that may be sent.
-        check_shard: likewise, for a request that names a dataset.
+    """Serves the gRPC service Blob. Lives on the gRPC thread.
 
     Attributes:
-        downloads: those in progress on this node, by digest.
-        is_paused: whether the node is paused. A volunteer then sends no chunks.
+        check_claimant: verifies that a caller may decide which of a network's states to retain;
+            if unset, nobody may.
+        frozen_states: a frozen network's states according to its log, known after
+            `check_claimant`. No orchestrator can have them deleted.
     """
 
     def __init__(
         self,
-        store: BlobStore,
+        local: LocalBlobs,
+        finder: StateFinder,
+        shards: ShardStore,
+        networks: CommunityNetworks,
         swarm: Peers,
-        check_state: Callable[[bytes, str, Caller], Awaitable[None]],
-        check_shard: Callable[[BlobGetRequest, Caller], Awaitable[None]],
     ) -> None:
-        self._store, self._swarm = store, swarm
-        self._check_state, self._check_shard = check_state, check_shard
-        self.downloads: dict[bytes, ChunkDownload] = {}
-        self.is_paused: Callable[[], bool] = lambda: False
+        self._local, self._finder, self._shards, self._networks = local, finder, shards, networks
+        self._store, self._downloads, self._swarm = local.store, finder.downloads, swarm
+        self.check_claimant: CheckClaimant | None = None
+        self.frozen_states: Callable[[str], Mapping[str, BlobRef]] = lambda _: {}
         self._uploads: dict[bytes, int] = {}  # streams, by digest
         self._tracker = Tracker(random.Random(swarm.keypair.peer_id))
         self._polls: dict[Key, asyncio.Future[int]] = {}
-        self._digests: dict[bytes, list[bytes]] = {}  # of each blob's chunks
-        self._hashing: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
     def methods(self) -> dict[str, Method]:
         """This class's methods of the gRPC service Blob."""
-        return served(self._get, self._chunks, timeout_s=transfers.CALL_S_MAX) | served(self._track)
+        return (
+            served(self._put, timeout_s=transfers.transfer_s(transfers.BLOB_BYTES_MAX))
+            | served(self._get, self._chunks, timeout_s=transfers.CALL_S_MAX)
+            | served(self._track, self._retain, self._room)
+        )
 
-    def forget(self, digest: bytes) -> None:
-        """Frees the memory for a deleted blob."""
-        self._digests.pop(digest, None)
+    def _is_trusted(self) -> bool:
+        return self._swarm.keypair.peer_id in self._swarm.policy().trusted
+
+    # Storing
+
+    async def _put(self, chunks: AsyncIterator[BlobChunk], caller: Caller) -> BlobPutReply:
+        first = await transfers.next_chunk(chunks)
+        if first is None:
+            raise RefusedError("the bytes do not match the digest", code=BAD_REQUEST)
+        check_network_id(first.network_id)
+        with refused_as(NO_MEMORY, ResourceError):
+            if first.base:
+                await self._put_patch(first, chunks, caller)
+                return BlobPutReply()
+            with self._store.receiving(first.size_bytes) as file:
+                if await transfers.receive(first, chunks, file):
+                    await self._local.keep(file, first.digest, _ownership(first, caller))
+                else:
+                    await self._put_by_reference(first, caller)
+        return BlobPutReply()
+
+    async def _put_patch(
+        self, first: BlobChunk, rest: AsyncIterator[BlobChunk], caller: Caller
+    ) -> None:
+        merger = self._finder.merger
+        if merger is None or not self._local.access.is_governed_by(first.base, caller):
+            raise RefusedError("this peer takes no such patch: send the state", code=BAD_REQUEST)
+        if first.size_bytes > PATCH_BYTES_MAX:
+            raise RefusedError("the patch is too large: send the state", code=BAD_REQUEST)
+        ownership, patch = _ownership(first, caller), io.BytesIO()
+        await transfers.receive(first, rest, patch)
+        if not await merger.has_base(first.base):
+            raise RefusedError("the patch's base is not here: send it", code=STATE_LOST)
+        delta = StoredDelta(first.base.hex(), patch.getvalue())
+        with refused_as(BAD_REQUEST, NotFoundError), refused_as(BAD_REQUEST, MalformedError):
+            await merger.merge(delta, first.digest, ownership)
+
+    async def _put_by_reference(self, asked: BlobChunk, caller: Caller) -> None:
+        """Handles a Put without data: adds a network as an owner of a public state stored here.
+
+        A governor may also name a dropped state, or with a guard a restricted one. Otherwise the
+        state is fetched from `holders`, if the caller names any.
+        """
+        local, digest, ownership = self._local, asked.digest, _ownership(asked, caller)
+        if await local.reuse_if_public(digest, ownership):
+            return
+        lifts_guard = local.access.covers(digest) and ownership.guard is None
+        may_reuse = local.access.is_governed_by(digest, caller) and not lifts_guard
+        if may_reuse and await local.reuse(digest, ownership):
+            return
+        if not asked.holders:
+            raise RefusedError("this state is not here: send it", code=STATE_LOST)
+        ref = BlobRef(
+            digest=digest, size_bytes=asked.size_bytes, holders=asked.holders[:HOLDERS_MAX]
+        )
+        if ownership.guard is None:
+            await self._finder.hold_for_caller(ref, asked.network_id, ownership.uploader)
+        else:
+            await self._finder.find(WantedState(ref, ownership))
+        if not await local.has(digest):
+            raise RefusedError("this disk has no room for the state", code=NO_MEMORY)
+
+    async def _room(self, request: RoomRequest, caller: Caller) -> RoomReply:
+        if not self._is_trusted():
+            raise RefusedError("this peer is no community's trusted node", code=NOT_GRANTED)
+        available = self._local.retention.available_to(request.network_id, set(request.digests))
+        return RoomReply(room_bytes=await self._local.room_bytes(available))
+
+    async def _retain(self, request: RetainRequest, caller: Caller) -> RetainReply:
+        local, network_id = self._local, request.network_id
+        check_network_id(network_id)
+        if self.check_claimant is None:
+            raise RefusedError(
+                "this peer cannot check who orchestrates the network", code=NOT_GRANTED
+            )
+        await self.check_claimant(network_id, caller.peer_id, request.claim)
+        frozen = {ref.digest: None for ref in self.frozen_states(network_id).values()}
+        named = [*request.digests, *frozen]
+        spare = [digest for digest in request.spare if digest not in frozen]
+        await local.delete(local.retention.retain(network_id, named, self._swarm.now(), spare))
+        return RetainReply()
+
+    # Sending
+
+    async def _check_state(self, digest: bytes, network_id: str, caller: Caller) -> None:
+        """Raises RefusedError unless a state may be sent to the caller."""
+        owners = self._local.retention.owners_of(digest)
+        if (download := self._downloads.public.get(digest)) is not None:
+            owners.append(download.network_id)
+        await self._networks.check_state(digest, owners, caller)
+        await self._local.access.check(digest, network_id, caller)
 
     async def _get(
         self, request: BlobGetRequest, caller: Caller
@@ -82,7 +187,7 @@ class BlobServer:
         if request.patch_of and (request.dataset_id or request.accepts_delta):
             raise RefusedError("a patch is neither a shard, nor has a delta", code=BAD_REQUEST)
         if request.dataset_id:
-            await self._check_shard(request, caller)
+            await self._shards.check(request, caller)
         else:
             await self._check_state(request.patch_of or request.digest, request.network_id, caller)
         if request.accepts_delta and (delta := await self._delta_of(request.digest)) is not None:
@@ -123,8 +228,8 @@ class BlobServer:
         is_full = self._uploads.get(digest, 0) >= RECEIVERS_MAX
         if not is_trusted and (is_full or sum(self._uploads.values()) >= UPLOADS_MAX):
             raise RefusedError("this peer is sending to enough others", code=BUSY)
-        if request.serves and digest in self.downloads:
-            self.downloads[digest].reciprocate(caller.peer_id)
+        if request.serves and digest in self._downloads.public:
+            self._downloads.public[digest].reciprocate(caller.peer_id)
         add_count(self._uploads, digest, 1)
         self._tracker.sending((caller.peer_id, digest))
         try:
@@ -152,14 +257,14 @@ class BlobServer:
         with suppress(TimeoutError):
             async with asyncio.timeout(2 * LONG_POLL_S):
                 while not (have := self._have(digest)) & from_bitmap(wanted, have.bit_length()):
-                    download = self.downloads.get(digest)
+                    download = self._downloads.public.get(digest)
                     await (download.changed if download else asyncio.Event()).wait()
 
     def _have(self, digest: bytes) -> int:
         """The chunks that may be sent now; raises RefusedError."""
-        if self.is_paused() and not self._is_trusted():
+        if self._downloads.is_paused() and not self._is_trusted():
             raise RefusedError("this peer is paused", code=BUSY)
-        if (download := self.downloads.get(digest)) is not None and download.serves():
+        if (download := self._downloads.public.get(digest)) is not None and download.serves():
             return 0 if download.file is None else download.file.have
         return (1 << chunk_count(self._size_of(digest))) - 1
 
@@ -170,7 +275,7 @@ class BlobServer:
 
     def _read(self, digest: bytes, index: int, unpacks: bool) -> BlobChunk:
         """Reads a chunk, which the receiver verifies. Call it in a thread."""
-        download = self.downloads.get(digest)
+        download = self._downloads.public.get(digest)
         data = download.file.read(index) if download and download.file else None
         if data is None:
             with self._store.open_unverified(digest.hex()) as file:
@@ -180,9 +285,6 @@ class BlobServer:
         return transfers.packed(chunk) if unpacks and transfers.CAN_COMPRESS else chunk
 
     # The tracker
-
-    def _is_trusted(self) -> bool:
-        return self._swarm.keypair.peer_id in self._swarm.policy().trusted
 
     async def _track(self, request: TrackRequest, caller: Caller) -> TrackReply:
         if not self._is_trusted():
@@ -194,7 +296,8 @@ class BlobServer:
         if request.accepts_delta and (delta := await self._delta_of(request.digest)) is not None:
             reply.delta.CopyFrom(delta)
         elif request.wants_digests:
-            reply.chunk_digests.extend(await self._digests_of(request.digest))
+            with refused_as(STATE_LOST, NotFoundError):
+                reply.chunk_digests.extend(await self._local.chunk_digests(request.digest))
         else:
             wanted = from_bitmap(request.wanted, chunk_count(reply.size_bytes))
             wanted = 0 if tracker.is_idle(self._swarm.now()) else wanted
@@ -203,14 +306,6 @@ class BlobServer:
         reply.is_idle = tracker.is_idle(self._swarm.now())
         reply.peers.extend(tracker.peers(key) if request.wants_peers else ())
         return reply
-
-    async def _digests_of(self, digest: bytes) -> list[bytes]:
-        async with self._hashing.setdefault(digest, asyncio.Lock()):
-            found = self._digests.get(digest, [])
-            with refused_as(STATE_LOST, NotFoundError):
-                found = found or await asyncio.to_thread(self._store.chunk_digests, digest.hex())
-            keep_latest(self._digests, digest, found, BLOBS_MAX)
-            return found
 
     async def _wait_for_grant(self, key: Key, wanted: int, urgency: Urgency) -> int:
         granted = self._polls[key] = asyncio.get_running_loop().create_future()
@@ -228,6 +323,14 @@ class BlobServer:
     def _grant(self) -> None:
         for key, chunks in self._tracker.grant(self._swarm.now()):
             self._polls.pop(key).set_result(chunks)
+
+
+def _ownership(first: BlobChunk, caller: Caller) -> Ownership:
+    """For whom a Put stores its blob. Verifies the manifest that restricts access, if any."""
+    guard = first.guard if first.HasField("guard") else None
+    if guard is not None:
+        open_manifest_of(first.network_id, guard)
+    return Ownership(first.network_id, guard, caller.peer_id if first.provisional else "")
 
 
 def _describe_delta(store: DeltaStore, digest: str) -> BlobDelta | None:

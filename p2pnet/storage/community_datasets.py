@@ -121,7 +121,9 @@ class CommunityDatasets(DatasetService):
                 raise RefusedError(why, code=NO_MEMORY)
         elif is_upload and (why := contributions.why_over_member_limit(community, pending, status)):
             raise RefusedError(why, code=NO_ACCESS)
-        elif why := contributions.why_over_total(pending, status, self._blobs.bytes_max):
+        elif why := contributions.why_over_total(
+            pending, status, self._blobs.local.store.bytes_max
+        ):
             raise RefusedError(why, code=NO_MEMORY)
         self._statuses[name] = status
 
@@ -170,7 +172,7 @@ class CommunityDatasets(DatasetService):
         try:
             rest = (each.chunk async for each in chunks)
             evict = not self._is_pending(community, name)
-            await self._blobs.receive_shard(name, shard, rest, evict=evict)
+            await self._blobs.shards.receive(name, shard, rest, evict=evict)
         except ResourceError as error:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         finally:

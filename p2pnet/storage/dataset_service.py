@@ -102,7 +102,7 @@ class DatasetService:
         for file in finished_files(directory):
             self._recall(file.name, file.read_bytes)
         self._access = DatasetAccess(swarm, self._kept, blobs.networks)
-        blobs.check_reader = self._access.check
+        blobs.shards.check_reader = self._access.check
 
     def _recall(self, name: str, read: Callable[[], bytes]) -> None:
         """Loads one file, which the simulator reads from memory."""
@@ -114,7 +114,7 @@ class DatasetService:
                 found = open_dataset(signed)
                 self._kept[found.dataset_id] = found
                 self._suspect[found.dataset_id] = False
-                self._blobs.recall_shards(found.dataset_id, found.about.parts)
+                self._blobs.shards.recall(found.dataset_id, found.about.parts)
         except (DecodeError, RemoteError, OSError) as error:
             file = self._directory / name
             otherwise = f"cannot use {file}: {error}; delete the file to drop the dataset"
@@ -161,7 +161,7 @@ class DatasetService:
             raise RefusedError("a shard does not match its dataset's description", code=BAD_REQUEST)
         rest = (each.chunk async for each in chunks)
         with refused_as(NO_MEMORY, ResourceError):
-            await self._blobs.receive_shard(dataset.dataset_id, shard, rest, evict=True)
+            await self._blobs.shards.receive(dataset.dataset_id, shard, rest, evict=True)
         return vnode_pb2.BlobPutReply()
 
     async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
@@ -196,7 +196,7 @@ class DatasetService:
     ) -> None:
         """Fetches a dataset's missing shards, and becomes its holder. Raises as `keep_all`."""
         name = dataset.dataset_id
-        await self._blobs.keep_all(
+        await self._blobs.shards.keep_all(
             name, dataset.about.parts, holders, evict=evict, network_id=network_id
         )
         await asyncio.to_thread(self._write, name, dataset.signed)
@@ -253,7 +253,9 @@ class DatasetService:
         if files.about.owner != dataset.about.owner or files.dataset_id in self._suspect:
             return False
         first = common_pb2.BlobRef(digest=files.about.parts[0])  # has the config
-        return dataset.dataset_id.encode() in await self._blobs.fetch_shard(first, files.dataset_id)
+        return dataset.dataset_id.encode() in await self._blobs.shards.fetch(
+            first, files.dataset_id
+        )
 
     async def _check_unused(self, dataset: OpenDataset, by: str = "") -> None:
         """Raises RefusedError if a dataset may be in use: by this user, or else by anybody."""
@@ -299,7 +301,7 @@ class DatasetService:
         self._suspect.pop(name, None)
         self._asked_at.pop(name, None)
         self._used_at.pop(name, None)
-        await self._blobs.keep_all(name, (), ())
+        await self._blobs.shards.keep_all(name, (), ())
         for key in dataset.keys:
             await self._swarm.drop_record(key)
 
@@ -339,7 +341,7 @@ class DatasetService:
         parts = dataset.about.parts
         try:
             try:
-                await self._blobs.keep_all(name, parts, ())
+                await self._blobs.shards.keep_all(name, parts, ())
             except NotFoundError:
                 if self._suspect.get(name) is False:
                     self._suspect[name] = True
@@ -347,7 +349,7 @@ class DatasetService:
                 key, me = dataset_key(name), self._swarm.keypair.peer_id
                 found = await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S)
                 others = [record.author for record in found if record.author != me]
-                await self._blobs.keep_all(name, parts, others)
+                await self._blobs.shards.keep_all(name, parts, others)
         except P2PNetError as error:
             logger.info("dataset %s is not complete here yet: %s", name, error)
             return

@@ -62,7 +62,7 @@ class GarbageCollector:
     """Deletes the blobs that no network needs any more. Lives on the gRPC thread.
 
     Args:
-        delete: deletes a blob that `needs` has released.
+        delete: deletes blobs that `needs` has released.
         file: where the blobs' owners are saved; None: they are not persisted.
 
     Attributes:
@@ -73,7 +73,7 @@ class GarbageCollector:
         self,
         swarm: Peers,
         needs: BlobRetention,
-        delete: Callable[[bytes], Awaitable[None]],
+        delete: Callable[[list[bytes]], Awaitable[None]],
         file: Path | None = None,
     ) -> None:
         self._swarm = swarm
@@ -181,8 +181,7 @@ class GarbageCollector:
                 if is_open and (deletes or (searching and network_id not in self._read)):
                     await self._mark(network_id, listings)
             gone = needs.forget([*ended, *needs.abandoned(began)]) if deletes else []
-            for digest in gone:
-                await self._delete(digest)
+            await self._delete(gone)
             if gone:
                 logger.info("deleted %d states that no network needs any more", len(gone))
 

@@ -20,7 +20,7 @@ class StorageRole(Role):
         self.store = DeltaStore(directory / "blobs", config.disk_bytes)
         self.blobs = BlobService(self.store, swarm, directory / "guards", directory / "blob_owners")
         self.blobs.networks.local_logs = roles.find(LogRole).replica.histories
-        self.blobs.server.is_paused = lambda: node.record.capabilities.paused
+        self.blobs.downloads.is_paused = lambda: node.record.capabilities.paused
         self._datasets = CommunityDatasets(
             swarm,
             self.blobs,

@@ -76,7 +76,7 @@ class VolunteerCache:
         community, swarm = self._swarm.policy(), self._swarm
         if community.serves_strangers:
             return
-        cached = sorted(self._blobs.last_uses().keys() - {*self._held(), *community.mix})
+        cached = sorted(self._blobs.local.last_uses().keys() - {*self._held(), *community.mix})
         if not cached:
             return
         alive = {member.peer_id for member in swarm.members() if member.alive}
@@ -94,10 +94,10 @@ class VolunteerCache:
         policy, swarm = self._swarm.policy(), self._swarm
         if policy.charter is None or may_compute(swarm, swarm.keypair.peer_id, wall_ms()):
             return
-        used_at, now, blobs = self._blobs.last_uses(), swarm.now(), self._blobs
+        used_at, now, blobs = self._blobs.local.last_uses(), swarm.now(), self._blobs
         self._ask_at = {owner: at for owner, at in self._ask_at.items() if owner in used_at}
         release = policy.release or Release()
-        kept = {*self._held(), blobs.own_release, release.network_id}
+        kept = {*self._held(), blobs.local.retention.own_release, release.network_id}
         for owner in sorted(used_at.keys() - kept, key=lambda name: (-used_at[name], name)):
             if owner == release.of:
                 blobs.last_trained = blobs.last_trained or owner
@@ -112,7 +112,7 @@ class VolunteerCache:
             except P2PNetError as error:
                 logger.info("the blobs of %s stay for now: %s", owner, error)
                 continue
-            if is_spare and blobs.last_uses().get(owner) == used_at[owner]:
+            if is_spare and blobs.local.last_uses().get(owner) == used_at[owner]:
                 logger.info("deleting the blobs of %s, which this node no longer needs", owner)
                 await blobs.discard(owner)
 

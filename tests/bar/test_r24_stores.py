@@ -32,6 +32,7 @@ from p2pnet.log.network_log import LogOnPeers
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net import object_store
 from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.local_blobs import LocalBlobs
 from p2pnet.training.feeder.feeder_shell import TrainingRun
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.orchestrator_pb2 import StatusReply
@@ -46,7 +47,7 @@ STEPS = 4 * SNAPSHOT_EVERY
 EVERY, STORMS = 53, 2
 WRITES: list[tuple[type[Any], str, Callable[[Any], str]]] = [
     (BlobService, "store", lambda service: service._swarm.keypair.peer_id),
-    (BlobService, "_keep", lambda service: service._swarm.keypair.peer_id),
+    (LocalBlobs, "keep", lambda blobs: blobs._swarm.keypair.peer_id),
     (LogReplicaService, "_persist", lambda service: service._core._me),
     (LogOnPeers, "append", lambda log: log._swarm.keypair.peer_id),
 ]

@@ -459,7 +459,7 @@ def test_callers_get_exactly_their_marks(tmp_path: Path, setting: str, figure: F
             PUBLIC_SWARM, OUTSIDER, "leaked.*job", id="shards as states",
         ),
         pytest.param(
-            "storage.blob_service:is_public_swarm", False,
+            "storage.shard_store:is_public_swarm", False,
             PUBLIC_SWARM, OUTSIDER, "leaked.*job", id="copied descriptors",
         ),
         pytest.param(

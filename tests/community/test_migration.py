@@ -113,10 +113,10 @@ async def test_interrupted_migration_is_finished_and_the_old_states_are_deleted(
                 with pytest.raises(UsageError, match="only its governors"):
                     await club.bob.migrate()
                 await club.swarm["a"].blobs.reclaimer._sweep()
-                assert old in club.swarm["a"].blobs._needs.owners()
+                assert old in club.swarm["a"].blobs.local.retention.owners()
         assert [row["predecessor"] for row in await club.founder.migrate()] == [old]
         await club.swarm["a"].blobs.reclaimer._sweep()  # periodic: a removed node takes no hint
-        assert old not in club.swarm["a"].blobs._needs.owners()
+        assert old not in club.swarm["a"].blobs.local.retention.owners()
 
         await club.replace("a", "x")  # the first network does not return with its node
         new = await club.founder.network("small")
@@ -128,7 +128,7 @@ async def test_lost_states_fall_back_to_the_commit_before(tmp_path: Path) -> Non
         await club.train()
         history = await club.swarm.log_of(club.network.info.network_id)
         last, before = history.commit.states["out"], history.before
-        club.swarm["a"].blobs._store.drop(last.digest.hex())
+        club.swarm["a"].blobs.local.store.drop(last.digest.hex())
         assert (await club.replace("xy"))["small"]["step"] == before.step
 
 

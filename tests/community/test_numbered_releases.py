@@ -199,7 +199,7 @@ async def test_full_disk_does_not_evict_a_stored_release_after_a_restart(tmp_pat
             await club.kill("axyz")
             club.swarm.restart(node.peer_id)
             await asyncio.sleep(60)
-            while (evicted := node.blobs._needs.least_needed(math.inf, "")) is not None:
+            while (evicted := node.blobs.local.retention.least_needed(math.inf, "")) is not None:
                 node.store.drop(evicted.hex())
         assert await hosted(club) == {"small", "w2", "w2-7"}
         assert node.store.has(states["fc1"].digest.hex())

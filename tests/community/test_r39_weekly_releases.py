@@ -25,7 +25,7 @@ from weekly_community import FOUNDER, HEIR, MEMBERS, OUTDATED, SLEEPER, STEADY, 
 
 from p2pnet.community.releases import release_deltas
 from p2pnet.errors import P2PNetError, ResourceError
-from p2pnet.storage import blob_server, blob_service, retention, volunteer_cache
+from p2pnet.storage import blob_server, patch_merging, retention, volunteer_cache
 from p2pnet.storage.retention import UNNAMED_KEPT_S, BlobRetention
 from p2pnet.testing.environment.event_loop import running
 from p2pnet.testing.nodes.rpc import MessageStream
@@ -73,14 +73,14 @@ async def ordinary_week(club: WeeklyCommunity) -> None:
 
 async def wrong_patches(club: WeeklyCommunity) -> None:
     """A member gets valid patches, but those of an earlier release."""
-    store, fetch = club.swarm[FOUNDER].store, blob_service.fetch_patch
+    store, fetch = club.swarm[FOUNDER].store, patch_merging.fetch_patch
     stale = dict(store.delta_of(file.name[:64]) for file in sorted(store.path.glob("*.delta")))
 
     async def fetch_stale(node: Any, offer: Any, *args: Any) -> bytes:
         patch = await fetch(node, offer, *args)
         return stale[offer.base.digest.hex()] if node.name == STEADY else patch
 
-    with mock.patch.object(blob_service, "fetch_patch", fetch_stale):
+    with mock.patch.object(patch_merging, "fetch_patch", fetch_stale):
         await release_without_patches(club)
 
 

@@ -94,7 +94,7 @@ async def test_a_damaged_file_is_fetched_again_and_costs_no_standing(
         await adapter.begin_job(SHORT, epochs=100, batch_size=4)
         await swarm.until(lambda: "s" in "".join(counted(swarm)), 600)
         digest = (await adapter.status()).states["layers.2.mlp"].digest
-        file = swarm["s"].blobs._store.path / digest.hex()
+        file = swarm["s"].blobs.local.store.path / digest.hex()
         intact, standing = file.read_bytes(), (await rows(swarm, adapter))["s"]["standing"]
         file.write_bytes(intact[:-100] + bytes(100))
         await swarm.until(lambda: "so it is fetched again" in caplog.text, 600)
@@ -107,7 +107,7 @@ async def test_a_damaged_file_is_fetched_again_and_costs_no_standing(
 
 async def test_a_volunteer_without_the_disk_says_so(tmp_path: Path, model: Path) -> None:
     async with community(tmp_path, model, "asx") as (swarm, adapter):
-        swarm["s"].blobs._store.bytes_max = 10_000
+        swarm["s"].blobs.local.store.bytes_max = 10_000
         await adapter.begin_job(SHORT, epochs=100, batch_size=4)
         await swarm.until(lambda: len(counted(swarm)) > 2, 600)
         assert "raise its --disk" in str((await rows(swarm, adapter))["s"])

@@ -320,7 +320,7 @@ async def test_unreferenced_state_is_deleted_after_a_grace_period(tmp_path: Path
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         holder = swarm["a"].blobs
-        holder.check_claimant = believed
+        holder.server.check_claimant = believed
         await holder.store(old, NET, [], "")
         await holder.store(named, NET, [], "")
         await holder.store(other, "1" * 32, [], "")
@@ -460,7 +460,7 @@ def restarted(swarm: MemorySwarm, directory: Path, bytes_max: int, **ages_s: flo
         os.utime(path, (time.time() - age_s,) * 2)
     (store.path / ".put-crashed").write_bytes(b"half")
     holder = BlobService(BlobStore(directory, bytes_max), swarm["a"])
-    holder.check_claimant = believed
+    holder.server.check_claimant = believed
     assert not (store.path / ".put-crashed").exists()
     return holder
 
@@ -469,7 +469,7 @@ async def retain(
     swarm: MemorySwarm, holder: BlobService, *named: bytes, network: str = NET
 ) -> None:
     request = vnode_pb2.RetainRequest(network_id=network, digests=map(sha256, named))
-    await holder._retain(request, Caller(swarm["b"].peer_id, 5))
+    await holder.server._retain(request, Caller(swarm["b"].peer_id, 5))
 
 
 def left(directory: Path, *texts: str) -> list[str]:
@@ -524,7 +524,7 @@ async def test_oldest_unreferenced_blob_is_evicted_first(tmp_path: Path) -> None
 async def test_blob_of_two_networks_is_deleted_with_the_second(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         holder = swarm["a"].blobs
-        holder.check_claimant = believed
+        holder.server.check_claimant = believed
         for network in (NET, "1" * 32):
             await holder.store(DATA, network, [], "")
         await asyncio.sleep(UNNAMED_KEPT_S + 1)
@@ -616,7 +616,7 @@ async def test_prefetching_stops_without_access_but_reports_a_loss(tmp_path: Pat
             if digest == refs[1].digest:
                 raise RefusedError("no export", code=NO_ACCESS)
 
-        swarm["a"].blobs._guards.check = check  # type: ignore[method-assign]
+        swarm["a"].blobs.local.access.check = check  # type: ignore[method-assign]
         assert await swarm["b"].blobs.prefetch(refs, manifest()) == (refs[0].digest,)
         assert not has(swarm, "b", b"3")
         with pytest.raises(RefusedError, match="a state is lost"):
@@ -626,10 +626,10 @@ async def test_prefetching_stops_without_access_but_reports_a_loss(tmp_path: Pat
 async def test_shard_is_fetched_from_the_first_holder_that_has_it(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         swarm["c"].store.put(DATA)
-        swarm["c"].blobs.check_reader = lambda request, caller: asyncio.sleep(0)
+        swarm["c"].blobs.shards.check_reader = lambda request, caller: asyncio.sleep(0)
         with pytest.raises(NotFoundError, match="missing on all its holders"):
-            await swarm["a"].blobs.keep_all(NET, [sha256(DATA)], ids(swarm, "b"))
-        await swarm["a"].blobs.keep_all(NET, [sha256(DATA)], ids(swarm, "bc"))
+            await swarm["a"].blobs.shards.keep_all(NET, [sha256(DATA)], ids(swarm, "b"))
+        await swarm["a"].blobs.shards.keep_all(NET, [sha256(DATA)], ids(swarm, "bc"))
         assert has(swarm, "a")
 
 

@@ -100,7 +100,7 @@ async def test_client_fetches_from_volunteers_and_is_not_named(tmp_path: Path) -
 async def test_paused_volunteer_sends_nothing(tmp_path: Path) -> None:
     async with community(tmp_path) as (swarm, ref):
         await fetch(swarm, "x", ref)
-        swarm["x"].blobs.server.is_paused = lambda: True
+        swarm["x"].blobs.downloads.is_paused = lambda: True
         await fetch(swarm, "yz", ref)
         assert copies(swarm, "x") < 0.01
 
@@ -200,7 +200,7 @@ async def test_restricted_blob_is_neither_tracked_nor_sent_nor_passed_on(tmp_pat
                 reply: BlobChunk = await stream.read()
                 return reply
 
-        swarm["a"].blobs._guards.check = only_x  # type: ignore[method-assign]
+        swarm["a"].blobs.local.access.check = only_x  # type: ignore[method-assign]
         permitted = asyncio.ensure_future(fetch(swarm, "x", ref, manifest()))
         await asyncio.sleep(0.9 * COPY_S)
         assert (await first_reply("a")).refusal.code == NO_ACCESS
@@ -263,7 +263,9 @@ async def test_only_a_volunteer_is_too_busy_to_send(
         first = ChunksRequest(digest=DIGEST, chunks=b"\1")
         assert (await answer(swarm, "x", first)).data == DATA[:CHUNK_BYTES]
         if why == "paused":
-            swarm["a"].blobs.server.is_paused = swarm["x"].blobs.server.is_paused = lambda: True
+            swarm["a"].blobs.downloads.is_paused = swarm["x"].blobs.downloads.is_paused = lambda: (
+                True
+            )
         else:
             monkeypatch.setattr(blob_server, why, 0)
         assert (await answer(swarm, "x", first)).refusal.code == BUSY

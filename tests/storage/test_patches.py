@@ -21,7 +21,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.client.state_upload import StateUpload, held_state
 from p2pnet.errors import RefusedError
 from p2pnet.hops.refusals import BAD_REQUEST, NO_ACCESS, STATE_LOST
-from p2pnet.storage import blob_server, blob_service, patches
+from p2pnet.storage import blob_server, patches
 from p2pnet.storage.delta_store import StoredDelta
 from p2pnet.storage.transfers import CHUNK_BYTES
 from p2pnet.v1.common_pb2 import BlobRef
@@ -106,7 +106,7 @@ async def test_another_networks_state_is_reused_only_if_a_holder_permits(tmp_pat
         for name in "xy":
             await club.give_base(name, manifest())
         assert await club.fetch("x", club.ref_to(club.base)) < 2000
-        await club.swarm["a"].blobs._guards.put(sha256(club.base), manifest())
+        await club.swarm["a"].blobs.local.access.put(sha256(club.base), manifest())
         with pytest.raises(RefusedError, match="belongs to another network"):
             await club.fetch("y", club.ref_to(club.base))
 
@@ -186,13 +186,15 @@ async def test_a_patch_is_guarded_like_its_state(tmp_path: Path) -> None:
         holder, member, digest = club.swarm["a"], club.swarm["x"], club.ref.digest
         offer = await patches.probe(member, holder.peer_id, club.ref, NET)
         assert await patches.fetch_patch(member, offer, club.ref, NET) == PATCH
-        await holder.blobs._guards.put(digest, manifest())
+        await holder.blobs.local.access.put(digest, manifest())
         with pytest.raises(RefusedError) as refused:
             await patches.fetch_patch(member, offer, club.ref, NET)
         assert refused.value.code == NO_ACCESS
 
         holder.store.add_delta(holder.store.put(club.state + b"+"), digest.hex(), b"+")
-        await holder.blobs._delete(digest)  # its guard goes, but its patch stays for the next one
+        await holder.blobs.local.delete(
+            [digest]
+        )  # its guard goes, but its patch stays for the next one
         with pytest.raises(RefusedError) as refused:
             await patches.fetch_patch(member, offer, club.ref, NET)
         assert refused.value.code == STATE_LOST
@@ -205,7 +207,7 @@ async def test_a_bad_upload_of_a_patch_stores_nothing(
     async with a_club(tmp_path) as club:
         await club.give_base("b", manifest() if fault == "foreign base" else None)
         if fault == "oversized":
-            monkeypatch.setattr(blob_service, "PATCH_BYTES_MAX", len(PATCH) - 1)
+            monkeypatch.setattr(blob_server, "PATCH_BYTES_MAX", len(PATCH) - 1)
         user = "a" if fault == "no governor" else "owner"
         with pytest.raises(RefusedError) as refused:
             await club.put_patch(user, PATCH[:-1] if fault == "wrong" else PATCH)

@@ -58,7 +58,7 @@ async def test_the_release_and_the_last_job_stay(tmp_path):
         ids = {
             name: await trained(swarm, name) for name in ("old", "source", "release", "own", "last")
         }
-        swarm["v"].blobs.own_release = ids["own"]
+        swarm["v"].blobs.local.retention.own_release = ids["own"]
         release = Release(network_id=ids["release"], of=ids["source"])
         with mock.patch.object(Community, "release", release):
             assert await left(swarm, WEIGHTS_KEPT_S / 2) == {"base", *ids}

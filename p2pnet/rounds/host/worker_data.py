@@ -123,7 +123,7 @@ class WorkerData:
         ref = common_pb2.BlobRef(digest=dataset.about.parts[part], holders=holders)
         ref.size_bytes = dataset.about.size_bytes // len(dataset.about.parts)  # an estimate
         try:
-            return await self._blobs.fetch_shard(ref, dataset.dataset_id, self._network_id)
+            return await self._blobs.shards.fetch(ref, dataset.dataset_id, self._network_id)
         except RefusedError as error:
             if error.code == NO_ACCESS:  # a new orchestrator may not have called this host yet
                 raise UnreachableError(str(error)) from None

@@ -34,7 +34,8 @@ from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.service import Serves, serves_all
-from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.transfers import BLOB_BYTES_MAX
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.v1.control_pb2 import HostedHere
 from p2pnet.vnode.executor import ComputePool
@@ -138,7 +139,8 @@ class Host:
         self._hops = HopsServer(
             answers.hop, answers.bytes_max, screen, lambda: not swarm.policy().serves_strangers
         )
-        blobs.check_claimant, blobs.frozen_states = hosted.check_claimant, hosted.frozen_states
+        blobs.server.check_claimant = hosted.check_claimant
+        blobs.server.frozen_states = hosted.frozen_states
         compute.gpu_dropped = self._gpu_dropped
         self._gpu_release: asyncio.Task[None] | None = None
         self._readying = 0

@@ -54,7 +54,9 @@ class OwnRelease:
         self._swarm, self._serving, self._file, self._hosted = swarm, serving, file, hosted
         self._blobs = serving.blobs
         self._expected = _load(file)  # a manifest; the held model's, once that is up to date
-        self._blobs.own_release = network_id_of(self._expected) if self._expected else ""
+        self._blobs.local.retention.own_release = (
+            network_id_of(self._expected) if self._expected else ""
+        )
         self._held = HeldRelease(swarm, file and file.with_name(f"{file.name}_log"))
         serving.read_log, serving.loaded = self._read_log, self._loaded
         self.wanted_until = -math.inf
@@ -152,11 +154,11 @@ class OwnRelease:
         manifests = await self.held_manifest(), self._expected
         self._serving.stays_on_disk = ids = [network_id_of(each) for each in manifests if each]
         self._serving.verified = ids[0] if manifests[0] else ""
-        self._blobs.own_release = ids[0] if ids else ""
+        self._blobs.local.retention.own_release = ids[0] if ids else ""
         # A member that returns after weeks may find its release pruned, or moved.
         policy = self._swarm.policy()
         can_update = policy.release and self._swarm.keypair.peer_id not in policy.trusted
-        self._blobs.reclaimer.spared = self._blobs.own_release if can_update else ""
+        self._blobs.reclaimer.spared = self._blobs.local.retention.own_release if can_update else ""
         return ids
 
     async def _let_go(self, manifest: common_pb2.Signed | None) -> None:

@@ -83,7 +83,7 @@ async def download(
     """
     if not net.state_url:
         sizes = {ref.digest: ref.size_bytes for ref in states.values()}
-        if (missing := sum(sizes.values()) - await blobs.room_bytes(sizes)) > 0:
+        if (missing := sum(sizes.values()) - await blobs.local.room_bytes(sizes)) > 0:
             raise ResourceError(f"it needs {format_size(missing)} more: raise --disk, or free some")
         guard = net.guard if is_trusted else net.manifest
         for ref in states.values():

@@ -113,7 +113,9 @@ class ReleaseFollower:
     def _has_trained(self, origin: str) -> bool:
         """Whether this volunteer has weights from a job, and so probably the release's base."""
         blobs = self._blobs
-        return not self._is_trusted() and (bool(blobs.last_trained) or origin in blobs.last_uses())
+        return not self._is_trusted() and (
+            bool(blobs.last_trained) or origin in blobs.local.last_uses()
+        )
 
     def _retarget(self) -> None:
         """Ends the update if its target is no longer wanted, and starts that of a new one."""

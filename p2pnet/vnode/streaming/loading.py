@@ -37,7 +37,7 @@ async def load_streamed(
     layers, window = streamed_vnodes(net.graph), LayerWindow()
     refs = {vnode: states[vnode] for vnode in layers if vnode in states}
     sizes = {ref.digest: ref.size_bytes for ref in refs.values()}
-    size_bytes, room_bytes = sum(sizes.values()), await blobs.room_bytes(sizes)
+    size_bytes, room_bytes = sum(sizes.values()), await blobs.local.room_bytes(sizes)
     if room_bytes < size_bytes:
         raise RefusedError(
             f"this peer lacks the memory for the weights, and they need {format_size(size_bytes)} "

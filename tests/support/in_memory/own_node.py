@@ -28,4 +28,4 @@ def loaded(club: Club, member: str) -> list[str]:
 
 
 def stored(club: Club, member: str) -> int:
-    return len(club.swarm[member].blobs._store.written_at())
+    return len(club.swarm[member].blobs.local.store.written_at())
