@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from p2pnet.client.session import Session
-from p2pnet.gossip.statements import name_in
 from p2pnet.records.policy import Policy
 from p2pnet.v1.gossip_pb2 import Advert
 
@@ -18,6 +17,6 @@ async def machine_names(session: Session) -> dict[str, str]:
 
 def names_in(records: Iterable[Advert], policy: Policy) -> dict[str, str]:
     """The names from `join --name` by peer id. Those in a charter take precedence."""
-    names = [(record.peer_id, name_in(record.agent)) for record in records]
+    names = [(record.peer_id, record.capabilities.name) for record in records]
     names += policy.names.items()
     return {peer_id: name for peer_id, name in names if name}

@@ -8,7 +8,6 @@ the whole message in memory. On the wire, a member record is called `Advert`.
 from __future__ import annotations
 
 import math
-import re
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
 
@@ -38,9 +37,6 @@ _COUNTS_MAX = {
 }  # fmt: skip
 NETWORK_ID_CHARS = 32
 NODE_NAME_CHARS_MAX = 32
-# Older peers reject signed fields that they do not know. So a machine's name, which is only its own
-# claim, travels in the free-text `agent`, like a comment in HTTP's User-Agent: "p2pnet (attic)".
-_AGENT = re.compile(rf"p2pnet \((.{{1,{NODE_NAME_CHARS_MAX}}})\)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +116,7 @@ class Capabilities:
 
 
 # The fields that the protobuf message has under the same names.
-_CAPABILITY_FIELDS = tuple(each.name for each in fields(Capabilities) if each.name != "name")
+_CAPABILITY_FIELDS = tuple(each.name for each in fields(Capabilities))
 
 
 def write_capabilities(capabilities: Capabilities) -> pb.Capabilities:
@@ -128,7 +124,7 @@ def write_capabilities(capabilities: Capabilities) -> pb.Capabilities:
     return pb.Capabilities(**{name: getattr(capabilities, name) for name in _CAPABILITY_FIELDS})
 
 
-def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capabilities:
+def read_capabilities(message: pb.Capabilities) -> Capabilities:
     """Parses and validates the capabilities in a member record.
 
     Raises:
@@ -146,6 +142,7 @@ def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capab
         check_text("served network", network_id, NETWORK_ID_CHARS)
     for text in (message.reach, *message.relays):
         check_text("reach", text, keys.PEER_ID_CHARS_MAX)
+    check_text("name", message.name, NODE_NAME_CHARS_MAX)
     check_text("arch", message.arch, ARCH_CHARS_MAX)
     check_text("fingerprint", message.fingerprint, OWN_FINGERPRINT_CHARS_MAX)
     for neighbour in message.neighbours:
@@ -154,13 +151,7 @@ def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capab
         check_text("device", device, DEVICE_CHARS_MAX)
     values = {name: getattr(message, name) for name in _CAPABILITY_FIELDS}
     lists = {name: tuple(values[name]) for name in _COUNTS_MAX}
-    return Capabilities(**(values | lists), name=machine_name)
-
-
-def name_in(agent: str) -> str:
-    """Returns the machine's name from a member record's `agent`, or "" if there is none."""
-    match = _AGENT.fullmatch(agent)
-    return match[1] if match else ""
+    return Capabilities(**(values | lists))
 
 
 def check_text(name: str, text: str, chars_max: int) -> None:
@@ -176,7 +167,6 @@ TARGETS_MAX = 8
 ADDR_CHARS_MAX = 256
 CERTIFICATE_BYTES_MAX = 4 << 10
 MEMBER_RECORD_BYTES_MAX = 8 << 10
-AGENT_CHARS_MAX = 64
 ACCUSATION_BYTES_MAX = 256
 INCARNATION_MAX = 1 << 62
 _SIGNATURE_BYTES = 120  # around a payload: key, signature, tags and lengths
@@ -299,7 +289,6 @@ def build_member_record(
         grpc_certificate=grpc_certificate,
         capabilities=write_capabilities(capabilities or Capabilities()),
         versions=common_pb2.VersionRange(min=spoken.min, max=spoken.max),
-        agent=f"p2pnet ({capabilities.name})" if capabilities and capabilities.name else "p2pnet",
         coordinate=write_coordinate(coordinate) if coordinate else None,
     )
     return open_member_record(
@@ -340,7 +329,6 @@ def _open_member_record(raw: bytes) -> MemberRecord:
         raise MalformedError(f"a certificate of {len(record.grpc_certificate)} bytes is too long")
     for text in (*record.addrs, *record.grpc_targets):
         check_text("address", text, ADDR_CHARS_MAX)
-    check_text("agent", record.agent, AGENT_CHARS_MAX)
     read_versions(record.versions)
     _read(record)
     return MemberRecord(
@@ -362,7 +350,7 @@ def _read(record: gossip_pb2.Advert) -> Contents:
     return Contents(
         grpc_targets=tuple(record.grpc_targets),
         grpc_certificate=record.grpc_certificate,
-        capabilities=read_capabilities(record.capabilities, name_in(record.agent)),
+        capabilities=read_capabilities(record.capabilities),
         coordinate=read_coordinate(record.coordinate) if record.HasField("coordinate") else None,
     )
 
@@ -416,7 +404,10 @@ def _open(raw: bytes, domain: bytes, kind: type[MessageT], bytes_max: int) -> tu
     signed = common_pb2.Signed.FromString(raw)
     author = keys.verify(domain, signed)
     message = parse_message(kind, signed.payload)
-    # Each statement has exactly one encoding, so equal statements have equal bytes.
-    if message.SerializeToString(deterministic=True) != signed.payload:
+    # Each statement has exactly one encoding, so equal statements have equal bytes. That cannot be
+    # checked if it has unknown fields, like the stored record of an earlier release.
+    encoded = message.SerializeToString(deterministic=True)
+    message.DiscardUnknownFields()
+    if message.ByteSize() == len(encoded) and encoded != signed.payload:
         raise MalformedError("a signed statement is not in its canonical form")
     return author, message

@@ -6,7 +6,6 @@ from collections.abc import MutableSequence
 from typing import TYPE_CHECKING, Any
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.gossip.statements import name_in
 from p2pnet.records.credentials import authorities_of
 from p2pnet.v1 import control_pb2, gossip_pb2
 
@@ -32,7 +31,7 @@ def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
     )
     return {
         "peer_id": record.peer_id,
-        "name": name_in(record.agent),
+        "name": record.capabilities.name,
         "state": row.state,
         "addrs": list(record.addrs),
         "capabilities": fields(offered, capabilities),

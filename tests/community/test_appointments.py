@@ -24,7 +24,7 @@ CLUB = new_community([A, B], names={A: "attic", B: "barn"})
 
 def member(peer_id: str, name: str, **capabilities: Any) -> Advert:
     given = {"community": CLUB.community_id, "hosting": True} | capabilities
-    return Advert(peer_id=peer_id, agent=f"p2pnet ({name})", capabilities=Capabilities(**given))
+    return Advert(peer_id=peer_id, capabilities=Capabilities(name=name, **given))
 
 
 def changes(*members: Advert, **wanted: list[str]) -> Changes:

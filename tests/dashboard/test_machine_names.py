@@ -11,7 +11,7 @@ from p2pnet.cli.queries import _members_text
 from p2pnet.dashboard.local_view import members_of
 from p2pnet.dashboard.terminal import swarm
 from p2pnet.errors import MalformedError
-from p2pnet.gossip.statements import Capabilities, MemberRecord, build_member_record, name_in
+from p2pnet.gossip.statements import Capabilities, MemberRecord, build_member_record
 from p2pnet.inspection.describe import member_json
 from p2pnet.inspection.event_messages import sentence, with_names
 from p2pnet.v1 import control_pb2
@@ -37,11 +37,6 @@ def test_the_name_is_shown_in_members_top_and_events() -> None:
     assert sentence("member_left", {"peer": KEY.peer_id, "peer_name": NAME}).startswith(LABEL)
     text = f"{short(KEY.peer_id)} and {LABEL} and …unknown1"
     assert with_names(text, {short(KEY.peer_id): NAME}) == f"{LABEL} and {LABEL} and …unknown1"
-
-
-@pytest.mark.parametrize("agent", ["p2pnet", "p2pnet ()", f"p2pnet ({'x' * 33})", "other (x)"])
-def test_other_agents_have_no_name(agent: str) -> None:
-    assert name_in(agent) == ""
 
 
 @pytest.mark.parametrize("name", ["\x1b[2J", "two\nlines", "\u202eright-to-left", "x" * 64])

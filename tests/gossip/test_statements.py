@@ -30,6 +30,7 @@ from p2pnet.gossip.statements import (
     open_accusation,
     open_member_record,
 )
+from p2pnet.gossip.vivaldi import AXES
 from p2pnet.v1 import common_pb2, gossip_pb2
 
 ALICE, BOB = keypair(1), keypair(2)
@@ -99,7 +100,7 @@ def test_leaving_ends_an_incarnation() -> None:
         {"addrs": ["/ip4/\x1b[31m"]},
         {"grpc_targets": ["h:1"] * 9},
         {"grpc_certificate": bytes(4097)},
-        {"agent": "x" * 65},
+        {"capabilities": gossip_pb2.Capabilities(name="x" * 33)},
         {"versions": common_pb2.VersionRange(min=0, max=1)},
         {"versions": common_pb2.VersionRange(min=2, max=1)},
         {"capabilities": gossip_pb2.Capabilities(cpus=math.nan)},
@@ -107,7 +108,7 @@ def test_leaving_ends_an_incarnation() -> None:
         {"capabilities": gossip_pb2.Capabilities(matmul_gflops=math.inf)},
         {"capabilities": gossip_pb2.Capabilities(devices=["d"] * 17)},
         {"capabilities": gossip_pb2.Capabilities(arch="a" * 33)},
-        {"grpc_certificate": bytes(4096), "addrs": ["x" * 256] * 16, "agent": "é" * 64},
+        {"grpc_certificate": bytes(4096), "addrs": ["x" * 256] * 16, "grpc_targets": ["é" * 64]},
     ],
     ids=lambda changes: str(changes)[:48],
 )
@@ -147,6 +148,14 @@ def test_non_canonical_statement_is_malformed() -> None:
     twice = ALICE.sign(keys.MEMBER_RECORD, payload + plain().SerializeToString(deterministic=True))
     with pytest.raises(MalformedError):
         open_member_record(twice)
+
+
+def test_record_with_fields_of_another_release_is_accepted() -> None:
+    """Stored records have fields that were removed since, between those that remain."""
+    agent, coordinate = b"\x52\x06p2pnet", gossip_pb2.Coordinate(axes=[0.0] * AXES, error=1.0)
+    last = gossip_pb2.Advert(coordinate=coordinate).SerializeToString()
+    signed = ALICE.sign(keys.MEMBER_RECORD, plain().SerializeToString() + agent + last)
+    assert open_member_record(signed).signed == signed
 
 
 def test_accusation_round_trips_and_names_its_author() -> None:

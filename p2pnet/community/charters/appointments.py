@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 
 from p2pnet.base.keys import is_peer_id, pasted_peer_id, peer_id_of, public_key_of
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.gossip.statements import name_in
 from p2pnet.log.replication.quorum import majority
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
@@ -49,7 +48,7 @@ class Directory:
         self._nodes: list[NamedKey] = []
         self._users: list[NamedKey] = []
         for node, record in self._members.items():
-            name = name_in(record.agent)
+            name = record.capabilities.name
             self._nodes.append(NamedKey(node, (signed.get(node, ""), name)))
             if user := user_of(node, record.capabilities.user):
                 self._users.append(NamedKey(user, (signed.get(user, ""), name), node))

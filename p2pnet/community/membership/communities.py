@@ -20,7 +20,6 @@ from p2pnet.client.participation import reach_warnings
 from p2pnet.client.session import Session
 from p2pnet.community.charters import charter_actions
 from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, UsageError, reraised
-from p2pnet.gossip.statements import name_in
 from p2pnet.records import charter as charters
 from p2pnet.records.charter_risks import risks
 from p2pnet.records.community import Community
@@ -61,7 +60,7 @@ async def create(
             check_name("governor's", by)
     me, now_ms = (await session.info()).peer_id, wall_ms()
     members = await session.live_member_records()
-    machine = next((name_in(member.agent) for member in members if member.peer_id == me), "")
+    machine = next((member.capabilities.name for member in members if member.peer_id == me), "")
     community_id = service_id_of(name, 1, [founder.public_key], now_ms)
     changes = replace(
         terms, community=community_id, trust=(me,), check=check, private=private,

@@ -123,12 +123,12 @@ class Node(SimulatedPNode):
         member_record = gossip_pb2.Advert(
             peer_id=self.peer_id,
             incarnation=1,
-            agent=f"p2pnet ({self.name})",
             presence=gossip_pb2.PRESENCE_HERE,
             addrs=["/ip4/127.0.0.1/tcp/1"],
             grpc_targets=["127.0.0.1:1"],
             versions=common_pb2.VersionRange(min=1, max=1),
             capabilities=gossip_pb2.Capabilities(
+                name=self.name,
                 hosting=self._hosting,
                 memory_bytes=self.advertised_bytes,
                 memory_used_bytes=self.host.usage.memory_bytes,
