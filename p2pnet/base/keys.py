@@ -288,7 +288,8 @@ def parse_canonical(kind: type[MessageT], data: bytes, size_bytes_max: int) -> M
 
 
 def _may_ignore_unknown(message: Message) -> bool:
-    unknown = [field.field_number for field in UnknownFieldSet(message)]
+    fields = UnknownFieldSet(message)
+    unknown = [fields[index].field_number for index in range(len(fields))]
     if unknown and (message.DESCRIPTOR.name in _ENVELOPES or min(unknown) < IGNORABLE_FIELDS_FROM):
         return False
     return all(map(_may_ignore_unknown, _nested(message)))

@@ -39,6 +39,7 @@ def data() -> None:
     digest: equal for equal samples
     tokens, trained_tokens, tokenizer: only if it is tokenized
     records: their number, only if it holds conversations or texts for any model
+    excerpt_of: only if it is a part of a contribution, the id of that
     documents: their number, only for a text, whose `samples` are bytes
     community, by_governor, in_mix, weight, expires_at_ms: only in a community
     """

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -21,10 +22,10 @@ from p2pnet.data import token_shards
 from p2pnet.data.arrays import Samples
 from p2pnet.data.dataset_json import descriptor_json
 from p2pnet.data.labels import NAMELESS, Names
-from p2pnet.data.references import public_source
+from p2pnet.data.references import sources_of
 from p2pnet.data.shards import assemble, encode_shards, part_samples
 from p2pnet.data.token_samples import samples_of
-from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import (
     MalformedError,
     NotFoundError,
@@ -36,7 +37,6 @@ from p2pnet.errors import (
 )
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.hops.tensors import Array
-from p2pnet.records.dataset_sources import split_license, with_license
 from p2pnet.records.datasets import (
     PART_BYTES_MAX,
     PARTS_MAX,
@@ -64,6 +64,9 @@ CANDIDATES_SHOWN = 8
 Held = dict[str, tuple[OpenDataset, list[str]]]
 """Datasets by id, each with its holders."""
 
+Facts = records_pb2.Dataset | str
+"""What a dataset's samples do not show: a partial descriptor, or only its source's reference."""
+
 
 async def register(
     session: Session,
@@ -71,22 +74,19 @@ async def register(
     name: str,
     x: Array,
     y: Array,
-    source: str,
+    facts: Facts,
     names: Names = NAMELESS,
-    *,
-    tokenizer: str = "",
-    license: str = "",
 ) -> OpenDataset:
     """Signs samples and targets as a dataset, and stores it on peers. `name` may be empty.
 
-    Views of tokenized samples need the `vocabulary_id` of their `tokenizer`.
+    The facts of tokenized samples must name their tokenizer.
 
     Raises:
         UsageError: the name is taken, or the data is too large.
         UnreachableError: no peer can store it.
     """
     await check_name_free(session, owner, name)
-    dataset = await sign(owner, name, samples := Samples(x, y, names), source, tokenizer, license)
+    dataset = await sign(owner, name, samples := Samples(x, y, names), facts)
     await upload(session, dataset, samples)
     return dataset
 
@@ -96,14 +96,7 @@ async def register_copy(
 ) -> OpenDataset:
     """Stores a dataset again, under another name. Raises as `download` and `register`."""
     x, y, names = await download(session, dataset, holders)
-    source, tokenizer = dataset.about.source, ""
-    if holds_tokens(dataset.about):
-        info = token_info(dataset.about)
-        source, tokenizer = info.source, info.tokenizer
-    source, license = split_license(source)
-    return await register(
-        session, owner, name, x, y, source, names, tokenizer=tokenizer, license=license or ""
-    )
+    return await register(session, owner, name, x, y, dataset.about, names)
 
 
 async def check_name_free(session: Session, owner: KeyPair, name: str) -> None:
@@ -116,19 +109,13 @@ async def check_name_free(session: Session, owner: KeyPair, name: str) -> None:
         raise UsageError(f"a dataset named {name!r} exists already: use another name")
 
 
-async def sign(
-    owner: KeyPair, name: str, samples: Samples, source: str, tokenizer: str = "", license: str = ""
-) -> OpenDataset:
+async def sign(owner: KeyPair, name: str, samples: Samples, facts: Facts) -> OpenDataset:
     """Signs a dataset's description, which fixes its id. Raises UsageError if it is too large."""
-    source = public_source(source)
     with working("dividing the data into shards"):
-        fields, now_ms = await cancellable(_describe, samples, source, tokenizer), wall_ms()
-    fields["source"] = with_license(fields["source"], license)
-    expires_at_ms = 0 if name else now_ms + NAMELESS_KEPT_MS
+        about = await cancellable(_describe, samples, facts)
+    about.name, about.created_at_ms = name, wall_ms()
+    about.expires_at_ms = 0 if name else about.created_at_ms + NAMELESS_KEPT_MS
     with reraised(MalformedError, as_=UsageError):
-        about = records_pb2.Dataset(
-            name=name, created_at_ms=now_ms, expires_at_ms=expires_at_ms, **fields
-        )
         return sign_dataset(owner, about)
 
 
@@ -204,25 +191,35 @@ def no_trusted_error(policy: Policy) -> UnreachableError:
     )
 
 
-def _describe(samples: Samples, source: str, tokenizer: str = "") -> dict[str, Any]:
-    """Returns the fields of a `Dataset` message that follow from the samples."""
+def _describe(samples: Samples, facts: Facts) -> records_pb2.Dataset:
+    """Completes the facts with the fields that follow from the samples."""
+    if isinstance(facts, str):
+        facts = records_pb2.Dataset(sources=sources_of(facts))
+    if (tokens := samples_of(samples.x, samples.y)) is None:
+        shards = _describe_arrays(samples)
+    elif facts.tokens.tokenizer:
+        shards = token_shards.describe(tokens)
+    else:
+        raise UsageError("tokenized samples are stored for a model: name it, with model=")
+    about = deepcopy(facts)
+    del about.parts[:], about.columns[:]  # the facts may be an earlier descriptor
+    about.MergeFrom(shards)
+    return about
+
+
+def _describe_arrays(samples: Samples) -> records_pb2.Dataset:
     x, y, names = samples
-    if (tokens := samples_of(x, y)) is not None:
-        if not tokenizer:
-            raise UsageError("tokenized samples are stored for a model: name it, with model=")
-        return token_shards.describe(tokens, tokenizer, source)
     in_shard = part_samples(x, y, PARTS_MAX, PART_BYTES_MAX)
     shards = [(sha256(shard), len(shard)) for shard in encode_shards(x, y, in_shard, names)]
-    return {
-        "source": source,
-        "samples": len(x),
-        "part_samples": in_shard,
-        "parts": [digest for digest, _ in shards],
-        "size_bytes": sum(size for _, size in shards),
-        "columns": [
+    return records_pb2.Dataset(
+        samples=len(x),
+        part_samples=in_shard,
+        parts=[digest for digest, _ in shards],
+        size_bytes=sum(size for _, size in shards),
+        columns=[
             records_pb2.Column(dtype=str(side.dtype), shape=side.shape[1:]) for side in (x, y)
         ],
-    }
+    )
 
 
 async def _send_shards(
@@ -365,7 +362,7 @@ async def tokens_per_sample(session: Session, name: str) -> float:
     """Returns the mean length of a dataset's tokenized samples; 0 for other or missing data."""
     with suppress(RemoteError):  # it is only for progress reports
         if (dataset := name and await find(session, name)) and holds_tokens(dataset.about):
-            return token_info(dataset.about).totals.tokens / dataset.about.samples
+            return dataset.about.tokens.count / dataset.about.samples
     return 0.0
 
 
@@ -519,9 +516,9 @@ async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
     return dataset
 
 
-def content_json(samples: Samples, source: str) -> dict[str, Any]:
+def content_json(samples: Samples, facts: Facts) -> dict[str, Any]:
     """Describes local data with the keys of `dataset_json`."""
-    return descriptor_json(records_pb2.Dataset(**_describe(samples, source)))
+    return descriptor_json(_describe(samples, facts))
 
 
 async def stored_datasets(session: Session) -> tuple[Held, Mapping[str, DatasetStatus]]:

@@ -20,7 +20,8 @@ from p2pnet.data.labels import Names, numbering
 from p2pnet.errors import P2PNetError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.access import TRAIN, Access
-from p2pnet.records.datasets import COMPARISON_PREFIX, NAMES_PREFIX, NAMES_SOURCE, OpenDataset
+from p2pnet.records.datasets import OpenDataset
+from p2pnet.v1.records_pb2 import Dataset, Source
 
 VERSIONS_MAX = 16  # the most versions that `forget` deletes
 
@@ -131,9 +132,9 @@ async def keep(session: Session, network_id: str, key: KeyPair, names: Names) ->
     """Stores a network's names on peers. Raises like `datasets.register`."""
     y = np.arange(max(1, len(names.classes)))
     samples = Samples(0 * y, y, names)  # not `register`: earlier datasets may have the same name
-    await datasets.upload(
-        session, await datasets.sign(key, _name(network_id), samples, NAMES_SOURCE), samples
-    )
+    facts = Dataset(names_of=network_id, sources=[Source(reference="names")])
+    dataset = await datasets.sign(key, _name(network_id), samples, facts)
+    await datasets.upload(session, dataset, samples)
 
 
 async def forget(session: Session, network_id: str, key: KeyPair) -> None:
@@ -159,8 +160,8 @@ async def forget(session: Session, network_id: str, key: KeyPair) -> None:
 
 def is_of_network(dataset: OpenDataset) -> bool:
     """Whether a dataset holds a network's names or comparison, and not training data."""
-    return bool(dataset.about.name.startswith((NAMES_PREFIX, COMPARISON_PREFIX)))
+    return bool(dataset.about.names_of) or dataset.about.HasField("comparison")
 
 
 def _name(network_id: str) -> str:
-    return f"{NAMES_PREFIX}{network_id}"
+    return f"names-of-{network_id}"

@@ -25,7 +25,7 @@ from p2pnet.training.quality.comparison_text import QUESTION_KINDS
 from p2pnet.v1.gossip_pb2 import Advert
 
 CONTRIBUTORS_MAX = 100
-UPLOAD_PREFIX = "upload-"  # of the name of a dataset that was contributed as a spreadsheet
+
 _SHELL_WORD = re.compile(r"\w[\w.-]*")
 
 Row = Mapping[str, Any]
@@ -143,7 +143,7 @@ def trainers_of(credits: Sequence[Row], me: str) -> dict[str, Any]:
 
 def is_from_page(dataset: OpenDataset) -> bool:
     """Whether it was contributed in a browser, and so is meant for the mix even if a governor's."""
-    return holds_chat_examples(dataset.about) or dataset.about.name.startswith(UPLOAD_PREFIX)
+    return holds_chat_examples(dataset.about) or dataset.about.is_from_page
 
 
 def datasets_of(

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from p2pnet.base.keys import peer_id_of, sha256
 from p2pnet.data.fitting import holds_text
-from p2pnet.data.stored_documents import documents_info
-from p2pnet.data.stored_records import holds_records, records_info
-from p2pnet.data.token_shards import TokenInfo, holds_tokens, token_info
-from p2pnet.errors import NewerError
-from p2pnet.records.dataset_sources import split_license
-from p2pnet.records.datasets import OpenDataset
+from p2pnet.data.stored_records import holds_records
+from p2pnet.data.token_shards import holds_tokens
+from p2pnet.records.datasets import OpenDataset, source_text
 from p2pnet.v1 import records_pb2
 
 
@@ -36,21 +32,20 @@ def descriptor_json(about: records_pb2.Dataset) -> dict[str, Any]:
         "parts": len(about.parts),
         "x": x,
         "y": y,
-        "source": about.source,
+        "source": source_text(about),
+        "license": about.license or None,
         "owner": "",
         "keepers": [],
         "digest": sha256(b"".join(about.parts)).hex(),
     }
     if holds_tokens(about):
-        with suppress(NewerError):  # it is still listed
-            found |= _tokens_json(token_info(about))
+        found |= _tokens_json(about.tokens)
     elif holds_records(about):
-        with suppress(NewerError):
-            count, source = records_info(about)
-            found |= {"samples": count, "records": count, "source": source}
+        found |= {"samples": about.records.count, "records": about.records.count}
+        if original := about.records.excerpt_of.dataset_id:  # its author may want no credit
+            found |= {"source": f"a part of {source_text(about)}", "excerpt_of": original}
     elif holds_text(about.columns[0].dtype, tuple(about.columns[0].shape)):
-        found["documents"], found["source"] = documents_info(about) or (1, about.source)
-    found["source"], found["license"] = split_license(str(found["source"]))
+        found["documents"] = about.documents or 1
     return found
 
 
@@ -61,13 +56,12 @@ def count_of(row: Mapping[str, Any]) -> tuple[int, str]:
     return row["samples"], "record" if "records" in row else "sample"
 
 
-def _tokens_json(info: TokenInfo) -> dict[str, Any]:
-    column = {"dtype": "int64", "shape": [info.totals.longest]}
+def _tokens_json(tokens: records_pb2.Tokens) -> dict[str, Any]:
+    column = {"dtype": "int64", "shape": [tokens.longest]}
     return {
         "x": column,
         "y": column,
-        "source": info.source,
-        "tokens": info.totals.tokens,
-        "trained_tokens": info.totals.trained,
-        "tokenizer": info.tokenizer,
+        "tokens": tokens.count,
+        "trained_tokens": tokens.trained,
+        "tokenizer": "_".join(filter(None, (tokens.tokenizer, tokens.objective))),
     }

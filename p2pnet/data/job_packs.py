@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.data.token_shards import holds_tokens
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.packed import PACK_TOKENS, pack_tokens
 from p2pnet.log.jobs import DPO, GRPO
@@ -21,7 +21,7 @@ def trained_datasets(job: JobBegin) -> list[str]:
 def longest_in(datasets: Iterable[Dataset]) -> int:
     """The tokens of the longest sample in a packed network's datasets."""
     return max(
-        token_info(each).totals.longest if holds_tokens(each) else math.prod(each.columns[0].shape)
+        each.tokens.longest if holds_tokens(each) else math.prod(each.columns[0].shape)
         for each in datasets
     )
 

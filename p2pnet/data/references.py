@@ -24,18 +24,22 @@ from p2pnet.base.redaction import public_place
 from p2pnet.data.column_selection import ALL_COLUMNS, Selection
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import open_bucket
+from p2pnet.records.manifest import NAME_CHARS_MAX, is_network_id
+from p2pnet.v1.records_pb2 import Source
 
 FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
 _KEYS = "sha256|label|columns|config|split|task"
 _WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*[#&]?)+)", re.DOTALL)
-# A dataset's `source`: its stored format, and "text:"; a place; and a selection.
+# A reference: "text:", a place, and a selection.
 _SOURCE = re.compile(
-    r"(records/\d+ count=\d+ |(?:documents/\d+ count=\d+ )?(?:text:)?)(.*?)"
+    r"((?:text:)?)(.*?)"
     rf"((?:#(?:(?:{_KEYS}|weight)=[^#&/]*&?)+)*(?:\[[\d.%]*:[\d.%]*\])?)",
     re.DOTALL,
 )
+# What surrounds a dataset's name or id in a reference: its scheme, and a weight or a range.
+_DECORATION = re.compile(r"^mem://|[#\[].*", re.DOTALL)
 _PATTERN = re.compile(r"[*?]|\[[^\]]+\]")
 
 
@@ -115,6 +119,19 @@ def public_source(source: str) -> str:
     whole = _SOURCE.fullmatch(source)  # a directory's name may have " + " in it too
     is_one = whole is not None and os.path.exists(os.path.expanduser(whole[2]))
     return " + ".join(map(public, [source] if is_one else source.split(" + ")))
+
+
+def sources_of(references: str) -> list[Source]:
+    """A dataset's `sources`, from a reference or from several that are joined by " + "."""
+    found = []
+    for reference in filter(None, public_source(references).split(" + ")):
+        name = _DECORATION.sub("", reference)
+        if is_network_id(name):
+            found.append(Source(reference=reference, dataset_id=name))
+        else:
+            name = name if len(name) <= NAME_CHARS_MAX else ""
+            found.append(Source(reference=reference, name=name))
+    return found
 
 
 def is_pattern(place: str) -> bool:

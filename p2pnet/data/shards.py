@@ -154,7 +154,7 @@ async def assemble(
 async def _assemble_tokens(
     about: records_pb2.Dataset, shards: range, fetch: Callable[[int], Awaitable[bytes]]
 ) -> Samples:
-    writer = TokenWriter(token_shards.token_info(about).top + 1)
+    writer = TokenWriter(about.tokens.top + 1)
 
     def write(number: int, shard: bytes) -> None:
         for sample in token_shards.decode_shard(about, number, shard):

@@ -3,76 +3,37 @@
 Samples are dealt to the shards like cards, so each shard is a stratified sample of the whole.
 A shard is `_MAGIC`, `_HEADER`, each sample's length and number of targets as uint16, and then the
 samples' records (`p2pnet.data.token_samples`).
-
-Earlier releases refuse a description with new fields, and would not store its shards. So both
-columns are declared empty, and what else readers need precedes the origin in `source`.
 """
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
 from p2pnet.base.keys import sha256
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.data import token_samples
-from p2pnet.data.token_samples import Array, Sample, TokenSamples, Totals, record_bytes, token_dtype
-from p2pnet.errors import ForgedError, NewerError, UsageError
-from p2pnet.records.dataset_sources import split_originals
-from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX
+from p2pnet.data.token_samples import Array, Sample, TokenSamples, record_bytes, token_dtype
+from p2pnet.errors import ForgedError, UsageError
+from p2pnet.records.datasets import PART_BYTES_MAX, PARTS_MAX, byte_columns
 from p2pnet.v1 import records_pb2
 
 FORMAT = 1
 SHARD_BYTES = 512 << 10  # a fraction of a second on a home link; more if there were too many
 TOKENS_BYTES_MAX = 15 << 30  # leaves room for shards of unequal size
 SAMPLE_LENGTH_MAX = (1 << 16) - 1
-# Earlier releases parse this as a safetensors header, and quote it in their error.
+# Stored shards begin with this, and equal samples must keep their digests.
 _NOTICE = b'{"x":"these tokenized samples need a newer p2pnet"}'
 _MAGIC = len(_NOTICE).to_bytes(8, "little") + _NOTICE
 _HEADER = struct.Struct("<BBI")  # the format, bytes per token, samples
 _SIZES = np.dtype("<u2")
-_COLUMN = records_pb2.Column(dtype="uint8", shape=[0])
-_N = r"(\d{1,18})"  # fits an int64
-_SOURCE = re.compile(
-    rf"tokens/{FORMAT} tokenizer=(\w+) tokens={_N} trained={_N} longest={_N} top={_N} (.*)",
-    re.DOTALL,
-)
-
-
-@dataclass(frozen=True, slots=True)
-class TokenInfo:
-    """What a dataset's description says about its tokens.
-
-    Attributes:
-        tokenizer: identifies the vocabulary. `_KIND` follows if they are an objective's samples.
-        top: no token is greater.
-        source: where the data came from.
-        originals: see `split_originals`.
-    """
-
-    tokenizer: str
-    totals: Totals
-    top: int
-    source: str
-    originals: int | None = None
 
 
 def holds_tokens(about: records_pb2.Dataset) -> bool:
-    """Whether a dataset has tokenized samples, in any format, instead of arrays."""
-    return list(about.columns) == [_COLUMN, _COLUMN] and about.source.startswith("tokens/")
-
-
-def token_info(about: records_pb2.Dataset) -> TokenInfo:
-    """Parses the description of a dataset that `holds_tokens`. Raises NewerError."""
-    if (match := _SOURCE.fullmatch(about.source)) is None:
-        raise NewerError("a dataset of tokens")
-    tokens, trained, longest, top = map(int, match.groups()[1:5])
-    return TokenInfo(match[1], Totals(tokens, trained, longest), top, *split_originals(match[6]))
+    """Whether a dataset has tokenized samples instead of arrays."""
+    return about.HasField("tokens")
 
 
 def too_large(what: str) -> UsageError:
@@ -84,8 +45,8 @@ def too_large(what: str) -> UsageError:
     )
 
 
-def describe(samples: TokenSamples, tokenizer: str, source: str) -> dict[str, Any]:
-    """Returns the fields of a `Dataset` that follow from the samples. Raises UsageError."""
+def describe(samples: TokenSamples) -> records_pb2.Dataset:
+    """Returns the fields of a descriptor that follow from the samples. Raises UsageError."""
     tokens, trained, longest = samples.totals
     if not len(samples) or longest > SAMPLE_LENGTH_MAX:
         raise UsageError(f"a dataset needs samples, each of up to {SAMPLE_LENGTH_MAX} tokens")
@@ -101,15 +62,14 @@ def describe(samples: TokenSamples, tokenizer: str, source: str) -> dict[str, An
             size_bytes += len(shard)
     if len(digests) * part_samples < len(samples):
         raise too_large(f"the data has {tokens:,} tokens")
-    counts = f"tokens={tokens} trained={trained} longest={longest} top={samples.top}"
-    return {
-        "samples": len(samples),
-        "part_samples": part_samples,
-        "parts": digests,
-        "size_bytes": size_bytes,
-        "columns": [_COLUMN, _COLUMN],
-        "source": f"tokens/{FORMAT} tokenizer={tokenizer} {counts} {source}",
-    }
+    return records_pb2.Dataset(
+        samples=len(samples),
+        part_samples=part_samples,
+        parts=digests,
+        size_bytes=size_bytes,
+        columns=byte_columns("tokens"),
+        tokens=records_pb2.Tokens(count=tokens, trained=trained, longest=longest, top=samples.top),
+    )
 
 
 def shard_size(samples: int, shards: int, shard: int) -> int:
@@ -161,14 +121,14 @@ def encode_shards(samples: TokenSamples, shards: int) -> Iterator[bytes]:
 
 def decode_shard(about: records_pb2.Dataset, number: int, shard: bytes) -> Iterator[Sample]:
     """Yields a shard's samples. Raises ForgedError if it does not match the description."""
-    info, count = token_info(about), shard_size(about.samples, len(about.parts), number)
+    info, count = about.tokens, shard_size(about.samples, len(about.parts), number)
     dtype, at = token_dtype(info.top), len(_MAGIC) + _HEADER.size
     _require(count * 2 * _SIZES.itemsize <= len(shard) - at)
     _require(shard[:at] == _MAGIC + _HEADER.pack(FORMAT, dtype.itemsize, count))
     sizes = np.frombuffer(shard, _SIZES, 2 * count, at).reshape(count, 2)
     lengths, targets = sizes.astype(np.int64).T
     records, at = record_bytes(lengths, targets, dtype), at + sizes.nbytes
-    _require(at + records.sum() == len(shard) and lengths.max(initial=0) <= info.totals.longest)
+    _require(at + records.sum() == len(shard) and lengths.max(initial=0) <= info.longest)
     for length, trained, size in _numbers((lengths, targets, records)):
         sample = token_samples.decode_record(shard[at : at + size], length, dtype)
         _require(sample.mask[-1] and sample.mask.sum() == trained)

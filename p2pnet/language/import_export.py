@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -42,7 +42,8 @@ from p2pnet.language.models.architecture import Design, Source
 from p2pnet.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.language.models.families import design, with_trainable_nodes
 from p2pnet.language.text.tokenizer import ByteTokenizer, PretrainedTokenizer, Tokenizer
-from p2pnet.records.datasets import TOKENIZER_SOURCE, open_dataset
+from p2pnet.records.datasets import open_dataset
+from p2pnet.v1.records_pb2 import Dataset
 from p2pnet.vnode.quantization import can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state
 
@@ -260,11 +261,11 @@ async def prepare_files(
     large, or if another owner has taken the dataset's name.
     """
     content = json.dumps(files, sort_keys=True).encode()
-    return await prepare_bytes(session, owner, TOKENIZER_SOURCE, content)
+    return await prepare_bytes(session, owner, "tokenizer", content)
 
 
 async def prepare_bytes(
-    session: Session, owner: KeyPair, kind: str, content: bytes
+    session: Session, owner: KeyPair, kind: Literal["tokenizer", "adapter"], content: bytes
 ) -> tuple[str, Callable[[], Awaitable[None]] | None]:
     """Like `prepare_files`, for any content. It is padded with spaces."""
     name = f"{kind}-{sha256(owner.public_key + content).hex()[:16]}"
@@ -276,7 +277,9 @@ async def prepare_bytes(
     padded[: len(packed)] = packed
     samples = Samples(padded.reshape(rows, _ROW), np.zeros(rows, np.uint8))
     await datasets.check_name_free(session, owner, name)
-    dataset = await datasets.sign(owner, name, samples, kind)
+    facts = Dataset(is_tokenizer=True) if kind == "tokenizer" else Dataset(is_adapter=True)
+    facts.sources.add(reference=kind)
+    dataset = await datasets.sign(owner, name, samples, facts)
     return dataset.dataset_id, partial(datasets.upload, session, dataset, samples)
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, parse_canonical
 from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.records import earlier_formats
 from p2pnet.records.keyspace import dataset_key, dataset_name_key
 from p2pnet.records.manifest import check_name, check_network_id, is_network_id
 from p2pnet.v1 import common_pb2, records_pb2
@@ -20,23 +21,25 @@ from p2pnet.v1 import common_pb2, records_pb2
 PARTS_MAX = 256  # their digests take 8 KiB of a record's 16
 PART_BYTES_MAX = 64 << 20
 DESCRIPTOR_BYTES_MAX = 14 << 10
-SOURCE_CHARS_MAX = 512
-COMPARISON_PREFIX = "comparison-of-"  # of the name of a dataset that records a release's comparison
-NAMES_PREFIX = "names-of-"  # likewise for a network's classes and columns; its id follows
-TOKENIZER_SOURCE, ADAPTER_SOURCE, NAMES_SOURCE = "tokenizer", "adapter", "names"  # a model's files
+SOURCE_CHARS_MAX = 512  # of `source_text`
+SOURCE_SEPARATOR = " + "
 DIMS_MAX = 8
 SAMPLES_MAX = 2**48
 DTYPES = ("float32", "int64", "uint8")
-_MODEL_FILE_NAMES = {
-    TOKENIZER_SOURCE: re.compile(f"{TOKENIZER_SOURCE}-[0-9a-f]{{16}}"),
-    ADAPTER_SOURCE: re.compile(f"{ADAPTER_SOURCE}-[0-9a-f]{{16}}"),
-    NAMES_SOURCE: re.compile(f"{NAMES_PREFIX}[0-9a-f]{{32}}"),
+COUNT_MAX = 10**18  # of tokens, records or documents; it fits an int64
+RECORD_ROW_BYTES = 4096
+LICENSE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9.+-]{0,63}")  # the form of an SPDX identifier
+# The shapes of x and y, both bytes, for the kinds of datasets that prescribe them.
+_BYTE_SHAPES: dict[str, tuple[list[int], list[int]]] = {
+    "tokens": ([0], [0]),
+    "records": ([RECORD_ROW_BYTES], []),
+    "documents": ([], []),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class OpenDataset:
-    """A verified dataset descriptor, with its id and its signed form."""
+    """A verified dataset descriptor with today's fields, its id, and its signed form."""
 
     dataset_id: str
     about: records_pb2.Dataset
@@ -49,10 +52,9 @@ class OpenDataset:
         return (dataset_key(self.dataset_id), *by_name)
 
     @property
-    def model_file(self) -> str:
-        """Its `source` if it is a model's tokenizer, adapter or names; "" if it has data."""
-        pattern = _MODEL_FILE_NAMES.get(self.about.source)
-        return self.about.source if pattern and pattern.fullmatch(self.about.name) else ""
+    def is_model_file(self) -> bool:
+        """Whether it has a model's tokenizer, adapter or names, instead of training data."""
+        return self.about.is_tokenizer or self.about.is_adapter or bool(self.about.names_of)
 
     def is_named(self, name: str) -> bool:
         """Whether this is its id or its name. A name that looks like an id never matches."""
@@ -61,10 +63,32 @@ class OpenDataset:
 
 def sign_dataset(owner: KeyPair, about: records_pb2.Dataset) -> OpenDataset:
     """Sets a descriptor's owner and signs it; raises MalformedError if a value is out of range."""
-    about.owner, about.source = owner.public_key, about.source[:SOURCE_CHARS_MAX]
+    about.owner = owner.public_key
+    _limit_sources(about)
     return open_dataset(
         owner.sign(keys.DATASET_DESCRIPTOR, about.SerializeToString(deterministic=True))
     )
+
+
+def source_text(about: records_pb2.Dataset) -> str:
+    """What a dataset was made from, for people."""
+    return SOURCE_SEPARATOR.join(source.reference for source in about.sources)
+
+
+def _limit_sources(about: records_pb2.Dataset) -> None:
+    chars = -len(SOURCE_SEPARATOR)
+    for number, source in enumerate(about.sources):
+        source.reference = source.reference[:SOURCE_CHARS_MAX]
+        chars += len(SOURCE_SEPARATOR + source.reference)
+        if chars > SOURCE_CHARS_MAX:
+            del about.sources[number:]
+            about.has_more_sources = True
+            return
+
+
+def byte_columns(kind: str) -> list[records_pb2.Column]:
+    """The columns of a dataset of tokens, records or documents."""
+    return [records_pb2.Column(dtype="uint8", shape=shape) for shape in _BYTE_SHAPES[kind]]
 
 
 def open_dataset(signed: common_pb2.Signed) -> OpenDataset:
@@ -85,13 +109,34 @@ def open_dataset(signed: common_pb2.Signed) -> OpenDataset:
     parts = -(-about.samples // about.part_samples)
     if len(about.parts) != parts or parts > PARTS_MAX or {*map(len, about.parts)} != {32}:
         raise MalformedError(f"a dataset has up to {PARTS_MAX} parts, each with its digest")
-    if about.size_bytes > parts * PART_BYTES_MAX or len(about.source) > SOURCE_CHARS_MAX:
+    source_chars = len(about.earlier_source) + len(source_text(about))
+    if about.size_bytes > parts * PART_BYTES_MAX or source_chars > SOURCE_CHARS_MAX:
         raise MalformedError("a dataset is too large, or has too long a source")
     if len(about.columns) != 2 or any(
         column.dtype not in DTYPES or len(column.shape) > DIMS_MAX for column in about.columns
     ):
         raise MalformedError(f"a dataset has samples and targets, each {' or '.join(DTYPES)}")
+    _check_facts(about)
+    earlier_formats.convert_dataset(about)
     return OpenDataset(dataset_id_of(signed), about, signed)
+
+
+def _check_facts(about: records_pb2.Dataset) -> None:
+    kind, tokens = about.WhichOneof("kind"), about.tokens
+    if kind in _BYTE_SHAPES and list(about.columns) != byte_columns(kind):
+        raise MalformedError(f"a dataset of {kind} has the wrong columns")
+    counts = tokens.count, tokens.trained, tokens.longest, tokens.top, tokens.originals
+    if max(*counts, about.records.count, about.documents) > COUNT_MAX:
+        raise MalformedError("a dataset's count is out of range")
+    if not re.fullmatch(r"\w*", tokens.tokenizer + tokens.objective):
+        raise MalformedError("a dataset has an invalid tokenizer or objective")
+    if about.license and not LICENSE_ID.fullmatch(about.license):
+        raise MalformedError("a dataset has an invalid licence")
+    if about.records.HasField("excerpt_of"):
+        keys.public_key_of(about.records.excerpt_of.author)
+        check_network_id(about.records.excerpt_of.dataset_id)
+    for each in filter(None, (about.names_of, *(source.dataset_id for source in about.sources))):
+        check_network_id(each)
 
 
 def dataset_id_of(signed: common_pb2.Signed) -> str:

@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterable
 from p2pnet.base.keys import peer_id_of
 from p2pnet.base.units import format_size
 from p2pnet.records.community import Community
-from p2pnet.records.dataset_sources import is_source_truncated
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.v1.data_pb2 import DatasetStatus
 
@@ -34,7 +33,7 @@ def new_status(
         ip_group=ip_group,
     )
     is_jobs_copy = not dataset.about.name and community.is_by_governor(dataset)
-    if is_jobs_copy and is_source_truncated(dataset.about):
+    if is_jobs_copy and dataset.about.has_more_sources:
         status.mix.extend(community.mix)
     review(community, status, dataset, now_ms)
     return status

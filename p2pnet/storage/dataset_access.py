@@ -26,7 +26,7 @@ from p2pnet.log.cache import LogCache
 from p2pnet.log.history import History
 from p2pnet.log.jobs import datasets_of
 from p2pnet.net.rpc.methods import Caller
-from p2pnet.records.datasets import ADAPTER_SOURCE, NAMES_PREFIX, NAMES_SOURCE, OpenDataset
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.keyspace import network_key
 from p2pnet.records.manifest import check_network_id
 from p2pnet.records.readers import may_read_dataset, reads_everything, who_reads_dataset
@@ -75,7 +75,7 @@ class DatasetAccess:
             return
         if policy.awaits_charter:
             raise RefusedError("this peer has not found its community's charter yet", code=BUSY)
-        if dataset.model_file or request.network_id:
+        if dataset.is_model_file or request.network_id:
             for wait_s in (0.0, LEARNS_S):  # a replica may learn of a network or job late
                 await asyncio.sleep(wait_s)
                 if self._is_for_users(dataset) or await self._is_for_job(dataset, request, caller):
@@ -84,14 +84,14 @@ class DatasetAccess:
 
     def _is_for_users(self, dataset: OpenDataset) -> bool:
         """Whether a dataset is a model's file. In a community, it must be one of its models."""
-        if not (kind := dataset.model_file):
+        if not dataset.is_model_file:
             return False
         if self._swarm.policy().serves_strangers:
             return True
-        if kind == ADAPTER_SOURCE:  # encrypted, with a key that takes the permission to export
-            return True
-        if kind == NAMES_SOURCE:
-            return dataset.about.name.removeprefix(NAMES_PREFIX) in self._networks.logs()
+        if dataset.about.is_adapter:
+            return True  # it is encrypted, with a key that takes the permission to export
+        if dataset.about.names_of:
+            return dataset.about.names_of in self._networks.logs()
         return self._networks.has_tokenizer(dataset.dataset_id)
 
     async def _is_for_job(

@@ -14,7 +14,7 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import Session
 from p2pnet.data.token_samples import TokenSamples, samples_of
-from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.data.token_shards import holds_tokens
 from p2pnet.graph.adapters import NARROW_LR, adapters_of, can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.training.data.data_sources import TokenizedPart, TrainingData
@@ -83,12 +83,12 @@ async def _size_of_large_stored(
     dataset, holders = await datasets.existing(session, data.stored_name)
     if not holds_tokens(dataset.about):
         return None
-    count, info = dataset.about.samples, token_info(dataset.about)
-    if info.totals.trained == info.totals.tokens:  # plain text
+    count, tokens = dataset.about.samples, dataset.about.tokens
+    if tokens.trained == tokens.count:  # plain text
         return DatasetSize(count)
     if count < UNREPEATED_SAMPLES:
         return None
-    await language_samples.check_stored(session, graph, data.ref, info, "")
+    await language_samples.check_stored(session, graph, data.ref, tokens, "")
     x, y, _ = await datasets.download(session, dataset, holders, range(1))
     first = cast("TokenSamples", samples_of(x, y))[:_PROBED_SAMPLES]
     return DatasetSize(count, await language_samples.distinct_replies(session, graph, first))

@@ -13,13 +13,11 @@ from p2pnet.client import datasets
 from p2pnet.dashboard.community_poller import waiting_datasets
 from p2pnet.dashboard.dataset_review import DatasetReviewer
 from p2pnet.dashboard.record_view import fields_json
-from p2pnet.data.stored_records import CHAT_EXAMPLES_ORIGIN
 from p2pnet.errors import UsageError
 from p2pnet.language.data.sources import ProgramRecords, RecordSource, fetch_records
 from p2pnet.language.feedback.contributing import last_contribution
 from p2pnet.language.feedback.review import turns_of
 from p2pnet.language.feedback.saved_examples import new_example
-from p2pnet.records.excerpts import Original
 
 in_virtual_time = pytest.mark.runs_on("virtual asyncio")
 A, B, C = (example(question, "yes") for question in "abc")
@@ -93,10 +91,11 @@ async def test_only_a_governor_leaves_out_and_only_what_exists(tmp_path: Path) -
                 await club.propose(add_data=ref)
         with pytest.raises(UsageError, match="governor"):
             await club.bob.propose(club.charter, add_data=f"{eves}#without=0")
-        claim = ProgramRecords([C])
-        claim.name = Original(club.eve.owner().peer_id, eves, CHAT_EXAMPLES_ORIGIN).excerpt_origin
-        (x, y, _), source = claim.stored()
-        await datasets.register(club.bob.session, club.bob.owner(), "claim", x, y, source)
+        (x, y, _), claim = ProgramRecords([C]).stored()
+        claim.records.are_chat_examples = True
+        claim.records.excerpt_of.author = club.eve.owner().peer_id
+        claim.records.excerpt_of.dataset_id = eves
+        await datasets.register(club.bob.session, club.bob.owner(), "claim", x, y, claim)
         await club.propose(add_data=[eves, "claim"])
         assert await trained(club) == ["ab", "c"]
 

@@ -8,17 +8,18 @@ import pytest
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.data import token_shards
-from p2pnet.data.shards import DiskDataset, assemble
+from p2pnet.data.shards import assemble
 from p2pnet.data.token_samples import samples_of, write_samples
-from p2pnet.data.token_shards import decode_shard, encode_shards, select_shard, token_info
-from p2pnet.errors import ForgedError, NewerError, UsageError
+from p2pnet.data.token_shards import decode_shard, encode_shards, select_shard
+from p2pnet.errors import ForgedError, MalformedError, UsageError
 from p2pnet.records.datasets import sign_dataset
 from p2pnet.v1 import records_pb2
 
+OWNER = KeyPair.from_seed(bytes(32))
+
 
 def stored(samples):
-    fields = token_shards.describe(samples, "abc", "text:a b")
-    about = sign_dataset(KeyPair.from_seed(bytes(32)), records_pb2.Dataset(**fields)).about
+    about = sign_dataset(OWNER, token_shards.describe(samples)).about
     return about, list(encode_shards(samples, len(about.parts)))
 
 
@@ -43,8 +44,9 @@ def test_shards_are_self_contained_and_restore_the_order(monkeypatch, count):
     ]
     samples = write_samples(rows, 70_000)
     about, shards = stored(samples)
-    assert token_info(about) == token_shards.TokenInfo(
-        "abc", samples.totals, samples.top, "text:a b"
+    count, trained, longest = samples.totals
+    assert about.tokens == records_pb2.Tokens(
+        count=count, trained=trained, longest=longest, top=samples.top
     )
     assert_same(fetched(about, shards, range(len(shards))), samples)
     for number in range(len(shards)):
@@ -78,23 +80,14 @@ def test_damaged_shards_are_refused_or_stay_within_the_description():
             assert all(max(tokens) <= 5 for tokens, _ in decode_shard(about, 0, changed))
 
 
-def test_readers_of_arrays_and_of_older_formats_ask_for_an_update():
-    about, (shard,) = stored(write_samples([([1, 2], None)], 3))
-    with pytest.raises(ForgedError, match="need a newer p2pnet"):
-        DiskDataset(1, [("uint8", (1,))] * 2).put(0, 1, shard)
-    about.source = about.source.replace("tokens/1", "tokens/2")
-    with pytest.raises(NewerError):
-        fetched(about, [shard], range(1))
-
-
 def test_too_many_tokens_are_refused(monkeypatch):
     monkeypatch.setattr(token_shards, "TOKENS_BYTES_MAX", 100)
     with pytest.raises(UsageError, match="has 99 tokens, but a dataset has up to"):
         stored(write_samples([(range(100), None)], 100))
 
 
-def test_a_description_with_absurd_counts_is_not_parsed():
+def test_a_description_with_absurd_counts_is_refused():
     about, _ = stored(write_samples([([1, 2], None)], 3))
-    about.source = about.source.replace("tokens=1", f"tokens={10**400}")
-    with pytest.raises(NewerError):
-        token_shards.token_info(about)
+    about.tokens.count = 2**63
+    with pytest.raises(MalformedError, match="out of range"):
+        sign_dataset(OWNER, about)

@@ -168,8 +168,9 @@ async def test_members_get_the_files_and_weights_of_the_communitys_models(tmp_pa
     async with FedSwarm(tmp_path, "ax") as swarm:
         swarm.found("a")
         session, owner = MemorySession(swarm, "owner"), keypair_of("owner")
+        facts = records_pb2.Dataset(is_tokenizer=True)
         used, unused = [
-            await datasets.register(session, owner, f"tokenizer-{n:016}", *data(n), "tokenizer")
+            await datasets.register(session, owner, f"tokenizer-{n:016}", *data(n), facts)
             for n in (1, 2)
         ]
         graph = replace(small_graph(), tokenizer=used.dataset_id)

@@ -25,22 +25,21 @@ from p2pnet.client import datasets
 from p2pnet.client.datasets import stored_datasets
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
-from p2pnet.data.stored_records import CHAT_EXAMPLES_ORIGIN, holds_records
+from p2pnet.data.stored_records import holds_records
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.language.data.columns import Columns
 from p2pnet.language.data.records import OTHER_KEYS
 from p2pnet.language.data.rows import Row
 from p2pnet.language.data.sources import RecordSource, fetch_records
 from p2pnet.language.feedback.review import turns_of
-from p2pnet.records.dataset_sources import split_license
 from p2pnet.records.datasets import OpenDataset, sign_dataset
 from p2pnet.records.excerpts import Original, Statuses, original_of
 from p2pnet.storage.contributions import PENDING_MS
+from p2pnet.v1.records_pb2 import Dataset
 
 logger = logging.getLogger(__name__)
 
 LEFT_OUT_MAX = 100_000
-_LIST_SOURCE = "left-out:1"
 _AUTHOR_BYTES, _KEY_BYTES = 8, 24
 _NO_KEY = bytes(_KEY_BYTES)  # a dataset cannot be empty
 _NAME_CHARS_KEPT = 48
@@ -62,7 +61,7 @@ def split_without(ref: str) -> tuple[str, set[int] | None]:
 
 def are_versions(one: Original, other: Original) -> bool:
     """Whether a mix needs only one: a contribution from the chat has all of a user's examples."""
-    are_from_chat = one.origin == other.origin == CHAT_EXAMPLES_ORIGIN
+    are_from_chat = one.are_chat_examples and other.are_chat_examples
     return one.dataset_id == other.dataset_id or (are_from_chat and one.author == other.author)
 
 
@@ -111,7 +110,7 @@ async def read_left_out(session: Session, held: datasets.Held, statuses: Statuse
 def _lists(held: datasets.Held, statuses: Statuses) -> list[OpenDataset]:
     """Oldest first."""
     signed = (dataset for name, (dataset, _) in held.items() if statuses[name].by_governor)
-    found = (dataset for dataset in signed if dataset.about.source == _LIST_SOURCE)
+    found = (dataset for dataset in signed if dataset.about.is_left_out_list)
     return sorted(found, key=lambda each: (each.about.created_at_ms, each.dataset_id))
 
 
@@ -125,7 +124,8 @@ async def _write_list(
     rows = np.frombuffer(b"".join(sorted(keys)) or _NO_KEY, np.uint8).reshape(-1, _KEY_BYTES)
     samples = Samples(rows, np.zeros(len(rows), np.uint8))
     name = f"left-out-examples-{secrets.token_hex(3)}"
-    about = deepcopy((await datasets.sign(governor, name, samples, _LIST_SOURCE)).about)
+    facts = Dataset(is_left_out_list=True)
+    about = deepcopy((await datasets.sign(governor, name, samples, facts)).about)
     if earlier:  # another governor's clock may be ahead
         about.created_at_ms = max(about.created_at_ms, earlier[-1].about.created_at_ms + 1)
     await datasets.upload(session, sign_dataset(governor, about), samples)
@@ -139,8 +139,8 @@ async def _write_list(
 class _Excerpt(RecordSource):
     """The rows keep their dates, by which the newest of several replies wins."""
 
-    def __init__(self, source: RecordSource, origin: str, skipped: set[int]) -> None:
-        self.name, self.date = origin, source.date
+    def __init__(self, source: RecordSource, skipped: set[int]) -> None:
+        self.name, self.date = source.name, source.date
         self.source, self._skipped = source, skipped
 
     def columns(self) -> Columns | None:
@@ -197,16 +197,19 @@ async def leave_out(
         await _write_list(session, governor, listed, _lists(held, statuses))
     if not numbers:
         return dataset
-    origin, license = split_license(original.excerpt_origin)
-    return await _store(session, governor, _Excerpt(source, origin, numbers), license or "")
+    return await _store(session, governor, _Excerpt(source, numbers), dataset.about, original)
 
 
 async def _store(
-    session: Session, governor: KeyPair, excerpt: _Excerpt, license: str
+    session: Session, governor: KeyPair, excerpt: _Excerpt, whole: Dataset, original: Original
 ) -> OpenDataset:
-    samples, source = await cancellable(excerpt.stored)
-    name = f"{excerpt.source.name[:_NAME_CHARS_KEPT]}-part-{secrets.token_hex(2)}"
-    about = deepcopy((await datasets.sign(governor, name, samples, source, license=license)).about)
+    samples, stored = await cancellable(excerpt.stored)
+    facts = Dataset(sources=whole.sources, license=whole.license, records=stored.records)
+    facts.records.are_chat_examples = original.are_chat_examples
+    facts.records.excerpt_of.author = original.author
+    facts.records.excerpt_of.dataset_id = original.dataset_id
+    name = f"{excerpt.name[:_NAME_CHARS_KEPT]}-part-{secrets.token_hex(2)}"
+    about = deepcopy((await datasets.sign(governor, name, samples, facts)).about)
     # Outside the mix it expires like its original, since its author cannot delete it.
     about.expires_at_ms = about.created_at_ms + PENDING_MS
     await datasets.upload(session, dataset := sign_dataset(governor, about), samples)

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -43,7 +44,7 @@ from p2pnet.records.community_history import CommunityHistory
 from p2pnet.records.datasets import open_dataset, sign_dataset
 from p2pnet.training import jobs
 from p2pnet.training.commits import lost_states
-from p2pnet.v1 import common_pb2, log_pb2, records_pb2
+from p2pnet.v1 import common_pb2, log_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -227,7 +228,7 @@ class _Migration:
             if not self._history.has_resigned(peer_id_of(signed.public_key)):
                 continue
             old = open_dataset(signed)
-            about = records_pb2.Dataset.FromString(signed.payload)
+            about = deepcopy(old.about)
             about.name = ""  # which still means the original
             new = sign_dataset(self._governor, about)
             raise_refusal(await ask_to_copy(self._session, self.trusted[0], new, self._sources))

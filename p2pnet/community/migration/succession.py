@@ -23,7 +23,7 @@ from p2pnet.log.stored_networks import is_superseded
 from p2pnet.log.verdicts import unexpired
 from p2pnet.records.charter import is_release
 from p2pnet.records.community import Community
-from p2pnet.records.datasets import COMPARISON_PREFIX, OpenDataset
+from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import PREDECESSORS_MAX, Terms
 from p2pnet.v1 import log_pb2, records_pb2
 
@@ -130,7 +130,7 @@ def needs_dataset(community: Community, networks: Sequence[History], dataset: Op
         used.append(str(peek(log.genesis.graph if log.genesis else b"", "tokenizer")))
         if log.job is not None:
             used += datasets_of(log.job.begin)
-    is_of_release = dataset.about.name.startswith(("adapter-", COMPARISON_PREFIX)) and any(
+    is_of_release = (dataset.about.is_adapter or dataset.about.HasField("comparison")) and any(
         manifest_of(log).owner == owner and pin_of(manifest_of(log)) for log in networks
     )
     return community.accepts(dataset) or dataset.dataset_id in used or is_of_release

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -20,7 +19,6 @@ from p2pnet.community.membership.credits import credited_names
 from p2pnet.community.migration.succession import age_of, manifest_of
 from p2pnet.community.releases import stored_comparisons
 from p2pnet.community.releases.release_verification import release_verification
-from p2pnet.data.token_shards import holds_tokens, token_info
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.credits import credits
 from p2pnet.log.history import History
@@ -28,15 +26,13 @@ from p2pnet.log.jobs import descriptors_of
 from p2pnet.log.reward_versions import reward_options
 from p2pnet.log.scores import jobs_before, known_entries, reward_job
 from p2pnet.records.charter import is_release
-from p2pnet.records.dataset_sources import has_source, is_source_truncated
+from p2pnet.records.dataset_sources import has_source
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
 from p2pnet.training.data.data_sources import MEM_SCHEME
 from p2pnet.v1.log_pb2 import JobBegin
 from p2pnet.v1.records_pb2 import Dataset, Release
-
-_STORED_PART = re.compile(rf"(?:{MEM_SCHEME})?([0-9a-f]{{32}})\b")
 
 
 async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any]]:
@@ -85,7 +81,7 @@ def _may_have_read(job: JobBegin, dataset: OpenDataset) -> bool:
         return True
     about = descriptors_of(job).get(job.dataset, Dataset())
     existed = dataset.about.created_at_ms <= about.created_at_ms
-    return has_source(about, dataset) or (existed and is_source_truncated(about))
+    return has_source(about, dataset) or (existed and about.has_more_sources)
 
 
 async def read_logs(session: Session, releases: Sequence[Release]) -> list[History]:
@@ -149,15 +145,11 @@ def data_of(trained: History, step: int, known: Mapping[str, Dataset]) -> list[d
     found: dict[str, dict[str, Any]] = {}
     for job in jobs_before(trained, step):
         about = descriptor_of(job, known)
-        source = token_info(about).source if holds_tokens(about) else about.source
-        parts = source.split(" + ") if source and not about.name else []
-        if is_source_truncated(about) and len(parts) > 1:
-            parts.pop()  # it is cut off
-        for part in parts:
-            dataset_id = match[1] if (match := _STORED_PART.match(part)) else None
-            name = part if dataset_id is None else known.get(dataset_id, Dataset()).name
-            found[dataset_id or part] = {"id": dataset_id, "name": name or None}
-        if about.name or not source:
+        for source in () if about.name else about.sources:
+            dataset_id = source.dataset_id or None
+            name = known.get(dataset_id, Dataset()).name if dataset_id else source.reference
+            found[dataset_id or name] = {"id": dataset_id, "name": name or None}
+        if about.name or not about.sources:
             found[job.dataset] = {"id": job.dataset, "name": about.name or None}
     return list(found.values())
 

@@ -22,9 +22,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import ALL, OFF
 from p2pnet.log.history import History
 from p2pnet.log.scores import jobs_before, reward_job, score_of
-from p2pnet.records.dataset_sources import bare_reference, has_source, is_source_truncated
-from p2pnet.records.datasets import OpenDataset
-from p2pnet.records.excerpts import without_author
+from p2pnet.records.dataset_sources import has_source
 from p2pnet.records.release_numbers import identity_of, numbered
 from p2pnet.v1.log_pb2 import JobBegin, JobScore
 from p2pnet.v1.records_pb2 import Dataset, Release
@@ -86,6 +84,12 @@ async def _summary(
         if policy.accepts(dataset)
         if any(has_source(about, dataset) for about in descriptors)
     ]
+    named_data = {
+        source.reference: [each.about for each in sources if each.about.name == source.name]
+        for about in descriptors
+        for source in about.sources
+        if source.name
+    }
     contributors = release_list.contributors_of(log, step)
     names = await credited_names(session, [row["peer_id"] for row in contributors])
     named = (row | {"name": names.get(row["peer_id"])} for row in contributors)
@@ -93,8 +97,10 @@ async def _summary(
         step=step,
         settings=_network_settings(graph),
         jobs=list(map(_job_settings, jobs)),
-        data=[_with_origin(row, known, sources) for row in release_list.data_of(log, step, known)],
-        is_data_complete=not any(map(is_source_truncated, descriptors)),
+        data=[
+            _with_origin(row, known, named_data) for row in release_list.data_of(log, step, known)
+        ],
+        is_data_complete=not any(about.has_more_sources for about in descriptors),
         scores=_scores(score, has_reward=reward_job(log, step) is not None),
         contributors=[row for row in named if row["name"] != ""],  # "" has opted out
         verification=verification or _configured_verification(log, graph),
@@ -102,18 +108,21 @@ async def _summary(
 
 
 def _with_origin(
-    row: dict[str, Any], known: Mapping[str, Dataset], sources: list[OpenDataset]
+    row: dict[str, Any], known: Mapping[str, Dataset], named_data: Mapping[str, list[Dataset]]
 ) -> dict[str, Any]:
-    """Adds `source` and `license` to a row of `data_of`."""
-    name = bare_reference(row["name"] or "")
-    named = [each.about for each in sources if each.about.name == name]
+    """Adds `source` and `license` to a row of `data_of`.
+
+    Args:
+        named_data: by reference, the datasets that have the name in it.
+    """
+    named = named_data.get(row["name"], [])
     about = known.get(row["id"])
     if row["id"] is None and len(named) == 1:
         about = named[0]
     if about is None:  # a file, a dataset on the Hub, or one that has been dropped
         return row | {"source": row["name"], "license": None}
     described = descriptor_json(about)
-    return row | {"source": without_author(described["source"]), "license": described["license"]}
+    return row | {"source": described["source"], "license": described["license"]}
 
 
 def _network_settings(graph: CompiledGraph) -> dict[str, Any]:

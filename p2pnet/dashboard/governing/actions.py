@@ -20,7 +20,9 @@ from p2pnet.dashboard import community_view
 from p2pnet.dashboard.governing.comparison_view import comparison_of
 from p2pnet.dashboard.governing.files import Files
 from p2pnet.dashboard.local_view import pick
+from p2pnet.data.dataset_json import descriptor_json
 from p2pnet.data.references import with_choice
+from p2pnet.training.data.data_sources import opened
 from p2pnet.training.fine_tuning import USUAL_ADAPTER
 
 # These patterns exclude paths and URLs, which the commands would read, and flags.
@@ -183,16 +185,19 @@ class Contribute(FileAction):
 
     async def run(self, client: AsyncClient) -> Result:
         chosen = with_choice(str(self.path()), self.reply, self.inputs)
-        row = await client.register_data(self._name(), chosen)
+        data = await opened(chosen)
+        dataset = await data.register(
+            client.session, client.owner(), self._name(), is_from_page=True
+        )
         self._files.uploads.delete(self.upload)
-        return pick(row, "name samples")
+        return pick(descriptor_json(dataset.about), "name samples")
 
     def path(self) -> Path:
         """The uploaded file; raises NotFoundError."""
         return self._files.uploads.file(self.upload, self.file)
 
     def _name(self) -> str:
-        return f"{community_view.UPLOAD_PREFIX}{Path(self.file).stem}-{self.upload[:6]}"
+        return f"upload-{Path(self.file).stem}-{self.upload[:6]}"
 
 
 class Accept(Action):

@@ -15,24 +15,17 @@ from p2pnet.base.tasks import cancellable, check_cancelled
 from p2pnet.client.datasets import stored_datasets
 from p2pnet.client.session import Session
 from p2pnet.data.references import public_source
-from p2pnet.data.stored_records import (
-    CHAT_EXAMPLES_ORIGIN,
-    holds_chat_examples,
-    holds_records,
-    records_info,
-)
-from p2pnet.errors import NewerError, RemoteError, UsageError
+from p2pnet.data.stored_records import holds_chat_examples, holds_records
+from p2pnet.errors import RemoteError, UsageError
 from p2pnet.language.data.columns import PROGRAM_DATA, Columns
 from p2pnet.language.data.reply_keys import ReplyKey, conversation_in, reply_keys
 from p2pnet.language.data.rows import Row
 from p2pnet.language.data.sources import RecordSource, fetch_records
-from p2pnet.records.dataset_sources import split_license
-from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.datasets import OpenDataset, source_text
 from p2pnet.records.readers import may_read_dataset
 
 logger = logging.getLogger(__name__)
 
-_NO_FILE_NAMES = PROGRAM_DATA, CHAT_EXAMPLES_ORIGIN
 VERSIONS_READ_MAX = 16
 RENAMED_BYTES_MAX = 32 << 20  # a larger dataset is downloaded only if it has the file's name
 
@@ -117,20 +110,18 @@ async def _candidates(
             is_accepted and may_read_dataset(policy, dataset, (owner.peer_id,))
         )
         if is_ours and holds_records(about) and not holds_chat_examples(about):
-            try:
-                ranks[dataset_id] = _has_same_name(dataset, source), about.created_at_ms
-            except NewerError as error:
-                logger.warning("any rows of %s count as new: %s", about.name, error)
+            ranks[dataset_id] = _has_same_name(dataset, source), about.created_at_ms
     return [held[dataset_id] for dataset_id in sorted(ranks, key=ranks.__getitem__, reverse=True)]
 
 
 def _has_same_name(dataset: OpenDataset, source: RecordSource) -> bool:
-    origin, _ = split_license(records_info(dataset.about)[1])
-    return origin == public_source(source.name) and source.name not in _NO_FILE_NAMES
+    if source.name == PROGRAM_DATA or dataset.about.records.HasField("excerpt_of"):
+        return False
+    return source_text(dataset.about) == public_source(source.name)
 
 
 def _may_be_renamed(dataset: OpenDataset, records: int) -> bool:
-    count, _ = records_info(dataset.about)
+    count = dataset.about.records.count
     return records / 2 <= count <= 2 * records and dataset.about.size_bytes <= RENAMED_BYTES_MAX
 
 

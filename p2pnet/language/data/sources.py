@@ -1,8 +1,8 @@
 """Where records come from: files, a URL, a program, or a dataset that peers store.
 
-A stored dataset holds JSON lines, padded to samples of `SAMPLE_BYTES`, so that any peer can hold
-it. The line `[NUMBER, RECORD]` is a record with its original line, and `{"file", "unit"}` says
-where the following ones came from. It also has `date_ms` if they are older than the dataset.
+A stored dataset holds JSON lines, padded to rows of equal length, so that any peer can hold it. The
+line `[NUMBER, RECORD]` is a record with its original line, and `{"file", "unit"}` says where the
+following ones came from. It also has `date_ms` if they are older than the dataset.
 """
 
 from __future__ import annotations
@@ -37,9 +37,8 @@ from p2pnet.data.downloads import URLS, RemoteFile, check_digest, downloaded, na
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import normalize_name, quoted
 from p2pnet.data.record_files import COMPRESSED, LINE, RECORD_CHARS_MAX, ROW, plain_suffix
-from p2pnet.data.references import Reference, files_of, is_pattern
+from p2pnet.data.references import Reference, files_of, is_pattern, public_source
 from p2pnet.data.sheets import SHEETS
-from p2pnet.data.stored_records import SAMPLE_BYTES, records_info, records_source
 from p2pnet.data.table_rows import Table, column_key, with_class_names
 from p2pnet.data.token_cache import file_identity
 from p2pnet.errors import ForgedError, UsageError, file_errors
@@ -61,7 +60,8 @@ from p2pnet.language.data.rows import (
 )
 from p2pnet.language.data.unread_keys import without_unread
 from p2pnet.net.object_store import path_of
-from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.datasets import RECORD_ROW_BYTES, OpenDataset
+from p2pnet.v1.records_pb2 import Dataset, Records
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +114,7 @@ class RecordSource(ABC):
         for row in self._all_rows():
             yield row.place, cells if isinstance(cells := decoded(row.text), dict) else {}
 
-    def stored(self) -> tuple[Samples, str]:
+    def stored(self) -> tuple[Samples, Dataset]:
         """See `Records.stored`. Leaves out the keys that no objective reads, and logs them."""
         origin, count, left_out = None, 0, dict.fromkeys(self.left_out)
         table = {"columns": columns._asdict()} if (columns := self.columns()) else {}
@@ -132,15 +132,17 @@ class RecordSource(ABC):
                 if len(left_out) < KEYS_MAX:
                     left_out |= dict.fromkeys(unread)
                 count += 1
-            file.write(b"\n" * (-file.tell() % SAMPLE_BYTES))
+            file.write(b"\n" * (-file.tell() % RECORD_ROW_BYTES))
             file.flush()
-            x = np.memmap(file, np.uint8, "r").reshape(-1, SAMPLE_BYTES)
+            x = np.memmap(file, np.uint8, "r").reshape(-1, RECORD_ROW_BYTES)
         if left_out:
             log.warning(
                 "%s: peers do not get the columns that are not read: %s",
                 self.name, quoted(list(left_out)),
             )  # fmt: skip
-        return Samples(x, np.zeros(len(x), np.uint8)), records_source(count, self.name)
+        facts = Dataset(records=Records(count=count))
+        facts.sources.add(reference=public_source(self.name))
+        return Samples(x, np.zeros(len(x), np.uint8)), facts
 
 
 def _origin_json(row: Row) -> dict[str, Any]:
@@ -424,6 +426,5 @@ class StoredRecords(RecordSource):
 async def fetch_records(
     session: Session, dataset: OpenDataset, holders: Sequence[str]
 ) -> RecordSource:
-    """Downloads a dataset that `holds_records`. Raises NewerError, and as `datasets.download`."""
-    records_info(dataset.about)
+    """Downloads a dataset that `holds_records`. Raises as `datasets.download`."""
     return StoredRecords(dataset, (await datasets.download(session, dataset, holders)).x)

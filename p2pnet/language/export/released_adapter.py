@@ -32,7 +32,6 @@ from p2pnet.language.export.frozen_network import Merge
 from p2pnet.language.import_export import download_bytes, files_of, prepare_bytes
 from p2pnet.language.models.config_json import CONFIG, parse_object
 from p2pnet.log.frozen import States
-from p2pnet.records.datasets import ADAPTER_SOURCE
 from p2pnet.vnode.state import decode_state, encode_state, model_digest, weights_of
 
 LORA_BYTES_MAX = 1 << 30  # a release with a larger adapter exports only merged
@@ -135,7 +134,7 @@ async def prepare_adapter(
     adapter, content = found
     cipher = await asyncio.to_thread(_cipher, await merge.state(adapter.key_vnode))
     encrypted = await asyncio.to_thread(cipher.encrypt, adapter._nonce, content, None)
-    dataset, upload = await prepare_bytes(merge.session, owner, ADAPTER_SOURCE, encrypted)
+    dataset, upload = await prepare_bytes(merge.session, owner, "adapter", encrypted)
     return replace(adapter, dataset=dataset), upload
 
 

@@ -21,7 +21,7 @@ from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.datasets import stored_datasets
 from p2pnet.client.session import Session
-from p2pnet.data.stored_records import CHAT_EXAMPLES_ORIGIN, holds_chat_examples
+from p2pnet.data.stored_records import holds_chat_examples
 from p2pnet.errors import P2PNetError
 from p2pnet.inspection.dataset_listing import row_of
 from p2pnet.language.data.report import Place
@@ -45,7 +45,7 @@ _SAVED_FORMAT = "saved %Y-%m-%dT%H%M%S%z"
 class _ChatRecords(ProgramRecords):
     """In place of a file's name, each record has the time when it was saved."""
 
-    name = CHAT_EXAMPLES_ORIGIN
+    name = "examples saved in chats"
 
     def __init__(self, examples: Mapping[str, Example], dates: Mapping[str, datetime]) -> None:
         super().__init__(list(examples.values()))
@@ -108,9 +108,10 @@ async def contribute(
         dates: when they were saved, so that the newest of several members' corrections can win.
     """
     held, statuses = await with_timeout(stored_datasets(session))
-    (x, y, _), source = await asyncio.to_thread(_ChatRecords(examples, dates).stored)
+    (x, y, _), facts = await asyncio.to_thread(_ChatRecords(examples, dates).stored)
+    facts.records.are_chat_examples = True
     name = f"chat-{datetime.fromtimestamp(wall_ms() / 1000, UTC):%Y-%m-%d}-{secrets.token_hex(3)}"
-    dataset = await datasets.register(session, owner, name, x, y, source)
+    dataset = await datasets.register(session, owner, name, x, y, facts)
     for earlier in _contributions(held, owner):
         # Dropping one that was in the mix would delete jobs' data too, so it is left to expire.
         status = statuses.get(earlier.dataset_id)

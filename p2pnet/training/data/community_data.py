@@ -15,7 +15,6 @@ from p2pnet.data.datasets import sample_order
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.data.labels import Names
 from p2pnet.data.mixtures import MIXED_MAX, weighted_rows
-from p2pnet.data.stored_documents import documents_info
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import UnreachableError, UsageError
@@ -77,7 +76,7 @@ async def check_sources(
             )
         _check_kind(dataset, graph)
         is_whole = part is data and not data.is_sliced
-        is_converted = graph.tokenizer or documents_info(dataset.about)
+        is_converted = graph.tokenizer or dataset.about.documents
         is_ready = is_whole and (not is_converted or holds_tokens(dataset.about))
     if not is_ready and user.peer_id not in community.governors:
         advice = "ask one"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,12 +31,13 @@ from p2pnet.data.fitting import (
 from p2pnet.data.images import ImageFolder
 from p2pnet.data.labels import Names, remap_labels, reorder_columns
 from p2pnet.data.mixtures import NoSamplesError, mix
+from p2pnet.data.references import sources_of
 from p2pnet.data.sorted_slices import warn_if_sorted_by_reply
 from p2pnet.data.stored_documents import stored_corpus
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.text_bytes import corpus_bytes
 from p2pnet.data.token_samples import TokenSamples, samples_of
-from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
@@ -46,6 +46,7 @@ from p2pnet.language.data.row_dates import with_earlier_dates
 from p2pnet.language.data.sources import RecordSource, program_rows
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.training.data.opened_data import MEM_SCHEME, Mixture, OpenedData
+from p2pnet.v1.records_pb2 import Dataset
 
 __all__ = ["MEM_SCHEME", "Data", "TokenizedPart", "TrainingData", "opened"]
 
@@ -230,9 +231,9 @@ class TrainingData(OpenedData):
 
         dataset, holders = await datasets.existing(session, self.ref.removeprefix(MEM_SCHEME))
         if holds_tokens(dataset.about):
-            info = token_info(dataset.about)
-            await language_samples.check_stored(session, graph, self.ref, info, self.objective.kind)
-            check_max_length(self.ref, info.totals.longest, self.max_length)
+            tokens, objective = dataset.about.tokens, self.objective.kind
+            await language_samples.check_stored(session, graph, self.ref, tokens, objective)
+            check_max_length(self.ref, tokens.longest, self.max_length)
         return dataset, holders
 
     def _check_no_share(self) -> None:
@@ -374,14 +375,23 @@ class TrainingData(OpenedData):
         name: str,
         graph: CompiledGraph | None = None,
         license: str = "",
+        *,
+        is_from_page: bool = False,
     ) -> OpenDataset:
         """Stores the data on peers, as the samples of a language model if `graph` is given.
 
         `name` may be empty. Raises as `datasets.register`.
         """
+        (x, y, names), facts = await self._to_store(session, owner, name, graph)
+        facts.license, facts.is_from_page = license, is_from_page
+        return await datasets.register(session, owner, name, x, y, facts, names)
+
+    async def _to_store(
+        self, session: Session, owner: KeyPair, name: str, graph: CompiledGraph | None
+    ) -> tuple[Samples, Dataset]:
+        """The samples as peers store them, and the facts for their descriptor."""
         from p2pnet.training.data import language_samples
 
-        store = partial(datasets.register, session, owner, name, license=license)
         await self.locate(session)
         if graph is not None:
             sequence_length(graph)  # raises unless it is a language model
@@ -389,11 +399,11 @@ class TrainingData(OpenedData):
             x, y = await self.samples(session, graph)
             if name and graph.tokenizer and (await self.table_names(session)).reply:
                 log.warning("tokens have no columns for a model to remember: leave out --model")
-            tokenizer = ""
+            facts = Dataset(sources=sources_of(self.ref))
             if samples_of(x, y) is not None:
-                tokenizer = await language_samples.vocabulary_id(session, graph)
-                tokenizer += self.objective.kind and f"_{self.objective.kind}"
-            return await store(x, y, self.ref, tokenizer=tokenizer)
+                facts.tokens.tokenizer = await language_samples.vocabulary_id(session, graph)
+                facts.tokens.objective, facts.tokens.originals = self.objective.kind, self.originals
+            return Samples(x, y), facts
         if self.max_length:
             raise UsageError("--max-length counts the tokens of a model: name it with --model")
         if self.unread:
@@ -402,17 +412,15 @@ class TrainingData(OpenedData):
             self._check_no_share()
             self._check_whole()
             if isinstance(self._raw, Corpus):
-                (x, y, _), source = await cancellable(stored_corpus, self._raw, self.ref)
-            else:
-                records = await with_earlier_dates(session, owner, self._raw)
-                (x, y, _), source = await asyncio.to_thread(records.stored)
-            return await store(x, y, source)
+                return await cancellable(stored_corpus, self._raw, self.ref)
+            records = await with_earlier_dates(session, owner, self._raw)
+            return await asyncio.to_thread(records.stored)
         if self.arrays is not None or self._raw is not None or self.unread is not None:
             await self._convert_raw(session, None)
         if self.arrays is None:
             raise UsageError(f"{self.ref!r} is neither a file, a URL nor a text")
         self._check_whole()
-        return await store(*self.arrays, self.ref, self.names)
+        return Samples(*self.arrays, self.names), Dataset(sources=sources_of(self.ref))
 
     async def upload(
         self, session: Session, owner: KeyPair, graph: CompiledGraph, *, held_out: bool = False

@@ -10,7 +10,7 @@ from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.data.packing import sample_lengths, trained_tokens
 from p2pnet.data.token_samples import Array, samples_of
-from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.data.token_shards import holds_tokens
 from p2pnet.graph.compiled import CompiledGraph
 
 
@@ -50,5 +50,6 @@ async def stored_size(session: Session, dataset_id: str) -> EpochSize:
     """Reads the counts from a dataset's descriptor. Raises NotFoundError."""
     about = (await datasets.existing(session, dataset_id))[0].about
     if holds_tokens(about):
-        return EpochSize(about.samples, *token_info(about).totals)
+        tokens = about.tokens
+        return EpochSize(about.samples, tokens.count, tokens.trained, tokens.longest)
     return EpochSize(about.samples)

@@ -21,7 +21,6 @@ from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.fitting import check_tokens, sequence_length
 from p2pnet.data.mixtures import NoSamplesError
 from p2pnet.data.token_samples import TokenSamples
-from p2pnet.data.token_shards import TokenInfo
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -32,6 +31,7 @@ from p2pnet.language.import_export import tokenizer_of
 from p2pnet.training.quality import newest_replies, question_variants
 from p2pnet.training.quality.chat_format import ChatFormat
 from p2pnet.v1 import log_pb2
+from p2pnet.v1.records_pb2 import Tokens
 
 log = logging.getLogger(__name__)
 
@@ -129,18 +129,17 @@ async def vocabulary_id(session: Session, graph: CompiledGraph) -> str:
 
 
 async def check_stored(
-    session: Session, graph: CompiledGraph, name: str, info: TokenInfo, objective: str
+    session: Session, graph: CompiledGraph, name: str, tokens: Tokens, objective: str
 ) -> None:
     """Raises UsageError unless a network can take the tokens of the stored dataset `name`."""
-    tokenizer, _, made_for = info.tokenizer.partition("_")
-    if made_for != objective:
+    if (made_for := tokens.objective) != objective:
         raise NoSamplesError(
             f"{name} was tokenized for {made_for or 'next-token prediction'}, not for "
             f"{objective or 'next-token prediction'}: name its source instead"
         )
-    if tokenizer != await vocabulary_id(session, graph):
+    if tokens.tokenizer != await vocabulary_id(session, graph):
         raise UsageError(
             f"{name} was made by another tokenizer than that of {graph.name}: register its "
             f"source again, with --model {graph.name}"
         )
-    check_tokens(graph, info.totals.longest, info.top)
+    check_tokens(graph, tokens.longest, tokens.top)

@@ -23,7 +23,7 @@ from p2pnet.data.mixtures import split_weight
 from p2pnet.data.record_files import plain_suffix
 from p2pnet.data.references import Reference, parse_reference, rows_of, share_of, with_choice
 from p2pnet.data.split_files import with_files
-from p2pnet.data.stored_documents import StoredDocuments, documents_info
+from p2pnet.data.stored_documents import StoredDocuments
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.text_bytes import text_samples
 from p2pnet.data.token_samples import samples_of
@@ -58,6 +58,7 @@ class OpenedData:
             own column names may supply.
         files: the file of each sample, for images.
         objective: see `read_for`.
+        originals: if later samples may be variants, how many first ones are as written; else 0.
 
     Args:
         needs_labels: False if only the samples are needed.
@@ -89,6 +90,7 @@ class OpenedData:
         self.unread: ColumnsError | None = None
         self.files: tuple[str, ...] = ()
         self.objective = log_pb2.Objective()
+        self.originals = 0
         self._title = self._given  # for messages
         self._held_out, self._may_be_on_hub = held_out, False
         self._raw: RecordSource | Mixture | ImageFolder | Corpus | None = None
@@ -294,7 +296,7 @@ class OpenedData:
             self._title = self._given.replace(self.ref, dataset.about.name or self.ref, 1)
             if holds_records(dataset.about):
                 self._raw = await fetch_records(session, dataset, holders)
-            elif documents and documents_info(dataset.about):
+            elif documents and dataset.about.documents:
                 text = await datasets.download(session, dataset, holders)
                 self._raw = StoredDocuments(dataset.about.name or self.ref, text)
 

@@ -27,7 +27,7 @@ from p2pnet.data.record_files import plain_suffix
 from p2pnet.data.references import parse_reference, rows_of, share_of
 from p2pnet.data.sorted_slices import warn_if_sorted_by_reply
 from p2pnet.data.split_files import with_files
-from p2pnet.data.stored_documents import StoredDocuments, documents_info
+from p2pnet.data.stored_documents import StoredDocuments
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.table_rows import PARQUET
 from p2pnet.data.token_samples import IGNORED, TokenSamples, samples_of, write_samples
@@ -188,7 +188,7 @@ async def _open(
     if holds_tokens(about) or not holds_text(column.dtype, tuple(column.shape)):
         return None
     text = await datasets.download(session, dataset, holders)
-    if documents_info(about):
+    if about.documents:
         return StoredDocuments(name, text)
     return TextInMemory(name, text.x, text.y[-1:])
 

@@ -16,7 +16,6 @@ from p2pnet.data.mixtures import weighted_rows
 from p2pnet.data.references import public_source
 from p2pnet.data.token_samples import TokenSamples, concatenate
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.records.dataset_sources import with_originals
 from p2pnet.training.data.data_sources import TokenizedPart, TrainingData
 from p2pnet.training.recipe import UNREPEATED_SAMPLES, Recipe
 from p2pnet.training.task_recipe import held_out_rows
@@ -106,7 +105,7 @@ async def _as_one_epoch(
     )  # fmt: skip
     whole = _made_from(data, epoch)
     if varied:
-        whole.ref = with_originals(whole.ref, len(originals))
+        whole.originals = len(originals)
     return whole
 
 

@@ -10,7 +10,7 @@ from p2pnet.client import datasets
 from p2pnet.client.log_reading import history_of
 from p2pnet.client.session import Session
 from p2pnet.data.token_samples import samples_of
-from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.data.token_shards import holds_tokens
 from p2pnet.errors import RefusedError
 from p2pnet.log.scores import jobs_before
 from p2pnet.training.quality.chat_format import ChatFormat, Example
@@ -38,13 +38,14 @@ async def examples_in(session: Session, chat: ChatFormat, taught: Sequence[str])
         dataset, holders = await datasets.look_up(session, dataset_id)
         if dataset is None or not holds_tokens(dataset.about):
             continue
-        if (info := token_info(dataset.about)).tokenizer == chat.tokenizer.vocabulary_id:
+        tokens = dataset.about.tokens
+        if tokens.tokenizer == chat.tokenizer.vocabulary_id and not tokens.objective:
             try:
                 x, y, _ = await datasets.download(session, dataset, holders, range(1))
             except RefusedError as error:
                 logger.warning("the examples of a job are left out: %s", error)
                 continue
-            as_written = (samples_of(x, y) or ())[: info.originals]
+            as_written = (samples_of(x, y) or ())[: tokens.originals or None]
             examples = await asyncio.to_thread(chat.examples, as_written)
             found |= {example.key: example for example in examples}
     return list(found.values())

@@ -12,6 +12,7 @@ from p2pnet.base.text import counted
 from p2pnet.client import datasets
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.data.references import sources_of
 from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiler import from_json
@@ -25,6 +26,7 @@ from p2pnet.training.quality.job_examples import datasets_taught, examples_in
 from p2pnet.training.quality.ordinary_questions import is_ordinary
 from p2pnet.training.quality.own_conversations import own_conversations
 from p2pnet.v1 import log_pb2
+from p2pnet.v1.records_pb2 import Dataset, Tokens
 
 logger = logging.getLogger(__name__)
 
@@ -76,9 +78,10 @@ async def rehearsal_dataset(
     samples = write_samples((each.sample() for each in cut), graph.tensor(graph.output).shape[-1])
     # It quotes those datasets, so it is deleted with them if their data is withdrawn.
     source = " + ".join(["rehearsal", *(MEM_SCHEME + each for each in (job.dataset, *sources))])
-    dataset = await datasets.register(
-        session, key, "", samples.x, samples.y, source, tokenizer=chat.tokenizer.vocabulary_id
+    facts = Dataset(
+        sources=sources_of(source), tokens=Tokens(tokenizer=chat.tokenizer.vocabulary_id)
     )
+    dataset = await datasets.register(session, key, "", samples.x, samples.y, facts)
     return dataset.dataset_id
 
 

@@ -108,7 +108,8 @@ class Target:
 
 
 def _nameless(about: records_pb2.Dataset) -> records_pb2.Dataset:
-    about.name = about.source = ""
+    about.name = ""
+    del about.sources[:]
     return about
 
 

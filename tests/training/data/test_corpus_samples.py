@@ -22,6 +22,11 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.language.text.documents import DocumentEncoder
 from p2pnet.rounds.host.round_samples import AssignedSamples, part_sizes
 from p2pnet.training.data.data_sources import TrainingData, opened
+from p2pnet.v1.records_pb2 import Dataset, Tokens
+
+
+def made_by(tokenizer: str) -> Dataset:
+    return Dataset(tokens=Tokens(tokenizer=tokenizer))
 
 
 def test_a_corpus_is_tokenized_once_and_split_by_percentages(session, monkeypatch):
@@ -65,13 +70,14 @@ def test_stored_tokens_are_the_local_samples_whole_and_by_shard(session):
         assert len(x) == size
         assert np.array_equal(x[:], assigned._select_part(part, local)[0][:])
     copy = asyncio.run(datasets.register_copy(session, OWNER, "copy", dataset, ["holder"]))
-    assert (copy.about.parts, copy.about.source) == (dataset.about.parts, dataset.about.source)
+    assert (copy.about.parts, copy.about.tokens) == (dataset.about.parts, dataset.about.tokens)
+    assert copy.about.sources == dataset.about.sources
 
 
 def test_stored_tokens_are_refused_where_they_mean_something_else(session):
     x, y = asyncio.run(TrainingData("text:corpus").samples(session, PACKED))
-    asyncio.run(datasets.register(session, OWNER, "theirs", x, y, "", tokenizer="other"))
-    asyncio.run(datasets.register(session, OWNER, "mine", x, y, "", tokenizer="bytes"))
+    asyncio.run(datasets.register(session, OWNER, "theirs", x, y, made_by("other")))
+    asyncio.run(datasets.register(session, OWNER, "mine", x, y, made_by("bytes")))
     for ref, graph, options, why in (
         ("theirs", PACKED, {}, "another tokenizer"),
         ("mine", WINDOWED, {}, "created without a max_length"),
@@ -135,7 +141,7 @@ async def use_corpus(folder, megabytes):
             file.write("Some words of text.\n" * 50_000)
     session, graph = SimpleNamespace(token_cache=folder), load_spec(SPEC | {"max_length": 512})
     x, y = await TrainingData(f"text:{folder / 'text'}").samples(session, graph)
-    about = (await datasets.sign(OWNER, "", Samples(x, y), "", "bytes")).about
+    about = (await datasets.sign(OWNER, "", Samples(x, y), made_by("bytes"))).about
     shards = token_shards.encode_shards(x.samples, len(about.parts))
 
     async def fetch(number):

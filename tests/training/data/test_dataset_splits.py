@@ -46,7 +46,7 @@ def test_a_stored_dataset_keeps_a_name_that_the_hub_has_too(
     session: Any, published: MockHub
 ) -> None:
     dataset = asyncio.run(TrainingData("ann/set#split=test").register(session, OWNER, "ann/set"))
-    assert dataset.about.source.endswith(" set#split=test")
+    assert dataset.about.sources[0].reference == "set#split=test"
     published.refusals = [(500, {}, b"")]
     assert targets(session, "ann/set") == [b"test"]
     assert published.refusals.pop()
