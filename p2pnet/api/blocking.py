@@ -3,8 +3,6 @@
 They run `AsyncClient` and `AsyncNetwork` on an event loop in a background thread, and block until
 each call finishes. The program's batch iterators and callbacks run in the program's own thread,
 where they may block and be interrupted.
-
-A feature's methods are taken from its own class, which refuses them if the feature is deleted.
 """
 
 from __future__ import annotations
@@ -42,9 +40,6 @@ from typing import (
 
 from p2pnet.api.async_client import AsyncClient
 from p2pnet.api.async_network import AsyncNetwork
-from p2pnet.api.community import Governance
-from p2pnet.api.host_standing import HostStanding
-from p2pnet.api.language_model import LanguageModel
 from p2pnet.api.model_import import ModelImporter
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.callbacks import Callback, FunctionCallback
@@ -282,28 +277,28 @@ class Client:
     drop_data = blocking(AsyncClient.drop_data)
     jobs = blocking(AsyncClient.jobs)
 
-    create_community = blocking(Governance.create_community)
-    community = blocking(Governance.community)
-    invite = blocking(Governance.invite)
-    invitations = blocking(Governance.invitations)
-    revoke_invitation = blocking(Governance.revoke_invitation)
-    ban = blocking(Governance.ban)
-    bans = blocking(Governance.bans)
-    new_charter = blocking(Governance.new_charter)
-    choose_charter = blocking(Governance.choose_charter)
-    charter = blocking(Governance.charter)
-    charter_history = blocking(Governance.charter_history)
-    release_key = blocking(Governance.release_key)
-    apply_charter = blocking(Governance.apply_charter)
-    proposals = blocking(Governance.proposals)
-    propose = blocking(Governance.propose)
-    sign = blocking(Governance.sign)
-    releases = blocking(Governance.releases)
-    prune = blocking(Governance.prune)
-    migrate = blocking(Governance.migrate)
-    object_to = blocking(Governance.object_to)
-    verify_release = blocking(Governance.verify_release)
-    fork = blocking(Governance.fork)
+    create_community = blocking(AsyncClient.create_community)
+    community = blocking(AsyncClient.community)
+    invite = blocking(AsyncClient.invite)
+    invitations = blocking(AsyncClient.invitations)
+    revoke_invitation = blocking(AsyncClient.revoke_invitation)
+    ban = blocking(AsyncClient.ban)
+    bans = blocking(AsyncClient.bans)
+    new_charter = blocking(AsyncClient.new_charter)
+    choose_charter = blocking(AsyncClient.choose_charter)
+    charter = blocking(AsyncClient.charter)
+    charter_history = blocking(AsyncClient.charter_history)
+    release_key = blocking(AsyncClient.release_key)
+    apply_charter = blocking(AsyncClient.apply_charter)
+    proposals = blocking(AsyncClient.proposals)
+    propose = blocking(AsyncClient.propose)
+    sign = blocking(AsyncClient.sign)
+    releases = blocking(AsyncClient.releases)
+    prune = blocking(AsyncClient.prune)
+    migrate = blocking(AsyncClient.migrate)
+    object_to = blocking(AsyncClient.object_to)
+    verify_release = blocking(AsyncClient.verify_release)
+    fork = blocking(AsyncClient.fork)
 
     @typed_like(AsyncClient.submit)
     def submit(self, model: str | Path | Mapping[str, Any] | nn.Module, **options: Any) -> Network:
@@ -459,17 +454,17 @@ class Network:
 
     __call__ = blocking(AsyncNetwork.__call__)
     infer = streaming(AsyncNetwork.infer)
-    generate = streaming(LanguageModel.generate)
-    replies = streaming(LanguageModel.replies)
-    infer_table = blocking(LanguageModel.infer_table)
-    compare = blocking(LanguageModel.compare)
-    tokenizer = blocking(LanguageModel.tokenizer)
+    generate = streaming(AsyncNetwork.generate)
+    replies = streaming(AsyncNetwork.replies)
+    infer_table = blocking(AsyncNetwork.infer_table)
+    compare = blocking(AsyncNetwork.compare)
+    tokenizer = blocking(AsyncNetwork.tokenizer)
 
     def chat(
         self, messages: str | Sequence[Mapping[str, Any]], **options: Any
     ) -> Generator[str, None, None]:
         """Yields the model's reply in a conversation; see `AsyncNetwork.chat`."""
-        return _iterate(self, LanguageModel.chat(self._twin, messages, **options))
+        return _iterate(self, self._twin.chat(messages, **options))
 
     serve = streaming(AsyncNetwork.serve)
     locate = blocking(AsyncNetwork.locate)
@@ -479,9 +474,9 @@ class Network:
     revoke_tickets = blocking(AsyncNetwork.revoke_tickets)
 
     access = blocking(AsyncNetwork.access)
-    quarantined = blocking(HostStanding.quarantined)
-    lies = blocking(HostStanding.lies)
-    pardon = blocking(HostStanding.pardon)
+    quarantined = blocking(AsyncNetwork.quarantined)
+    lies = blocking(AsyncNetwork.lies)
+    pardon = blocking(AsyncNetwork.pardon)
     revert = blocking(AsyncNetwork.revert)
     commits = blocking(AsyncNetwork.commits)
     learning_rate = blocking(AsyncNetwork.learning_rate)
@@ -491,21 +486,19 @@ class Network:
         """Creates an independent network from the latest commit; see `AsyncNetwork.copy`."""
         return Network(self._client, self._wait(self._twin.copy(*args, **options)))
 
-    credits = blocking(HostStanding.credits)
+    credits = blocking(AsyncNetwork.credits)
     weights = blocking(AsyncNetwork.weights)
     export = blocking(AsyncNetwork.export)
 
-    @signature_of(LanguageModel.merge)
+    @signature_of(AsyncNetwork.merge)
     def merge(self, *args: Any, **options: Any) -> Network:
         """Creates a frozen network with the merged weights; see `AsyncNetwork.merge`."""
-        return Network(self._client, self._wait(LanguageModel.merge(self._twin, *args, **options)))
+        return Network(self._client, self._wait(self._twin.merge(*args, **options)))
 
-    @signature_of(LanguageModel.adapter)
+    @signature_of(AsyncNetwork.adapter)
     def adapter(self, *args: Any, **options: Any) -> Network:
         """Creates a network that fine-tunes this one with LoRA; see `AsyncNetwork.adapter`."""
-        return Network(
-            self._client, self._wait(LanguageModel.adapter(self._twin, *args, **options))
-        )
+        return Network(self._client, self._wait(self._twin.adapter(*args, **options)))
 
     state_dict = blocking(AsyncNetwork.state_dict)
     digest = blocking(AsyncNetwork.digest)

@@ -195,7 +195,7 @@ class NetworkInference(NetworkBase):
         verbatim: Mapping[int, bool],
         mistakes: int,
     ) -> dict[str, Any]:
-        """Returns more keys for `evaluate`. The language feature implements it."""
+        """Returns more keys for `evaluate`. `LanguageModel` implements it."""
         return {}
 
     async def _held_out(self, data: Recognized, terms: log_pb2.Objective) -> tuple[Any, Array]:

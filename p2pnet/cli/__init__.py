@@ -51,7 +51,7 @@ class _Root(CommandGroup):
     def sections(self, context: click.Context) -> Mapping[str, Sequence[str]]:
         from p2pnet.cli.help_layout import main_sections
 
-        return main_sections(set(COMMANDS), with_all=shows_all(context))
+        return main_sections(with_all=shows_all(context))
 
 
 @click.group(

@@ -1,4 +1,4 @@
-"""Turns an error into a sentence with advice. Imported on demand: a running node needs none."""
+"""Turns an error into a sentence with advice."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import click
 
@@ -32,13 +32,9 @@ _ALL = {
 }
 
 
-def main_sections(installed: Container[str], *, with_all: bool) -> dict[str, list[str]]:
+def main_sections(*, with_all: bool) -> dict[str, list[str]]:
     """The commands that the help of `p2pnet` itself lists, by heading."""
-    return {
-        heading: listed
-        for heading, names in (_ALL if with_all else _COMMON).items()
-        if (listed := [name for name in names.split() if name in installed])
-    }
+    return {heading: names.split() for heading, names in (_ALL if with_all else _COMMON).items()}
 
 
 def write_description(

@@ -1,1 +1,4 @@
-"""What clients do: submit, train, run and download networks. `p2pnet.api` makes it public."""
+"""A client's connection to a swarm: it finds, submits and calls networks, and stores datasets.
+
+Begin with `session`. The public classes are in `p2pnet.api`.
+"""

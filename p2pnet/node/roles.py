@@ -215,7 +215,7 @@ class Roles:
         served = (role.services().get(service, {}).get(name) for role in self)
         method = next(filter(None, served), None)
         if method is None:
-            raise UsageError(f"this node lacks the feature for {name}: install a complete p2pnet")
+            raise UsageError(f"this node has no role that serves {name}")
         caller = replace(caller, timeout_s=min(caller.timeout_s, method.timeout_s))
         async with asyncio.timeout(caller.timeout_s):
             return await method.run(requests, caller, write)

@@ -367,7 +367,6 @@ class Orchestrator:
         return network
 
     def _node_verifier(self) -> Verifier:
-        """Raises UsageError if the feature is missing."""
         if self._verifier is None:
             self._verifier = VERIFIER.load()(
                 self._swarm,

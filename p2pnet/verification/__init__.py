@@ -1,1 +1,1 @@
-"""Verification of untrusted hosts' results by recomputation; quarantine; audits."""
+"""Verification of synchronous steps by recomputation; hosts' reputations and standings."""

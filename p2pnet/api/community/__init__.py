@@ -1,6 +1,6 @@
 """The methods of `AsyncClient` for governance (docs/community/governance.md), by subject.
 
-Every client loads this package, so what needs other features is imported only when it is called.
+Every client loads this package, so what needs language models is imported only when it is called.
 """
 
 from p2pnet.api.community.communities import CommunityMethods

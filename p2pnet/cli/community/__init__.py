@@ -1,1 +1,1 @@
-"""The commands for governance."""
+"""The commands for communities, charters, proposals and releases."""

@@ -1,1 +1,1 @@
-"""The commands `dashboard` and `top`."""
+"""The commands `dashboard`, `top` and `community page`."""

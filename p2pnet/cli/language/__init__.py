@@ -1,1 +1,1 @@
-"""The commands `import`, `chat`, `generate` and `api`."""
+"""The commands `import`, `merge`, `chat`, `generate` and `api`."""

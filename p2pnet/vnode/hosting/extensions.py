@@ -1,4 +1,4 @@
-"""Interfaces through which a host uses features: DiLoCo and remote layers."""
+"""Interfaces through which a host trains in rounds, and calls remote layers."""
 
 from __future__ import annotations
 

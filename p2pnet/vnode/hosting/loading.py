@@ -198,7 +198,7 @@ class LoadedVNodes:
 
     @property
     def decoder(self) -> Decoder:
-        """Runs the sessions of these VNodes; raises UsageError if the feature is missing."""
+        """Runs the sessions of these VNodes."""
         return self._hosted.decoder
 
     def session_excess(self, tokens: int) -> int:

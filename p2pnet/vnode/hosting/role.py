@@ -16,7 +16,7 @@ from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.frozen_heap import freeze_heap
 from p2pnet.node.priority import NodePriority
-from p2pnet.node.roles import ROLES, LocalHost, LocalOrchestrator, Role, Roles
+from p2pnet.node.roles import LocalHost, LocalOrchestrator, Role, Roles
 from p2pnet.platforms.system import usable_cpus
 from p2pnet.storage.role import StorageRole
 from p2pnet.v1.control_pb2 import BreakReply, BreakRequest, FiguresReply
@@ -64,7 +64,7 @@ class HostRole(Host, Role, LocalHost):
             directory=node.directory / "hosting",
             serves=node.computes_for,
             service=lambda: str((node.policy_source.describe() or {"id": ""})["id"]),
-            neighbours=roles.find(Gateways) if "gateways" in ROLES else None,
+            neighbours=roles.find(Gateways),
             screen=node.gate.check_hop,
             release_file=node.directory / "release",
         )

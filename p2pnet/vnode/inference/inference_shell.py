@@ -213,10 +213,9 @@ class Inference:
         whole = len(tensor) == 1 and is_whole_network(net.graph, head.places[0][0])
         generates = whole and request.HasField("writing")
         generated = None
-        if request.session or generates:
+        if generates:
             with refused_as(BAD_REQUEST, UsageError):
-                decoder = loaded.decoder  # refuses the session if the feature is missing
-                generated = decoder.parse_generation(request, head.tokens) if generates else None
+                generated = loaded.decoder.parse_generation(request, head.tokens)
         if request.session:
             self._recent.used(request.session, self.me, loop_time())
         for stage, place in head.places:

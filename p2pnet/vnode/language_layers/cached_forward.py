@@ -1,7 +1,7 @@
 """Runs a component on the next tokens of its sequences, given a cache of the earlier ones.
 
-The feature's own layers take the caches as an argument. For the core's layers, the incremental
-forward passes are here.
+This package's layers take the caches as an argument. For those of `p2pnet.vnode.layers`, the
+incremental forward passes are here.
 """
 
 from __future__ import annotations

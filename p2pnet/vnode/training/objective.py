@@ -1,6 +1,6 @@
 """The interface to a job's objective: it turns samples into packs with a weight per token.
 
-The language feature implements it, and the inner loop of a round calls it.
+`p2pnet.language.objectives` implements it, and the inner loop of a round calls it.
 """
 
 from __future__ import annotations
