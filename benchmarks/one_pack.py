@@ -11,7 +11,6 @@ import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from dataclasses import replace
 from statistics import median
 
 import numpy as np
@@ -76,18 +75,16 @@ def random_states(graph: CompiledGraph) -> Iterator[tuple[str, bytes]]:
 
 
 async def measure(case: str, workers: int) -> None:
-    """Alternates the steps of three runs, and prints their median times."""
+    """Alternates the steps of two runs, and prints their median times."""
     sizes, weights, tokens, steps = CASES[case]
-    graph = replace(graph_of(sizes, weights, tokens), training_version=2)
+    graph = graph_of(sizes, weights, tokens)
     x, y = np.random.default_rng(0).integers(0, sizes[-1], (2, 1, tokens))
-    runs = (replace(graph, training_version=1), 1), (graph, 1), (graph, workers)
+    runs = 1, workers
     took: list[list[float]] = [[] for _ in runs]
     with closing(ComputePool(cpus=workers)) as compute:
         base = await compute.run(random_base, graph)
-        trainers = [
-            await compute.run(LocalTrainer, each, {}, 0, "cpu", None, base) for each, _ in runs
-        ]
-        for trainer, (_, count) in zip(trainers, runs, strict=True):
+        trainers = [await compute.run(LocalTrainer, graph, {}, 0, "cpu", None, base) for _ in runs]
+        for trainer, count in zip(trainers, runs, strict=True):
             trainer.runner.recomputation.helpers = count - 1
             trainer.runner.recomputation.spare_bytes = 1 << 40
             await compute.run(trainer.step, pack(graph, x[:, :32], y[:, :32]))  # compiles kernels
@@ -97,13 +94,12 @@ async def measure(case: str, workers: int) -> None:
                 await compute.run(trainer.step, pack(graph, x, y))
                 times.append(time.perf_counter() - began)
         trained = [vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode)]
-        if trainers[1].states(trained) != trainers[2].states(trained):
+        if trainers[0].states(trained) != trainers[1].states(trained):
             raise SystemExit(f"{case}: the states of 1 and {workers} workers differ")
-    whole_s, one_s, all_s = map(median, took)
+    one_s, all_s = map(median, took)
     print(
-        f"{case}: a step takes {whole_s:.2f} s without tiles, {one_s:.2f} s on 1 worker "
-        f"({one_s / whole_s - 1:+.1%}), and {all_s:.2f} s on {workers} with the same bits: "
-        f"{one_s / all_s:.2f} times as fast "
+        f"{case}: a step takes {one_s:.2f} s on 1 worker, and {all_s:.2f} s on {workers} with the "
+        f"same bits: {one_s / all_s:.2f} times as fast "
         f"(predicted: {parallelism_of(graph, tokens).speedup(workers):.2f})"
     )
 

@@ -19,7 +19,6 @@ import numpy as np
 
 from benchmarks.community.workload import docstrings
 from benchmarks.runtime import models
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.data.token_samples import IGNORED
 from p2pnet.graph.adapters import Adaptation, with_adapters
@@ -83,7 +82,7 @@ async def _train(
     checkpoint = open_checkpoint(model)
     base, design = network_of(checkpoint, "base")
     rounds = "auto" if experiment.rounds == "auto" else int(experiment.rounds or 0)
-    settings = Adaptation(lr=experiment.lr, rounds=rounds, training_version=TRAINING_VERSION)
+    settings = Adaptation(lr=experiment.lr, rounds=rounds)
     graph = replace(with_adapters(base, settings), clip_norm=USUAL_CLIP_NORM)
     stored, runners = States(base, checkpoint, design), list[StageRunner]()
 
@@ -115,10 +114,9 @@ async def _train(
 
 
 def _roomy_runner(graph: CompiledGraph, vnodes: Sequence[str], device: str) -> StageRunner:
-    """A runner that recomputes no activations, as on a node with spare memory, in a round."""
+    """A runner that recomputes no activations, as on a node with spare memory."""
     runner = StageRunner(graph, vnodes, device)
     runner.recomputation.spare_bytes = 1 << 40
-    runner.fuses_products = True
     return runner
 
 
@@ -152,7 +150,7 @@ async def _in_rounds(
         for peer, assigned in ledger.plan.assignments.items():
             rows = np.concatenate(assigned.positions)
             update, unit = await loop.train(start, peer, (data[0][rows], data[1][rows]), assigned)
-            updates[peer] = size_of(start.graph, unit), update
+            updates[peer] = size_of(unit), update
             units.append(unit)
         step = ledger.conclude(units, speeds)
         terms = start.terms if assigned.is_gradient else None

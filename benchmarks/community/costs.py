@@ -21,7 +21,6 @@ import torch
 import zstandard
 
 from benchmarks.community.workload import LENGTH, VOCABULARY, write_model
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
@@ -87,7 +86,6 @@ def graph_of(config: Mapping[str, Any]) -> CompiledGraph:
         ["*"],
         optimizer,
         rounds={"steps": "auto"},
-        training_version=TRAINING_VERSION,
     )
     return graph
 
@@ -96,7 +94,7 @@ def adapter_of(config: Mapping[str, Any], weights: str, rank: int = 8) -> Compil
     """A community's default adapter of a model, whose frozen `weights` have this format."""
     spec = design(config, config["max_position_embeddings"]).spec
     base = load_spec({"name": "base", "weights": weights, **spec})
-    return with_adapters(base, Adaptation(rank, rounds="auto", training_version=TRAINING_VERSION))
+    return with_adapters(base, Adaptation(rank, rounds="auto"))
 
 
 def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:

@@ -51,7 +51,6 @@ from benchmarks.community.workload import (
 )
 from benchmarks.processes import Skipped
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import MATRICES
@@ -144,7 +143,6 @@ def _network(experiment: Experiment, folder: Path) -> tuple[CompiledGraph, dict[
         settings["rounds"] = {"steps": "auto", **experiment.rounds}
     optimizer = pretraining_optimizer(model.config, experiment.optimizer)
     graph, plan = network_of(model, "model", train=["*"], optimizer=optimizer, **settings)
-    graph = replace(graph, training_version=TRAINING_VERSION)
     return graph, LocalTrainer(graph, States(graph, model, plan), 0).states()
 
 

@@ -26,7 +26,6 @@ from benchmarks.community.costs import CALL_S, CALLS, Costs, Cpu, Meter, Metered
 from benchmarks.processes import Failed
 from benchmarks.runtime.home_links import Speed
 from p2pnet.api.async_network import AsyncNetwork
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client import auto_settings, submission
 from p2pnet.community.charters import charter_actions
 from p2pnet.data.token_samples import write_samples
@@ -329,7 +328,6 @@ class Swarm:
             up_bytes_per_s=up,
             down_bytes_per_s=down,
             **dict.fromkeys(features, True),
-            training_version=TRAINING_VERSION,
             fingerprint=FINGERPRINT,
             community=self.community.community_id,
             charter_version=1,

@@ -83,9 +83,9 @@ def _step(trainer: LocalTrainer, tokens: int, recomputes: bool) -> dict[str, Any
 
 def _load(folder: Path, model: str, streams: bool) -> LocalTrainer:
     base = load_spec({**design(CONFIGS[model]).spec, "name": "m", "weights": "int4"})
-    graph = with_adapters(base, Adaptation(training_version=4))
-    trainer = LocalTrainer(graph, {}, 0, frozen=_frozen(graph, folder, streams=streams))
-    trainer.runner.fuses_products = graph.rules.fuses_products
+    graph = with_adapters(base, Adaptation())
+    frozen = _frozen(graph, folder, streams=streams)
+    trainer = LocalTrainer(graph, {}, 0, frozen=frozen, is_inner_loop=True)
     _step(trainer, 8, recomputes=True)  # compiles the kernels
     trim_heap()
     return trainer

@@ -15,7 +15,6 @@ from p2pnet.api.model_import import ModelImporter
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client import datasets, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.connection import with_timeout
@@ -231,7 +230,6 @@ class AsyncClient(Governance, ModelImporter):
             SpecError: the network is invalid. The message says where.
             UsageError: the name is taken, or the swarm is too small for the network.
         """
-        from p2pnet.client.training_version import with_usual_version
         from p2pnet.graph.colocation import is_same, regrouped
         from p2pnet.graph.draft import OFF, check_id
         from p2pnet.graph.spec import load_spec, with_access
@@ -275,13 +273,9 @@ class AsyncClient(Governance, ModelImporter):
         check_id("name", name)
         known = await with_timeout(self.session.look_up(name)) if exist_ok else None
         theirs = None if known is None else await AsyncNetwork(self, known).graph()
-        version, latest = graph.training_version, {"training_version": TRAINING_VERSION}
-        if graph.rounds and load_spec(spec, latest, overrides).training_version > version:
-            usual = with_usual_version(self.session, replace(graph, name=name), theirs)
-            version = (await with_timeout(usual)).training_version  # as the spec names none
 
         def compile_with(chosen: Mapping[str, int]) -> CompiledGraph:
-            given = {**chosen, **spec_defaults(policy, theirs), "training_version": version}
+            given = {**chosen, **spec_defaults(policy, theirs)}
             made = load_spec(spec, given, overrides)
             made = with_access(made, access or {})
             made = replace(made, name=name, keep=keep or made.keep)

@@ -401,7 +401,6 @@ class LanguageModel(NetworkInference, NetworkWeights):
         check: str = "",
         replicas: int = 0,
         chat_template: str = "",
-        training_version: int | None = None,
         optimizer: str = "",
     ) -> Self:
         """Creates a network that fine-tunes this one with LoRA. This one stays unchanged.
@@ -426,7 +425,6 @@ class LanguageModel(NetworkInference, NetworkWeights):
                 default. Both settings are otherwise those of this network, except that `check` is
                 `all` in a public swarm if this network has none.
             chat_template: a Jinja template; by default the one in `path`, or else this network's.
-            training_version: as in a spec.
             optimizer: `AdamW`, the default for a new network, or `Muon`.
 
         Raises:
@@ -436,9 +434,7 @@ class LanguageModel(NetworkInference, NetworkWeights):
         from p2pnet.language.adapters import AdapterFile, adapt
         from p2pnet.language.checkpoints.model_files import TEMPLATE, with_templates_of
 
-        settings = Adaptation(
-            rank, alpha, lr, name, rounds, max_length, check, replicas, training_version, optimizer
-        )
+        settings = Adaptation(rank, alpha, lr, name, rounds, max_length, check, replicas, optimizer)
         await self._steps.finish()
         network, graph, file, files = self._network, await self.graph(), None, {}
         if path or chat_template:

@@ -52,7 +52,6 @@ class ModelImporter(Connected):
         rounds: int | str | Mapping[str, Any] | None = None,
         seed: int = 0,
         check: str = "",
-        training_version: int | None = None,
         downloaded: Callable[[int, int], object] | None = None,
     ) -> AsyncNetwork:
         """Creates a network from a published language model, and waits until it is placed.
@@ -86,7 +85,6 @@ class ModelImporter(Connected):
                 `rounds`. In a community the default is `auto`, and 0 trains without rounds.
             seed: of the random weights.
             check: `off`, `auto` or `all`: what other peers verify of the training, as in a spec.
-            training_version: as in a spec.
             downloaded: called with the bytes of weights downloaded so far, and the total.
 
         Raises:
@@ -94,7 +92,6 @@ class ModelImporter(Connected):
             UsageError: the files cannot be read, the name is taken, or the swarm is too small.
                 Memory is checked before any weights are downloaded.
         """
-        from p2pnet.client.training_version import with_usual_version
         from p2pnet.graph import community_presets as presets
         from p2pnet.graph.spec import with_access
         from p2pnet.graph.swarm_defaults import default_access, default_check
@@ -132,8 +129,6 @@ class ModelImporter(Connected):
                 "--check, --max-length and --rounds are for training: add --train or "
                 "--from-scratch, or give them to `p2pnet train --adapter`"
             )
-        elif not train and training_version is not None:
-            raise UsageError("--training-version is for training: add --train or --from-scratch")
         session, draft_model = self.session, draft_model or guesser
         if not isinstance(draft_model, str):
             draft_model = draft_model.info.name  # it is stored, and ids change with trusted nodes
@@ -144,8 +139,6 @@ class ModelImporter(Connected):
         settings: dict[str, Any] = {}
         if rounds:
             settings["rounds"] = dict(rounds) if isinstance(rounds, Mapping) else {"steps": rounds}
-        if training_version is not None:
-            settings["training_version"] = training_version
         if from_scratch:
             checkpoint: Checkpoint = await new_model(session, Path(path), tokenizer, seed)
             train, settings["seed"] = ["*"], seed
@@ -156,10 +149,7 @@ class ModelImporter(Connected):
             settings["check"] = check
         optimizer = dict(optimizer or {})
         if from_scratch:
-            if "type" not in optimizer:
-                optimizer["type"] = await import_export.usual_optimizer(
-                    session, name, theirs, training_version
-                )
+            optimizer.setdefault("type", MUON if theirs is None else theirs.optimizer.type)
             optimizer = pretraining_optimizer(checkpoint.config, optimizer)
         elif optimizer.get("type", MUON) == MUON:  # others have torch's default rates
             kind = theirs.optimizer.type if theirs and theirs.trainable else "AdamW"
@@ -198,9 +188,8 @@ class ModelImporter(Connected):
             graph, plan = compiled(checkpoint, weights=choice.weights)
         if train:
             graph = await import_export.with_usual_training(session, graph, theirs)
-        graph = await with_usual_version(
-            session, graph, theirs, is_preset=is_preset, named=training_version
-        )
+        if is_preset:
+            graph = presets.with_planned_steps(graph, theirs)
         states = import_export.States(graph, checkpoint, plan)
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
         # Once it is trained, its adapters no longer fit the model that it came from.

@@ -19,7 +19,6 @@ from p2pnet.client.inference.routing import TransientError
 from p2pnet.client.networks import NetworkRef, access_of, network_name
 from p2pnet.client.results import Job
 from p2pnet.client.session import LocalNodeError
-from p2pnet.client.training_version import check_trusted_nodes
 from p2pnet.errors import (
     CancelledByUs,
     LocalError,
@@ -35,7 +34,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import GRPO
 from p2pnet.training import jobs
 from p2pnet.training.audit.audited_run import Audit, AuditedRun
-from p2pnet.training.batch_size import usual_batch_size
+from p2pnet.training.batch_size import GRPO_BATCH_SIZE, usual_batch_size
 from p2pnet.training.batches import as_array
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.data_sources import TrainingData
@@ -134,7 +133,6 @@ class NetworkTrainer(NetworkBase):
         terms = jobs.terms_of(epochs=epochs, lr=lr, **options)  # reports invalid options first
         callbacks = [FunctionCallback(on_step, on_epoch), *callbacks]
         graph = await self.graph()
-        jobs.check_schedule(graph, terms)
         check_rehearsal(graph, terms)
         warn_of_unused_auto(graph, terms, {**options, "epochs": epochs})
         data, validation = await self._recognize(batches, options.get("validation"))
@@ -291,16 +289,15 @@ class NetworkTrainer(NetworkBase):
         options: JobOptions,
     ) -> int:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
-        from p2pnet.language.objectives.terms import check_network, preset_objective
+        from p2pnet.language.objectives.terms import check_network
 
         await self._steps.finish()
         graph = await self.graph()
         if options.get("batch_size") is None:
-            terms.batch_size = mode_of(graph).default_batch_size
+            is_grpo = terms.objective.kind == GRPO
+            terms.batch_size = GRPO_BATCH_SIZE if is_grpo else mode_of(graph).default_batch_size
         if terms.HasField("objective"):
-            preset_objective(graph, terms, options)
             check_network(graph, terms.objective)
-            await check_trusted_nodes(self._network.session, graph)
         data = await self._data.open(data)
         data.read_for(terms.objective)
         network, epoch = self._network, await self._data.for_job(data)
@@ -374,7 +371,6 @@ class NetworkTrainer(NetworkBase):
             reward: for GRPO, as for `p2pnet train --reward`; a list for a weighted sum.
             group_size, temperature, reply_length: for GRPO, how many replies are sampled for each
                 prompt, at which temperature, and their most tokens; by default 4, 1 and 128.
-                Before training version 3, the batch, group and length are twice as large.
 
         Raises:
             SpecError: the schedule is invalid.
@@ -382,7 +378,7 @@ class NetworkTrainer(NetworkBase):
                 permission.
         """
         network, terms = self._network, jobs.terms_of(**options)
-        jobs.check_schedule(graph := await self.graph(), terms)
+        graph = await self.graph()
         check_rehearsal(graph, terms)
         warn_of_unused_auto(graph, terms, options)
         if after and (earlier := await with_timeout(job_to_wait_for(network, network_name(after)))):

@@ -1,7 +1,8 @@
 """Versions that nodes advertise. Idle nodes import this, but not the code that they describe."""
 
 VERSION = "0.7.0"  # of p2pnet, as in pyproject.toml
-PROTOCOL_VERSION = 2  # of gossip and gRPC; nodes work together only if theirs are equal
+# Of gossip, gRPC and the arithmetic of training. Nodes work together only if theirs are equal.
+PROTOCOL_VERSION = 2
 TRAINING_VERSION = 5  # the latest `training_version` of a graph; see `p2pnet.graph.draft.Settings`
 TRAINING_VERSION_OF_0_5 = 4  # a node that advertises less is older than version 0.5
 REWARD_VERSION = 3  # the latest rules for scoring replies; see `p2pnet.log.reward_versions`

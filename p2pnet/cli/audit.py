@@ -36,7 +36,8 @@ def audit(
     """Verify commits by replaying their steps on this machine.
 
     Pass the options that `train` had. Finds the first wrong commit, and exits with 1 if there is
-    one.
+    one. Commits that were trained by the rules of an earlier release cannot be replayed: it then
+    names the release that can, and exits with 2.
 
     \b
     JSON:

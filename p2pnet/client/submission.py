@@ -22,7 +22,7 @@ from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.ownership import reclaim
 from p2pnet.client.session import Session
 from p2pnet.client.state_upload import LazyState, StateUpload
-from p2pnet.client.training_version import check_trusted_nodes, named_peers
+from p2pnet.client.training_version import named_peers
 from p2pnet.client.unloading import unload_idle
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph import community_presets as presets
@@ -233,7 +233,6 @@ async def members_for(
                 f"{policy.name} needs {majority(trusted)} of its {len(trusted)} trusted nodes "
                 f"online, but has {len(members)}: start {', '.join(map(short, away))}"
             )
-        await check_trusted_nodes(session, graph)
         _check_layers(graph, members)
     elif not members and await session.hosting():
         raise UsageError(
@@ -279,8 +278,6 @@ def _new_enough(graph: CompiledGraph, members: Sequence[gossip_pb2.Advert]) -> l
     if members and not able:
         _check_layers(graph, members)
         missing = "use decay: matrices" if graph.decay == MATRICES else "train on whole samples"
-        if graph.training_version > 1:
-            missing = f"use training version {graph.training_version}"
         raise UsageError(
             f"{graph.name} cannot be placed: all {len(members)} hosting peer(s) run a version "
             f"before {graph.version_needed}, which cannot {missing}: update p2pnet on them"

@@ -34,5 +34,4 @@ def job_pack_tokens(graph: CompiledGraph, job: JobBegin, longest: int, samples: 
     rehearsed = -(-samples * job.rehearsal.per_step // max(1, job.batch_size))
     if job.objective.kind == DPO and samples > 1:  # other pairs may follow a long prompt
         longest = min(samples * longest, longest + PACK_TOKENS // 2)
-    in_pack = samples + rehearsed if graph.rules.mixes_rehearsal else max(samples, rehearsed)
-    return pack_tokens(graph, longest, in_pack)
+    return pack_tokens(graph, longest, samples + rehearsed)

@@ -49,9 +49,10 @@ def pack(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Array]]:
 
 def pack_sharing(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Array]]:
     """Like `pack`, but `with_shared_prefixes`. Only this process may train on these packs."""
-    choices = [pack(graph, x, y)]  # which fills packs better, if there is little to share
-    if graph.rules.packs_by_prefix:
-        choices.append(_packs_of(graph, x, y, _bins_by_prefix(x, y, graph.max_length)))
+    choices = [
+        pack(graph, x, y),  # which fills packs better, if there is little to share
+        _packs_of(graph, x, y, _bins_by_prefix(x, y, graph.max_length)),
+    ]
     shared = ([with_shared_prefixes(graph, each) for each in packs] for packs in choices)
     return min(shared, key=lambda packs: sum(each[TARGET].size for each in packs))
 

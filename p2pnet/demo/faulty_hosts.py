@@ -73,8 +73,8 @@ class FaultyRunner(StageRunner):
         return tuple(found)
 
     def _state(self, step: int, name: str, array: Array) -> None:
-        if self.statements is not None:
-            self.statements.made(self.repeats, step, name, array)
+        if self.options.recorder is not None:
+            self.options.recorder.made(self.repeats, step, name, array)
 
     def _share(self, step: int, vnode: str, held: HeldGradients) -> None:
         if self._corrupts(HELD, step):

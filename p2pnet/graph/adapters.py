@@ -27,7 +27,6 @@ from p2pnet.graph.draft import (
     TRAIN,
     Draft,
     Settings,
-    least_version,
     usual_momentum,
     usual_warmup,
 )
@@ -58,7 +57,6 @@ class Adaptation:
             language model, its context up to 2,048 tokens.
         check: see `Settings.checked`; "": as in the base network.
         replicas: the hosts of each VNode, which share each step; 0: as in the base network.
-        training_version: see `Settings`; None: the earliest that has the adapter's features.
         optimizer: one of `ADAPTER_OPTIMIZERS`, in any case; "": AdamW.
     """
 
@@ -70,14 +68,12 @@ class Adaptation:
     max_length: int | None = None
     check: str = ""
     replicas: int = 0
-    training_version: int | None = None
     optimizer: str = ""
 
 
 _KEYS: dict[str, Callable[[str], str | int | float]] = {
     "r": int, "alpha": float, "lr": float, "name": str, "check": str, "replicas": int,
-    "rounds": lambda text: text if text == PLANNED else int(text), "training_version": int,
-    "optimizer": str,
+    "rounds": lambda text: text if text == PLANNED else int(text), "optimizer": str,
 }  # fmt: skip
 
 
@@ -106,7 +102,7 @@ def adapters_of(graph: CompiledGraph) -> dict[str, Node]:
 def can_rehearse(graph: CompiledGraph) -> bool:
     """Whether a network's jobs may have rehearsal."""
     is_adapter = adapters_of(graph) and graph.tokenizer and graph.is_packed
-    return bool(is_adapter and graph.rounds and graph.rules.has_rehearsal)
+    return bool(is_adapter and graph.rounds)
 
 
 def adapter_name(base: CompiledGraph, adaptation: Adaptation) -> str:
@@ -196,9 +192,6 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
     settings["round_warmup"] = usual_warmup(settings["rounds"], optimizer.type)
     if settings["rounds"] and settings["round_momentum"] == usual_momentum(graph.optimizer.type):
         settings["round_momentum"] = usual_momentum(optimizer.type)
-    least = least_version(optimizer.type, plans_steps=settings["plans_steps"])
-    named = adaptation.training_version
-    settings["training_version"] = least if named is None else named
     return changed(graph, Settings(**settings), name=name, nodes=drafts, optimizer=optimizer)
 
 
@@ -229,6 +222,6 @@ def check_rehearsal(graph: CompiledGraph, terms: log_pb2.JobBegin) -> None:
     """Raises UsageError if a job has rehearsal, but its network cannot train that."""
     if terms.HasField("rehearsal") and not can_rehearse(graph):
         raise UsageError(
-            "rehearsal needs a language model's adapter that trains in rounds of training version "
-            f"4, and {graph.name} is none: train a new one with --adapter r=8,rounds=auto"
+            "rehearsal needs a language model's adapter that trains in rounds, and "
+            f"{graph.name} is none: train a new one with --adapter r=8,rounds=auto"
         )

@@ -41,7 +41,7 @@ def regrouped(graph: CompiledGraph) -> CompiledGraph:
 
 def is_same(one: CompiledGraph, other: CompiledGraph) -> bool:
     """Whether two networks are equal except for their groups."""
-    return _ungrouped(one).digest == _ungrouped(other).digest
+    return _ungrouped(one) == _ungrouped(other)
 
 
 def _ungrouped(graph: CompiledGraph) -> CompiledGraph:

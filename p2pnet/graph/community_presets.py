@@ -44,6 +44,18 @@ def preset_adaptation(policy: Policy, base: CompiledGraph, adaptation: Adaptatio
     return adaptation
 
 
+def with_planned_steps(
+    graph: CompiledGraph, existing: CompiledGraph | None = None
+) -> CompiledGraph:
+    """For a network whose rounds are preset: the planner chooses their steps, if it is packed.
+
+    A network that exists keeps its setting.
+    """
+    if graph.rounds and graph.is_packed and (existing is None or existing.plans_steps):
+        return replace(graph, plans_steps=True)
+    return graph
+
+
 def report_rounds(policy: Policy, graph: CompiledGraph, otherwise: str) -> None:
     """Tells the user that a new network trains in rounds, and the option that prevents it."""
     length = "" if graph.plans_steps else f" of {graph.rounds} steps"

@@ -88,6 +88,11 @@ class CompiledGraph(Settings):
     A *node* is a unit of computation; a *VNode* is a unit of hosting, named after a node. They are
     the same, except that a weight-tied node is a second entry point of the VNode whose weight it
     shares (its `home`).
+
+    Attributes:
+        training_version, needs: labels by which releases before 0.7.0 chose their rules of
+            training. They are kept since a stored network's id hashes them; only audits read them.
+            New networks have none, and graphs that differ only in them are equal.
     """
 
     name: str
@@ -97,6 +102,8 @@ class CompiledGraph(Settings):
     target: TensorSpec  # "y"
     optimizer: Optimizer
     format_version: int = FORMAT_VERSION
+    training_version: int = field(default=1, compare=False)
+    needs: str = field(default="", compare=False)
 
     @property
     def output(self) -> str:
@@ -121,27 +128,16 @@ class CompiledGraph(Settings):
     @property
     def has_usual_schedule(self) -> bool:
         """Whether its jobs warm up and decay by default."""
-        return self.rounds > 0 and self.is_packed and self.rules.has_wsd
+        return self.rounds > 0 and self.is_packed
 
     @property
     def has_gradient_rounds(self) -> bool:
         """Whether its rounds may have one step, in which the peers only compute gradients."""
-        if not (self.rules.has_gradient_rounds and self.is_packed):
-            return False
-        if self.optimizer.type != "AdamW":
+        if not self.is_packed or self.optimizer.type != "AdamW":
             return False
         if self.plans_steps:  # only an adapter's gradient is small enough for every step
             return any(node.frozen for node in self.nodes)
         return self.rounds == 1
-
-    @property
-    def kept_optimizer(self) -> Optimizer:
-        """The optimizer whose state is committed: with `rounds`, DiLoCo's outer optimizer."""
-        if not self.rounds:
-            return self.optimizer
-        momentum = self.round_momentum
-        nesterov = momentum > 0
-        return Optimizer("SGD", {"lr": self.round_rate, "momentum": momentum, "nesterov": nesterov})
 
     def vnodes(self) -> tuple[str, ...]:
         """The ids of all VNodes, in topological order, then the loss."""
@@ -375,11 +371,9 @@ class CompiledGraph(Settings):
         # Keys that were added later are omitted at their defaults, so that the bytes of
         # existing networks do not change.
         top = dataclasses.asdict(self)
-        for setting in dataclasses.fields(Settings):
+        for setting in (*dataclasses.fields(Settings), *LABELS):
             if setting.name not in FIRST_SETTINGS and top[setting.name] == setting.default:
                 del top[setting.name]
-        if self.training_version > 2:
-            top[NEEDED_RELEASE] = self.rules.first_release
         for node in (*top["nodes"], top["loss"]):
             for key in _LATER_KEYS:
                 if not node[key]:
@@ -390,8 +384,7 @@ class CompiledGraph(Settings):
         return json.dumps(top, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 
-# For an unknown key, 0.3.0 tells its user to update. An unknown training version it calls invalid.
-NEEDED_RELEASE = "needs"
+LABELS = tuple(key for key in dataclasses.fields(CompiledGraph) if not key.compare)
 FIRST_SETTINGS = ("learning", "seed", "micro_batches", "cut_every")
 _LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen")
 _LATER_CONFIG = {

@@ -14,7 +14,6 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from p2pnet.base.core import keep_latest
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import MalformedError, NewerError, SpecError
 from p2pnet.graph.catalogue.components import (
     ADAPTER,
@@ -31,7 +30,7 @@ from p2pnet.graph.catalogue.shapes import ShapeError, as_shape, show
 from p2pnet.graph.compiled import (
     FIRST_SETTINGS,
     FORMAT_VERSION,
-    NEEDED_RELEASE,
+    LABELS,
     CompiledGraph,
     Node,
     Optimizer,
@@ -50,7 +49,6 @@ from p2pnet.graph.draft import (
     check_names,
     check_tensor,
     in_order,
-    least_version,
 )
 from p2pnet.graph.validation import check_graph
 
@@ -86,8 +84,6 @@ def compile_graph(
     chosen = Optimizer(optimizer, fill("optimizer", kind.keys, optimizer_config))
     if conflict := kind.conflict(chosen.config):
         raise SpecError(f"optimizer: {conflict}")
-    if settings.training_version < (needed := least_version(optimizer)):
-        raise SpecError(f"the optimizer {optimizer} needs training_version {needed}: use AdamW")
 
     _check_constants(nodes)
     drafts = {draft.id: draft for draft in nodes}
@@ -161,6 +157,10 @@ def from_json(data: bytes) -> CompiledGraph:
             optimizer_config=_get(chosen, "config", dict),
             settings=Settings(**settings),
         )
+        labels: dict[str, Any] = {
+            key.name: _get(top, key.name, type(key.default)) for key in LABELS if key.name in top
+        }
+        graph = dataclasses.replace(graph, **labels) if labels else graph
     except (ValueError, RecursionError):
         raise MalformedError("a compiled graph is not JSON") from None
     except SpecError as error:
@@ -176,11 +176,9 @@ def _is_newer(top: object) -> bool:
         return False
     nodes = top.get("nodes")
     rows = [node for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
-    known_keys = {NEEDED_RELEASE, *(field.name for field in dataclasses.fields(CompiledGraph))}
-    training_version = top.get("training_version")
+    known_keys = {field.name for field in dataclasses.fields(CompiledGraph)}
     return (
         version > FORMAT_VERSION
-        or (isinstance(training_version, int) and training_version > TRAINING_VERSION)
         or not top.keys() <= known_keys
         or any(not row.keys() <= {field.name for field in dataclasses.fields(Node)} for row in rows)
         or any(isinstance(kind := row.get("type"), str) and kind not in COMPONENTS for row in rows)

@@ -11,13 +11,11 @@ from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 from typing import Protocol
 
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.catalogue.config import DIMS_MAX, LENGTH_MAX
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.catalogue.shapes import Shape, show
-from p2pnet.graph.training_rules import RULES, TrainingRules
 from p2pnet.records.access import ANYONE, Access, check_authorities
 
 GRAPH_NODES_MAX = 10_000
@@ -103,10 +101,6 @@ class Version(Protocol):
         """It supports `decay`."""
 
     @property
-    def training_version(self) -> int:
-        """The latest `training_version` that it supports; 0 stands for 1."""
-
-    @property
     def catalogue_version(self) -> int:
         """The latest `CompiledGraph.catalogue_version` that it supports; 0 stands for 1."""
 
@@ -151,7 +145,6 @@ class Settings:
         round_check: which pseudo-gradients other peers recompute; replaces `checked`.
         plans_steps: the planner chooses each round's inner steps and warm-up; `rounds` is then only
             what estimates assume.
-        training_version: selects the `rules` of training, which never change for a network.
         max_length: above 0, the network is a *packed* language model: it trains on whole samples of
             up to this many tokens, in batches of any size, and its frozen weights stay in the
             format `weights`. `batch_max` then only limits inference. See `p2pnet.graph.packed`.
@@ -186,7 +179,6 @@ class Settings:
     round_warmup: int = 0
     round_check: str = OFF
     plans_steps: bool = False
-    training_version: int = 1
     max_length: int = 0
 
     @property
@@ -240,24 +232,13 @@ class Settings:
             return min(LOCAL_WINDOW, self.cut_every)  # hosts keep two snapshots
         return CHAIN_WINDOW + self.staleness
 
-    @property
-    def rules(self) -> TrainingRules:
-        """The rules of the network's training version."""
-        return RULES[self.training_version]
-
     def is_known_to(self, peer: Version) -> bool:
         """Whether a peer's version supports these settings. Otherwise it refuses the network."""
-        return (
-            (peer.packs or not self.is_packed)
-            and (peer.exempts or self.decay == EVERYTHING)
-            and self.training_version <= max(1, peer.training_version)
-        )
+        return (peer.packs or not self.is_packed) and (peer.exempts or self.decay == EVERYTHING)
 
     @property
     def version_needed(self) -> str:
         """The first version of p2pnet for which `is_known_to` holds."""
-        if self.training_version > 1:
-            return self.rules.first_release
         if self.decay != EVERYTHING:
             return "0.3.0"
         return "0.2.0" if self.is_packed else "0.1.0"
@@ -370,15 +351,6 @@ class Settings:
                 "the steps of a round can be auto only in a language model with a max_length: give "
                 f"a number, such as {ROUND_STEPS}"
             )
-        if self.plans_steps and not self.rules.has_planned_steps:
-            raise SpecError(
-                "rounds with auto steps need training_version 2: give a number of steps"
-            )
-        if self.training_version > 1 and not self.trainable:
-            raise SpecError(
-                "a network with trainable: false has no training_version and no optimizer Muon, so "
-                "that versions before 0.3.0 can run it too"
-            )
         if not self.rounds:
             return
         for setting, conflicts, why in (
@@ -406,16 +378,6 @@ def usual_warmup(steps: int, optimizer: str) -> int:
     return min(steps // 5, 20) if optimizer in ("Adam", "AdamW", MUON) else 0
 
 
-def least_version(optimizer: str, *, plans_steps: bool = False) -> int:
-    """The earliest `Settings.training_version` that has these features."""
-    return min(
-        version
-        for version, rules in RULES.items()
-        if rules.has_planned_steps or not plans_steps
-        if rules.has_muon or optimizer != MUON
-    )
-
-
 _RANGES = (
     ("seed", 0, SEED_MAX, "a whole number"),
     ("micro_batches", 1, MICRO_BATCHES_MAX, "a whole number"),
@@ -427,7 +389,6 @@ _RANGES = (
     ("context", 0, CONTEXT_MAX, "a number of tokens"),
     ("max_length", 0, MAX_LENGTH_MAX, "a number of tokens"),
     ("rounds", 0, SNAPSHOT_EVERY_MAX, "a number of steps"),
-    ("training_version", 1, TRAINING_VERSION, "a version"),
 )
 
 

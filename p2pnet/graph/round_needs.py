@@ -13,7 +13,7 @@ from p2pnet.graph.streaming import streamed_vnodes, streaming_bytes
 WEIGHT_BYTES = 4
 DELTA_BYTES = 1  # also of the mean of a round's updates, and of an update on the disk
 UPDATE_BYTES = 0.5  # on a link, where it is compressed
-COARSE_DELTA_BYTES = 0.6  # likewise, with a `delta_grain`
+COARSE_DELTA_BYTES = 0.6  # likewise, after inner loops; see `DELTA_GRAIN`
 
 DELTA_COPIES = 2  # that the aggregator uploads; other members serve the rest
 DELTAS_MAX = 3  # a peer that is further behind fetches the weights, which are no larger
@@ -66,8 +66,7 @@ def in_memory_bytes(graph: CompiledGraph) -> int:
 
 def sent_delta_bytes(graph: CompiledGraph) -> float:
     """The most bytes per trained value that a delta has on a link."""
-    is_coarse = graph.rules.delta_grain > 1 and not graph.has_gradient_rounds
-    return COARSE_DELTA_BYTES if is_coarse else DELTA_BYTES
+    return DELTA_BYTES if graph.has_gradient_rounds else COARSE_DELTA_BYTES
 
 
 def frozen_bytes(graph: CompiledGraph) -> int:
@@ -81,8 +80,6 @@ def copy_bytes(graph: CompiledGraph, training: int, storing: int) -> int:
     Args:
         training, storing: how many of those train the network, and how many cannot.
     """
-    if not graph.rules.quantizes_mean:
-        training, storing = 0, training + storing
     return DELTA_BYTES * min(DELTA_COPIES, training) + state_bytes(graph) * min(1, storing)
 
 
@@ -97,14 +94,13 @@ def least_memory_bytes(graph: CompiledGraph, tokens: int, *, aggregates: bool) -
 def volunteer_needs(graph: CompiledGraph, tokens: int = PACK_TOKENS) -> Needs:
     """The needs of a member that trains and verifies packs of this length."""
     values, frozen = trained_values(graph), frozen_bytes(graph)
-    start_bytes = WEIGHT_BYTES if graph.rules.publishes_weights else state_bytes(graph)
-    saved = 2 * (DELTA_BYTES - sent_delta_bytes(graph))  # it fetches a delta, and passes one on
-    moved = graph.rules.round_bytes - saved if graph.rounds else 0
+    # It fetches a delta, passes one on, and uploads its own update.
+    moved = 2 * sent_delta_bytes(graph) + DELTA_BYTES if graph.rounds else 0
     return Needs(
         memory_bytes=host_bytes(graph, tokens=tokens),
         least_memory_bytes=least_memory_bytes(graph, tokens, aggregates=False),
         disk_bytes=frozen + _STARTS_KEPT * (WEIGHT_BYTES + 2 * DELTA_BYTES) * values,
-        download_bytes=frozen + start_bytes * values,
+        download_bytes=frozen + WEIGHT_BYTES * values,
         round_bytes=round(_WITH_HEADERS * moved * values),
     )
 

@@ -53,7 +53,6 @@ from p2pnet.graph.draft import (
     Draft,
     Settings,
     TensorSpec,
-    least_version,
     usual_momentum,
     usual_warmup,
 )
@@ -257,7 +256,6 @@ class _Spec(_Model):
     trust: Annotated[list[StrictStr], BeforeValidator(_several)] = Field(default_factory=list)
     access: dict[StrictStr, Any] = Field(default_factory=dict)
     rounds: _Rounds | None = None
-    training_version: StrictInt | None = None  # the earliest that has the spec's features
     max_length: StrictInt = _DEFAULTS.max_length
 
 
@@ -406,8 +404,6 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
         if rounds.warmup is not None:
             raise SpecError("rounds: auto steps have their own warmup: leave it out, or give steps")
         rounds.steps = ROUND_STEPS
-    if spec.training_version is None:
-        spec.training_version = least_version(spec.optimizer.type, plans_steps=plans_steps)
     if spec.rounds is not None:
         if rounds.steps < 1:
             raise SpecError("rounds: a round has at least 1 step (DiLoCo's inner steps)")

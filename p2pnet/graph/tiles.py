@@ -1,7 +1,7 @@
 """Splits the large operations of one pack into tiles, which several workers compute. Sans-I/O.
 
 Tiles depend only on shapes, so the bits do not depend on who computes which. They differ from those
-of whole operations, so the formulas here are part of `training_version` 2.
+of whole operations, so a change of the formulas here raises `PROTOCOL_VERSION`.
 
 Matrix products, attention and the output layer are split. Norms, activations and Gated DeltaNet's
 recurrence stay on one worker.
@@ -11,16 +11,9 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from p2pnet.graph.compiled import CompiledGraph
-
 TILE_WORK_MIN = 1 << 24  # multiplications, about half a millisecond
 _COLUMNS = 512  # each tile reads the other operand again, which costs about 2 % at this width
 _ALIGNED = 32  # a group of quantized weights, and whole cache lines
-
-
-def is_tiled(graph: CompiledGraph) -> bool:
-    """Whether CPUs train the network in tiles."""
-    return graph.is_packed and graph.rules.has_tiles
 
 
 def tile_count(columns: int) -> int:

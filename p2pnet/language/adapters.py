@@ -26,7 +26,6 @@ from p2pnet.client.networks import access_of, has_guarded_states
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.submission import States
-from p2pnet.client.training_version import with_usual_version
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.graph import community_presets as presets
 from p2pnet.graph.adapters import Adaptation, adapter_name, adapters_of, usual_lr, with_adapters
@@ -112,10 +111,8 @@ async def adapt(
     if theirs and theirs.max_length != wanted.max_length and adaptation.max_length is None:
         with suppress(SpecError):  # it belongs to another model
             wanted = adapted(replace(adaptation, max_length=theirs.max_length))
-    is_planned = is_preset and not graph.rounds
-    wanted = await with_usual_version(
-        session, wanted, theirs, is_preset=is_planned, named=adaptation.training_version
-    )
+    if is_preset and not graph.rounds:
+        wanted = presets.with_planned_steps(wanted, theirs)
     if adaptation.lr is None:
         lr = usual_lr(wanted) if theirs is None else theirs.optimizer.config["lr"]
         config = {**wanted.optimizer.config, "lr": lr}

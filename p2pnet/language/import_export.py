@@ -21,16 +21,14 @@ from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import datasets
 from p2pnet.client.inference.held_release import ask_own_node
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training_version import outdated_peers
 from p2pnet.data.arrays import Samples
 from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, SpecError, UsageError
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
-from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
-from p2pnet.graph.draft import MATRICES, USUAL_CLIP_NORM, least_version
+from p2pnet.graph.draft import MATRICES, USUAL_CLIP_NORM
 from p2pnet.graph.packable import USUAL_MAX_LENGTH
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoints.checkpoint import Checkpoint, Preview
@@ -170,24 +168,6 @@ def network_of(
     if max_length:
         spec = {**spec, "max_length": max_length, "batch_max": 1}
     return load_spec({"name": name, "weights": kept, **spec, **settings}), plan
-
-
-async def usual_optimizer(
-    session: Session, name: str, existing: CompiledGraph | None, training_version: int | None
-) -> str:
-    """The optimizer's type for pre-training: Muon, if the peers that must know it do."""
-    if existing is not None:
-        return existing.optimizer.type
-    if training_version == 1:
-        return "AdamW"
-    if outdated := await outdated_peers(session, least_version(MUON)):
-        logger.warning(
-            "%d peer(s) run a version before 0.3.0, so %s will train with AdamW, which learns more "
-            "slowly than Muon: for Muon, update p2pnet on those peers and start anew",
-            len(outdated), name,
-        )  # fmt: skip
-        return "AdamW"
-    return MUON
 
 
 async def with_usual_training(

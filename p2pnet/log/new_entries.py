@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.versions import PROTOCOL_VERSION
 from p2pnet.hops.refusals import clip
 from p2pnet.log import compaction
 from p2pnet.log.entries import HOSTS_MAX
@@ -86,7 +87,7 @@ def new_commit(
         feeder: the peer id that trained the network.
         losses, journal: records for audits.
         contributions: the peers' work in a community's round.
-        untrained: the positions of the job that are left; only from training version 2 on.
+        untrained: the positions of the job that are left.
         unverified: the authors of the round's updates that nobody has replayed.
     """
     loss, correct, samples = result or (0.0, 0, 0)
@@ -103,6 +104,7 @@ def new_commit(
         contributions=contributions,
         untrained=[bound for each in untrained for bound in (each.start, each.stop)],
         unverified=with_unverified(history.commit, unverified, step),
+        protocol_version=PROTOCOL_VERSION,
     )
     named = None if log_replicas is None else sorted(log_replicas)
     return _sign(history, key, log_pb2.LogEntry(commit=commit), named)

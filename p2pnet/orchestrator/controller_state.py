@@ -230,15 +230,10 @@ class ControllerState:
         return next_log_replicas(
             history.network_id,
             history.log_replicas or parsed.keepers,
-            [*filter(self.can_read_log, staying)] or [self.key.peer_id],
+            staying or [self.key.peer_id],
             () if parsed.any_orchestrator else parsed.orchestrators,
             self.hosts.relayed,
         )
-
-    def can_read_log(self, peer_id: str) -> bool:
-        """Whether a peer knows the fields that commits have in the network's training version."""
-        member = self.hosts.members.get(peer_id)
-        return member is None or self.graph.training_version <= max(1, member.training_version)
 
     @property
     def lost_log_replica(self) -> str:

@@ -32,6 +32,4 @@ Some names are fixed by the protocol. A `Unit` is a peer's signed statement abou
 `repeated` is the result of a replay, and an `Inspection` asks to fetch or to compare an update.
 Throughout, `why` is the reason for which something is left out, and is empty if it is not, and
 `after` is the job's step from which a round starts.
-
-`p2pnet.graph.training_rules` has what differs between training versions.
 """

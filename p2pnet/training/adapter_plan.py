@@ -13,10 +13,9 @@ from p2pnet.base.memory_advice import join_advice
 from p2pnet.base.tasks import cancellable
 from p2pnet.base.units import format_size
 from p2pnet.client.session import Session
-from p2pnet.client.training_version import with_usual_version
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.graph.adapters import Adaptation, check_rehearsal, with_adapters
-from p2pnet.graph.community_presets import preset_adaptation
+from p2pnet.graph.community_presets import preset_adaptation, with_planned_steps
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed
 from p2pnet.graph.draft import PLANNED, WEIGHTS, Settings
@@ -74,11 +73,8 @@ async def plan_adapter(
     assert given is not None
     adaptation = preset_adaptation(await session.policy(), model.graph, given)
     graph = with_adapters(model.graph, adaptation)
-    graph = await with_usual_version(
-        session, graph, is_preset=adaptation != given, named=given.training_version
-    )
-    rounds = PLANNED if graph.plans_steps else adaptation.rounds
-    adaptation = replace(adaptation, rounds=rounds, training_version=graph.training_version)
+    if adaptation != given and with_planned_steps(graph).plans_steps:
+        adaptation, graph = replace(adaptation, rounds=PLANNED), with_planned_steps(graph)
     epoch = None if data is None else await _count(session, graph, data)
     batch_size = request.options.get("batch_size") or await usual_batch_size(
         session, graph, terms_of(**request.options), data, await session.look_up(graph.name)

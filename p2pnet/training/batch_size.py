@@ -18,6 +18,8 @@ from p2pnet.training.task_recipe import (
 )
 from p2pnet.v1 import log_pb2
 
+GRPO_BATCH_SIZE = 4  # prompts, each with a group of replies
+
 
 async def usual_batch_size(
     session: Session,

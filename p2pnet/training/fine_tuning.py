@@ -12,11 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
-from p2pnet.base.versions import TRAINING_VERSION_OF_0_5
 from p2pnet.client import auto_settings
 from p2pnet.client.log_reading import history_of
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training_version import latest_known, outdated_peers
 from p2pnet.data.mixtures import NoSamplesError
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import (
@@ -141,11 +139,7 @@ async def _with_task_lr(
 ) -> Adaptation:
     if not base.tokenizer or not (await data.table_names(session)).is_task:
         return given
-    if await outdated_peers(session, TRAINING_VERSION_OF_0_5):
-        return given
-    preset = preset_adaptation(await session.policy(), base, given)
-    version = given.training_version or TRAINING_VERSION_OF_0_5
-    graph = with_adapters(base, replace(preset, training_version=version))
+    graph = with_adapters(base, preset_adaptation(await session.policy(), base, given))
     return replace(given, lr=TASK_LR_FACTOR * usual_lr(graph)) if can_rehearse(graph) else given
 
 
@@ -175,8 +169,7 @@ async def _with_rounds_for_recipe(
     """Has a new adapter for conversations train in rounds, or warns that it cannot."""
     policy = await session.policy()
     graph = with_adapters(model.graph, preset_adaptation(policy, model.graph, given))
-    is_outdated = bool(await outdated_peers(session, TRAINING_VERSION_OF_0_5))
-    if not (graph.is_packed and graph.tokenizer) or (graph.rounds and not is_outdated):
+    if not (graph.is_packed and graph.tokenizer) or graph.rounds:
         return given
     is_task = (await data.table_names(session)).is_task
     batch_size = TASK_BATCH_SIZE if is_task else mode_of(graph).default_batch_size
@@ -187,13 +180,10 @@ async def _with_rounds_for_recipe(
     else:
         return given
     is_checked = given.check not in ("", OFF)
-    if is_outdated:
-        why = "some hosts run an earlier p2pnet"
-    elif given.rounds is not None or is_checked or given.replicas or given.training_version:
+    if given.rounds is not None or is_checked or given.replicas:
         why = "its settings make it train as a pipeline"
     else:
-        version = await latest_known(session, graph.name, TRAINING_VERSION_OF_0_5)
-        in_rounds = replace(given, rounds=PLANNED, training_version=version)
+        in_rounds = replace(given, rounds=PLANNED)
         if "error" not in await model.plan(session, in_rounds, batch_size):
             return in_rounds
         why = "no machine has room to train it in rounds"

@@ -20,7 +20,6 @@ from p2pnet.client.network_lookup import describe
 from p2pnet.client.networks import access_of
 from p2pnet.client.participation import participation
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training_version import warn_of_outdated_trainers
 from p2pnet.client.trusted_needs import check_trusted_can_train, why_disk_is_short
 from p2pnet.data.batching import batching_of
 from p2pnet.data.datasets import steps_of
@@ -31,7 +30,7 @@ from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
-from p2pnet.graph.lr_schedule import CONSTANT, WSD, parse_schedule, usual_schedule
+from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule, usual_schedule
 from p2pnet.graph.swarm_defaults import is_public_swarm
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.inspection.progress_view import progress_json
@@ -181,15 +180,6 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
     return terms
 
 
-def check_schedule(graph: CompiledGraph, terms: log_pb2.JobBegin) -> None:
-    """Raises UsageError if some peers that can train a network might not know a schedule."""
-    if terms.schedule.kind == WSD and not graph.rules.has_wsd:
-        raise UsageError(
-            f"the schedule wsd needs training version 3, but {graph.name} has version "
-            f"{graph.training_version}: use --schedule cosine"
-        )
-
-
 def preset_schedule(
     graph: CompiledGraph, terms: log_pb2.JobBegin, samples: int, options: TrainingOptions
 ) -> None:
@@ -290,7 +280,6 @@ async def begin(
         del terms.descriptors[:]
         terms.descriptors.extend(dataset.signed for dataset in unlisted)
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
-    await warn_of_outdated_trainers(session, graph)
     warn_of_long_warmup(terms)
     if access.in_community and not terms.HasField("objective"):
         warn_if_small(graph, terms, is_first=not status.HasField("job"))

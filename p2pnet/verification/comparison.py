@@ -45,6 +45,7 @@ from p2pnet.graph.packed import training_graph
 from p2pnet.graph.stages import Stage, stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.attestations import DigestRecorder
+from p2pnet.vnode.training.runner_options import RunnerOptions
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics, combined
 
@@ -123,8 +124,10 @@ def do_recompute(runner: StageRunner, task: Task, given: Mapping[str, Array]) ->
     sums: dict[Span, Array] = {}
     metrics: dict[int, list[Metrics]] = {}
     beside = runner.beside(task.vnode, step)
-    beside.statements, beside.shared = recorder, {task.vnode: task.shards}
-    beside.on_sums = lambda step, vnode, found: sums.update(found)
+    beside.shared = {task.vnode: task.shards}
+    beside.options = RunnerOptions(
+        recorder=recorder, on_sums=lambda step, vnode, found: sums.update(found)
+    )
     target = graph.tensor(TARGET)
     per_sample = 1 if task.packs or target.dtype.startswith("float") else math.prod(target.shape)
     for micro_batch in task.micro_batches(graph):

@@ -16,26 +16,21 @@ Borrow = Callable[[Callable[[], None], int], Sequence[Future[None]]]
 BORROW = ContextVar[Borrow | None]("borrow", default=None)
 JOIN = ContextVar[Callable[[Sequence[Future[None]]], object]]("join", default=wait)  # for them
 TILE_WORKERS = ContextVar[int]("tile_workers", default=0)  # see `tiling`
-FUSES_PRODUCTS = ContextVar[bool]("fuses_products", default=False)
-FUSES_LAYERS = ContextVar[bool]("fuses_layers", default=False)
+IS_FUSED = ContextVar[bool]("is_fused", default=False)  # likewise
 
 
 @contextmanager
-def tiling(
-    workers: int, *, fuses_products: bool = False, fuses_layers: bool = False
-) -> Iterator[None]:
+def tiling(workers: int, *, is_fused: bool = False) -> Iterator[None]:
     """Has this thread's layers compute in tiles, on up to this many workers; 0: without tiles.
 
-    For the flags, see `TrainingRules`.
+    With `is_fused`, short packs run in CPU kernels that also dequantize the weights.
     """
-    token, fuses_token = TILE_WORKERS.set(workers), FUSES_PRODUCTS.set(fuses_products)
-    layers_token = FUSES_LAYERS.set(fuses_layers)
+    workers_token, fused_token = TILE_WORKERS.set(workers), IS_FUSED.set(is_fused)
     try:
         yield
     finally:
-        TILE_WORKERS.reset(token)
-        FUSES_PRODUCTS.reset(fuses_token)
-        FUSES_LAYERS.reset(layers_token)
+        TILE_WORKERS.reset(workers_token)
+        IS_FUSED.reset(fused_token)
 
 
 def in_parallel(fn: Callable[[Item], T], items: Sequence[Item], width: int) -> list[T]:

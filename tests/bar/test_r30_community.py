@@ -62,22 +62,20 @@ FEW_ODDS = {"false": 300, "rounds": 10}
 
 
 @pytest.mark.parametrize(
-    ("version", "steps", "verifiers", "nodes", "rounds"),
+    ("steps", "verifiers", "nodes", "rounds"),
     [
-        (3, 2, 1, 15, 1),
-        (3, 1, 1, 15, 2),
-        pytest.param(3, 2, 3, 29, 2, marks=pytest.mark.release),
-        pytest.param(2, 2, 1, 15, 1, marks=pytest.mark.release),
-        pytest.param(1, 2, 1, 15, 1, marks=pytest.mark.release),
+        (2, 1, 15, 1),
+        (1, 1, 15, 2),
+        pytest.param(2, 3, 29, 2, marks=pytest.mark.release),
     ],
 )
 @pytest.mark.more
 def test_r30(
-    version: int, steps: int, verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure
+    steps: int, verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure
 ) -> None:
     if scale.as_written:
         nodes, rounds = 205, 3
-    options = {"version": version, "steps": steps, "verifiers": verifiers, "rounds": rounds}
+    options = {"steps": steps, "verifiers": verifiers, "rounds": rounds}
     report = community.SCENARIO.play(nodes, SEED, options)
     figure(report.text())
     assert report.failures == []
@@ -244,7 +242,6 @@ class Mutant:
     nodes: int = 29
     rounds: int = 10
     sybils: int = 0
-    version: int = 3
     tactic: Tactic | None = None  # of all colluders
 
 
@@ -261,14 +258,9 @@ MUTANTS = {
     "they hold the DHT's records": Mutant(
         "an eclipsed record", NodeDht, "extra_holders", lambda *_: (), rounds=1, sybils=20
     ),
-    "they aggregate": Mutant(
-        "false sum", Aggregation, "choose_aggregator", the_fastest_aggregates, version=1
-    ),
+    "they aggregate": Mutant("false sum", Aggregation, "choose_aggregator", the_fastest_aggregates),
     "they settle disputes": Mutant(
         "honest node is quarantined", Task, "referee_ruling", the_accuser_wins
-    ),
-    "they verify first updates": Mutant(
-        "first update counts", VerificationQueue, "open", nothing, version=1
     ),
     "newcomers pass a trial": Mutant(
         "first update counts",
@@ -303,9 +295,7 @@ MUTANTS = {
         lambda _, peer, seen: peer,
         15,
     ),
-    "one newcomer per IP group": Mutant(
-        "two peers of one IP group", Trust, "_represents", anyone, version=1
-    ),
+    "one newcomer per IP group": Mutant("two peers of one IP group", Trust, "_represents", anyone),
     "updates are held first": Mutant(
         "voids a round",
         PendingRound,
@@ -344,7 +334,7 @@ MUTANTS = {
         "over twice the median",
         trainer_slots,
         "capped",
-        lambda _, speeds, new: {peer: speed or 1.0 for peer, speed in speeds.items()},
+        lambda _, speeds: {peer: speed or 1.0 for peer, speed in speeds.items()},
     ),
     "the clock ends rounds": Mutant(
         "rounds do not end", RoundClock, "close_at", lambda *_: math.inf, nodes=20
@@ -372,7 +362,7 @@ def test_r30_mutant(rule: str, monkeypatch: pytest.MonkeyPatch, figure: Figure) 
     monkeypatch.setattr(CommunityTraining, "check", nothing)
     if mutant.name == "next_log_replicas":  # every replica checks this rule too
         monkeypatch.setattr(history, "why_untrusted", lambda *_: "")
-    options = {"rounds": mutant.rounds, "sybils": mutant.sybils, "version": mutant.version}
+    options = {"rounds": mutant.rounds, "sybils": mutant.sybils}
     if mutant.tactic is not None:
         options |= dict.fromkeys(("first_tactic", "last_tactic"), mutant.tactic.value)
     report = community.SCENARIO.play(mutant.nodes, SEED, options)

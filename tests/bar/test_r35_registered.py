@@ -42,7 +42,6 @@ MODEL = SPEC | {
     "max_length": CONTEXT,
     "rounds": {"steps": 4},
     "cut_every": 4,
-    "training_version": 3,
 }
 CHANGES = {
     "zero": np.zeros_like,

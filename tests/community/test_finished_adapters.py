@@ -58,23 +58,3 @@ async def test_a_node_with_room_for_one_trains_one_a_week(
 
         swarm.add("x", memory_limit_bytes=node.advertised_bytes)
         assert len(await club.replace(add="x", remove="a")) == 1 + weeks
-
-
-async def test_it_stays_hosted_for_a_member_that_cannot_have_it_loaded(
-    model: Path,  # noqa: F811
-    tmp_path: Path,
-) -> None:
-    async with FedSwarm(tmp_path, "ax") as swarm:
-        club, node = Club(swarm, "a"), swarm["a"]
-        swarm["x"].training_version = 3
-        base = await club.founder.import_model(model, name="lm")
-        adapter = await base.adapter(2, rounds=2, name="week0", training_version=3)
-        await adapter.begin_job(SAMPLES, batch_size=4)
-        await ended(adapter)
-        await club.kill("a")
-        swarm.restart(node.peer_id)
-        await asyncio.sleep(USED_S + FINISHED_S + 60)
-        assert await hosted(club) == {"lm", "week0"}
-        await club.kill("x")
-        await asyncio.sleep(60)
-        assert await hosted(club) == {"lm"}

@@ -88,9 +88,6 @@ def test_rounds_have_good_defaults() -> None:
     assert (graph.cut_every, load_spec(digits(rounds={"steps": 7})).cut_every) == (30, 7)
     assert from_json(graph.to_json()) == graph
     assert (plain.rounds, b"round" in plain.to_json()) == (0, False)  # as in earlier versions
-    # Commits hold the outer optimizer's state; each peer's inner optimizer is reset.
-    assert (graph.optimizer, plain.kept_optimizer) == (plain.optimizer, plain.optimizer)
-    assert graph.kept_optimizer.type == "SGD"
 
 
 def test_only_adam_warms_up_in_each_round_by_default() -> None:

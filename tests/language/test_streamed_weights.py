@@ -12,7 +12,6 @@ from model_families import MODELS, saved
 from random_states import random_state
 
 from p2pnet.base.keys import sha256
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.packing import pack
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
@@ -26,9 +25,9 @@ from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 
-def adapter_of(config: dict, weights: str, version: int = TRAINING_VERSION) -> CompiledGraph:
+def adapter_of(config: dict, weights: str) -> CompiledGraph:
     base = load_spec({**design(config).spec, "name": "m", "weights": weights})
-    return with_adapters(base, Adaptation(training_version=version))
+    return with_adapters(base, Adaptation())
 
 
 def llama(*sizes: int, is_tied: bool = False) -> dict:
@@ -52,8 +51,7 @@ def trained(graph: CompiledGraph, folder: Path | None, tokens: int, kernels: boo
         (folder / vnode).write_bytes(state)
         file = CheckedFile(partial(open, folder / vnode, "rb"), sha256(state))
         frozen.do_make_streamed(vnode, DiskState(file, window, layers[vnode]))
-    trainer = LocalTrainer(graph, {}, 0, frozen=frozen)
-    trainer.runner.fuses_products = True
+    trainer = LocalTrainer(graph, {}, 0, frozen=frozen, is_inner_loop=True)
     assert trainer.runner.recomputation.streams == (folder is not None)
     for x, y in np.random.default_rng(0).integers(0, 90, (2, 2, 2, tokens)):
         trainer.step(pack(graph, x, y))
@@ -76,12 +74,6 @@ def test_every_format_gives_the_same_bits(
 ) -> None:
     graph = adapter_of(llama(96, 64, 96, 4, 4, 2, is_tied=is_tied), weights)
     assert trained(graph, tmp_path, tokens, kernels) == trained(graph, None, tokens, kernels)
-
-
-@pytest.mark.medium
-def test_training_version_4_gives_the_same_bits_too(tmp_path: Path) -> None:
-    graph = adapter_of(llama(96, 64, 96, 2, 4, 2), "int4", version=4)
-    assert trained(graph, tmp_path, 9) == trained(graph, None, 9)
 
 
 @pytest.mark.more

@@ -69,8 +69,10 @@ async def test_rounds_wait_for_other_trusted_nodes_and_say_so(
     async def fail(*args: object) -> None:
         raise error
 
-    async with community(tmp_path, "ab", "xy") as swarm:
-        network = await start(swarm, 2, version=2)  # in which the aggregator always uploads
+    async with FedSwarm(tmp_path, "axy") as swarm:
+        swarm.add("b", advertised_bytes=0, hosting=False)  # so the aggregator uploads its states
+        swarm.found("ab")
+        network = await start(swarm, 2)
         await swarm.until(lambda: swarm.emitted("round_begun"))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(owner, method, fail)

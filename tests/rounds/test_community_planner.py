@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from planner_inputs import AFTER, AUTO, GRAPH, SECOND, ledger
+from planner_inputs import AFTER, AUTO, GRAPH, ledger
 
 from p2pnet.rounds.community.orchestrator.assumed_speeds import AssumedSpeeds
 from p2pnet.rounds.planning.community_planner import plan_community_round
@@ -21,12 +21,11 @@ ONE_STEP = replace(
     GRAPH,
     rounds=1,
     round_warmup=0,
-    training_version=3,
     optimizer=replace(GRAPH.optimizer, type="AdamW"),
 )
 
 
-def job_of(graph=SECOND, steps=10_000):
+def job_of(graph=GRAPH, steps=10_000):
     given = Conditions(speed=1.0, has_aggregator=True)
     return ledger(steps, graph, keeps_work=False).view(AFTER, given)
 
@@ -80,9 +79,8 @@ def test_a_single_volunteer_would_only_add_replays():
     assert (decision.passed_over, decision.prefetch.peers_max) == (("x",), 0)
 
 
-@pytest.mark.parametrize("graph", [GRAPH, SECOND], ids=["version 1", "version 2"])
-def test_a_short_job_has_a_slot_for_each_sample_of_its_batch(graph):
-    plan = decide(job_of(graph, 100), {f"x{number}": USUAL for number in range(20)}).outcome
+def test_a_short_job_has_a_slot_for_each_sample_of_its_batch():
+    plan = decide(job_of(GRAPH, 100), {f"x{number}": USUAL for number in range(20)}).outcome
     assert list(plan.idle.values()) == [Idle.NO_SLOT] * 13
 
 
@@ -122,7 +120,7 @@ def test_rounds_stay_long_while_machines_fetch_the_weights_over_a_slow_link():
 
 def short_job(steps_left=50):
     """A job of 50 steps, on machines that need 4 s for a sample and 3 s for a round's overhead."""
-    job = job_of(replace(AUTO, training_version=4), 50)
+    job = job_of(AUTO, 50)
     return replace(
         job,
         conditions=replace(job.conditions, speed=0.25, overhead_s=3.0),
@@ -192,9 +190,7 @@ def random_machine(rng):
     return busy(machine, rng.random()) if rng.random() < 0.4 else machine
 
 
-@pytest.mark.parametrize(
-    "graph", [GRAPH, SECOND, AUTO, ONE_STEP], ids=["version 1", "fixed", "auto", "gradients"]
-)
+@pytest.mark.parametrize("graph", [GRAPH, AUTO, ONE_STEP], ids=["fixed", "auto", "gradients"])
 def test_every_machine_trains_or_has_a_reason_and_planning_changes_nothing(graph):
     rng = random.Random(0)
     for _ in range(50):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from community_rounds import (
     start_job,
     tamper,
     train,
+    trainers,
 )
 from job_swarm import User, ended, submitted
 from memory_swarm import Node
@@ -64,7 +66,7 @@ async def test_volunteers_gain_standing_and_talk_only_to_trusted_nodes(
         tamper(monkeypatch, swarm["x"], lambda request, _: asked.append(request))
         network = await start_job(swarm)
         await assert_job_succeeds(swarm, network)
-        assert counted(swarm) == ["abxyz"] * 5
+        assert (len(counted(swarm)), trainers(swarm)) == (5, "abxyz")
         assert await standings(swarm, network) == {
             **dict.fromkeys("ab", "trusted"), **dict.fromkeys("xyz", "standing")
         }  # fmt: skip
@@ -75,11 +77,13 @@ async def test_volunteers_gain_standing_and_talk_only_to_trusted_nodes(
             for ref in entry.commit.states.values():
                 assert sorted(swarm.names(ref.holders)) == ["a", "b"]
         credits = {swarm.names([row["peer_id"]])[0]: row for row in await network.credits()}
-        assert [credits[name]["updates"] for name in "abxyz"] == [5] * 5
-        assert sum(row["replays"] for row in credits.values()) == 15
+        updates = Counter("".join(counted(swarm)))
+        assert {name: row["updates"] for name, row in credits.items()} == updates
+        replays = sum(1 + updates[name] for name in "xyz")  # with their trials
+        assert sum(row["replays"] for row in credits.values()) == replays
         cost = (await network.status()).volunteers
         assert cost.trained_samples == sum(row["samples"] for row in credits.values())
-        assert cost.verified_samples == sum(credits[name]["samples"] for name in "xyz")
+        assert cost.verified_samples == sum(1 + credits[name]["samples"] for name in "xyz")
 
 
 @pytest.mark.more
@@ -102,7 +106,7 @@ async def test_a_volunteer_that_loads_for_several_rounds_joins(tmp_path: Path) -
         network = await packed(swarm)
         await network.begin_job(tokens(), epochs=2, batch_size=2)
         assert (await ended(network))["state"] == DONE
-        assert (counted(swarm)[:2], counted(swarm)[-1]) == (["a", "a"], "ax")
+        assert (counted(swarm)[:2], trainers(swarm)) == (["a", "a"], "ax")
 
 
 @pytest.mark.more
@@ -115,7 +119,7 @@ async def test_another_trusted_node_aggregates_if_the_orchestrator_cannot(
     async with community(tmp_path, "ab", "x") as swarm:
         tamper(monkeypatch, swarm["a"], refuse)
         await train(await submitted(swarm, **ROUNDS, hosts_min=1), 2)
-        assert set(counted(swarm)) == {"bx"}
+        assert trainers(swarm) == "bx"
 
 
 @pytest.mark.more
@@ -158,9 +162,9 @@ async def test_a_crowd_of_idle_members_causes_no_more_scans(
         for number in range(300):
             controller.feed(MemberJoined(keypair_of(f"absent {number}").peer_id, None))
         began = asyncio.get_running_loop().time()
-        await train(network, 2)
+        await train(network)
         seconds = asyncio.get_running_loop().time() - began
-        assert counted(swarm)[-1] == "axy"
+        assert trainers(swarm) == "axy"
         assert len(scans) < 100 + 4 * seconds / coordinator.BATCH_EVERY_S
 
 
@@ -169,15 +173,14 @@ async def test_a_trusted_node_trains_alone(tmp_path: Path) -> None:
         await assert_job_succeeds(swarm, await start_job(swarm))
 
 
-@pytest.mark.parametrize(("when", "rounds"), first([("with-standing", 1), ("always", 0)]))
-async def test_false_updates_never_count(tmp_path: Path, when: str, rounds: int) -> None:
+@pytest.mark.parametrize("when", first(["with-standing", "always"]))
+async def test_false_updates_never_count(tmp_path: Path, when: str) -> None:
     async with community(tmp_path) as swarm:
         cheat(swarm["x"], when)
         network = await start_job(swarm)
         await assert_job_succeeds(swarm, network)
         assert quarantined(swarm) == ["x"]
-        assert sum("x" in names for names in counted(swarm)) == rounds
-        assert counted(swarm)[-1] == "ayz"
+        assert trainers(swarm) == "ayz"
         (row,) = await network.quarantined()
         assert (row["peer_id"], row["times"]) == (swarm["x"].peer_id, 1)
 
@@ -189,7 +192,7 @@ async def test_a_language_model_trains_every_sample_once(tmp_path: Path) -> None
         network = await packed(swarm)
         await network.begin_job(tokens(), epochs=2, batch_size=4)
         assert (await ended(network))["state"] == DONE
-        assert (quarantined(swarm), counted(swarm)[-1]) == (["x"], "ayz")
+        assert (quarantined(swarm), trainers(swarm)) == (["x"], "ayz")
         assert (await network.status()).volunteers.trained_samples == 96
 
 
@@ -239,8 +242,8 @@ async def test_an_invented_fingerprint_costs_the_standing(
         assert (quarantined(swarm), await network.quarantined()) == ([], []), "without blame"
         assert (row["standing"], bool(row["until_ms"])) == ("newcomer", True)
         reasons = [e["reason"] for e in swarm.emitted("repeated") if e["peer"] == x.peer_id]
-        assert reasons == ["", verification_task.NOT_REPRODUCED, "", "", ""]
-        assert ["x" in names for names in counted(swarm)] == [not why for why in reasons]
+        assert set(reasons[1:]) == {verification_task.NOT_REPRODUCED}
+        assert (reasons[0], trainers(swarm)) == ("", "ayz"), "it has passed only its trial"
 
 
 @pytest.mark.more
@@ -248,7 +251,7 @@ async def test_machines_that_round_differently_agree(tmp_path: Path) -> None:
     async with community(tmp_path, verifiers=2) as swarm:
         await emulate_rounding(swarm, x="exact")
         await assert_job_succeeds(swarm, await start_job(swarm))
-        assert counted(swarm)[-1] == "axyz"
+        assert trainers(swarm) == "axyz"
         assert not any(event["reason"] for event in swarm.emitted("repeated"))
 
 
@@ -287,9 +290,13 @@ def _fails(node: Node, request: Request, reply: Reply) -> None:
 async def test_a_majority_that_does_not_deliver_stops_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: Any, why: str
 ) -> None:
+    def after_its_trial(node: Node, request: Request, reply: Reply) -> None:
+        if request.has_standing:
+            fault(node, request, reply)
+
     async with community(tmp_path, "a", "xy") as swarm:
         for node in (swarm["x"], swarm["y"]):
-            tamper(monkeypatch, node, lambda *call, node=node: fault(node, *call))
+            tamper(monkeypatch, node, partial(after_its_trial, node))
         async with asyncio.timeout(ROUND_STALL_S / 3):
             await assert_job_succeeds(swarm, await start_job(swarm))
         assert set(counted(swarm)) == {"a"}
@@ -321,15 +328,15 @@ async def test_a_bad_verifier_costs_the_author_nothing(
         ids = {swarm[author].peer_id: (swarm[by].peer_id,) for author, by in ring.items()}
         monkeypatch.setattr(verifier_draw, "draw_verifiers", lambda *_: ids)
         await assert_job_succeeds(swarm, await start_job(swarm))
-        assert all("yz" in names for names in counted(swarm)[1:])
+        assert {"y", "z"} <= set(trainers(swarm))
+        assert not [e for e in swarm.emitted("left_out") if e["peer"] != x.peer_id]
         assert quarantined(swarm) == ["x"] * (fault == "echoes")
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("version", [1, 2])
-async def test_sampling_verifies_less_and_catches_a_cheater(tmp_path: Path, version: int) -> None:
+async def test_sampling_verifies_less_and_catches_a_cheater(tmp_path: Path) -> None:
     async with community(tmp_path, check="auto") as swarm:
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=version)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         await train(network, 14)
         cost = (await network.status()).volunteers
         assert 0 < cost.verified_samples < 0.4 * cost.trained_samples

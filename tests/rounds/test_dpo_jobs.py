@@ -107,6 +107,3 @@ async def test_what_cannot_run_is_refused_before_a_job_begins(tmp_path: Path) ->
             with pytest.raises(UsageError, match=message):
                 await network.train(given, **options)
             assert await network.job() is None
-        swarm["a"].training_version = 1
-        with pytest.raises(UsageError, match="update p2pnet on"):
-            await adapter.train(data, objective="dpo")

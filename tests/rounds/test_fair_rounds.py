@@ -137,15 +137,13 @@ def notice_of(node: Node) -> tuple[str, str, str]:
 
 @virtual
 @pytest.mark.more
-@pytest.mark.parametrize("version", [1, 2])
-@pytest.mark.ci_cases("2")
 async def test_a_faulty_trusted_node_is_left_out_until_it_computes_correctly(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with community(tmp_path, "abc", "xy") as swarm:
         is_broken = [True]
         miscount(monkeypatch, swarm["a"], lambda: is_broken)
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=version)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         await train(network, 3)
         assert swarm.names([each["peer"] for each in swarm.emitted("referee_faulty")]) == ["a"]
         assert (quarantined(swarm), "a" in counted(swarm)[-1]) == ([], False)
@@ -165,7 +163,7 @@ async def test_a_sole_referee_that_contradicts_everybody_lifts_its_quarantines(
     async with community(tmp_path) as swarm:
         is_broken = [True]
         miscount(monkeypatch, swarm["a"], lambda: is_broken)
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=2)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         await train(network, 2)
         assert await network.quarantined() == []
         assert unlifted((await swarm.log_of(network.info.network_id)).verdicts) == []
@@ -183,7 +181,7 @@ async def test_a_quarantined_node_learns_why_and_until_when(tmp_path: Path) -> N
     async with community(tmp_path, "a", "") as swarm:
         cheat(x := swarm.add("x", ip="9.9.9.1"))
         slow_down(swarm["a"], 1.0)
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=2)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         await train(network, 2)
         neighbour = swarm.add("y", ip="9.9.9.2")
         await train(network, 2)
@@ -199,16 +197,15 @@ async def test_a_quarantined_node_learns_why_and_until_when(tmp_path: Path) -> N
 
 @virtual
 @pytest.mark.more
-@pytest.mark.parametrize("version", [1, 2])
 async def test_other_software_takes_a_trial_and_loses_nothing_by_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with community(tmp_path, "a", "xy") as swarm:
         x, y, software = swarm["x"], swarm["y"], dict[str, str]()
         own = property(lambda self: software.get(self._swarm.keypair.peer_id, "first"))
         monkeypatch.setattr(RoundTrainer, "software", own)
         miscount(monkeypatch, x, lambda: x.peer_id in software)
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=version)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         await train(network, 2)
         software |= {x.peer_id: "changes results", y.peer_id: "harmless"}
         swarm.events.clear()
@@ -229,8 +226,13 @@ async def test_software_that_is_declared_after_the_assignment_never_counts(
 ) -> None:
     async with community(tmp_path, "a", "xy") as swarm:
         invent = lambda unit: setattr(unit, "software", "mine")  # noqa: E731
-        tamper(monkeypatch, x := swarm["x"], lambda _, reply: resign(x, reply.unit, invent))
-        await train(await submitted(swarm, **ROUNDS, hosts_min=1), 2)
+        x = swarm["x"]
+        tamper(
+            monkeypatch,
+            x,
+            lambda asked, reply: asked.has_standing and resign(x, reply.unit, invent),
+        )
+        await train(await submitted(swarm, **ROUNDS, hosts_min=1))
         assert "x" not in "".join(counted(swarm))
         assert "has not passed a trial" in swarm.emitted("left_out")[0]["reason"]
 
@@ -318,14 +320,14 @@ def test_fast_machines_work_alone_if_one_is_trusted(
 
 
 async def job_on(
-    path: Path, seconds: dict[str, float], version: int, batch_size: int = 4, epochs: int = 6
+    path: Path, seconds: dict[str, float], batch_size: int = 4, epochs: int = 6
 ) -> FedSwarm:
     """Runs a job on machines that need these seconds for a sample. The first is trusted."""
     async with community(path, "a", "".join(seconds)[1:]) as swarm:
         await emulate_rounding(swarm)
         for name, each in seconds.items():
             slow_down(swarm[name], each)
-        network = await packed(swarm, training_version=version)
+        network = await packed(swarm)
         await network.begin_job(tokens(), epochs=epochs, batch_size=batch_size)
         assert (await ended(network))["state"] == DONE
         return swarm
@@ -333,15 +335,13 @@ async def job_on(
 
 @virtual
 @pytest.mark.more
-@pytest.mark.parametrize("version", [1, 2])
-@pytest.mark.ci_cases("2")
 async def test_a_slow_volunteer_is_not_suspended(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     missed = list[str]()
     monkeypatch.setattr(roster.Roster, "missed", lambda _, group: missed.append(group))
     monkeypatch.setattr("p2pnet.rounds.planning.round_sizes.SEQUENTIAL_STEPS_MIN", 1)
-    swarm = await job_on(tmp_path, {**dict.fromkeys("awxy", 1.5), "z": 7.5}, version)
+    swarm = await job_on(tmp_path, {**dict.fromkeys("awxy", 1.5), "z": 7.5})
     assert missed == []
     assert Counter("".join(counted(swarm)))["z"] >= 3
 
@@ -352,7 +352,7 @@ async def test_a_slow_trusted_node_does_not_train_alone_with_batches_of_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pnet.rounds.planning.round_sizes.SEQUENTIAL_STEPS_MIN", 1)
-    swarm = await job_on(tmp_path, {"a": 4.0, "x": 1.0, "y": 1.0}, 1, batch_size=1, epochs=1)
+    swarm = await job_on(tmp_path, {"a": 4.0, "x": 1.0, "y": 1.0}, batch_size=1, epochs=1)
     assert "xy" in counted(swarm)
     assert "a" not in counted(swarm)
 

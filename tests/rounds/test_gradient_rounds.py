@@ -21,7 +21,7 @@ from virtual_time import InlineCompute
 from p2pnet.client.log_reading import history_of
 from p2pnet.data.packing import pack, trained_tokens, with_shared_prefixes
 from p2pnet.data.token_samples import IGNORED
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.errors import MalformedError
 from p2pnet.graph.adapters import Adaptation, usual_lr, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.lr_schedule import Schedule, usual_schedule
@@ -45,7 +45,7 @@ __all__ = ["committed"]
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 ADAMW = {"lr": 0.01, "weight_decay": 0.1, "betas": [0.8, 0.9]}
-PLAIN = language_graph(max_length=CONTEXT, optimizer={"type": "AdamW", **ADAMW}, training_version=3)
+PLAIN = language_graph(max_length=CONTEXT, optimizer={"type": "AdamW", **ADAMW})
 ONE_STEP = replace(PLAIN, rounds=1)
 
 
@@ -60,8 +60,7 @@ def llama(width: int) -> CompiledGraph:
 
 def gradient_of(packs: list[Any]) -> np.ndarray:
     """The gradient of the summed loss, as one vector."""
-    trainer = LocalTrainer(replace(PLAIN, clip_norm=0.0), {}, 0)
-    trainer.runner.shares_prefixes = True
+    trainer = LocalTrainer(replace(PLAIN, clip_norm=0.0), {}, 0, is_inner_loop=True)
     list(trainer.passes(packs, applies=False))
     return np.concatenate([*map(np.ravel, trainer.gradients(trainer.metrics.samples).values())])
 
@@ -103,7 +102,7 @@ def test_a_new_job_and_a_longer_round_discard_the_moments() -> None:
 
 @pytest.mark.parametrize(("is_single", "factor"), [(True, 1), (False, 2.25)])
 def test_an_adapters_single_update_gets_no_momentum(is_single: bool, factor: float) -> None:
-    adapter = with_adapters(PLAIN, Adaptation(rounds="auto", training_version=3))
+    adapter = with_adapters(PLAIN, Adaptation(rounds="auto"))
     ones = np.ones((4, 64), np.float32)
     state = encode_state({"param.w": 0 * ones, "opt.w.momentum_buffer": 3 * ones}, 10)
     optimizer = OuterOptimizer(adapter, 10, 20, is_single=is_single)
@@ -129,14 +128,11 @@ async def test_trusted_nodes_repeat_the_outer_step_of_a_single_update(
     assert repeated == [True] * 3
 
 
-@pytest.mark.parametrize(
-    ("version", "is_alone", "least", "most"),
-    [(5, True, 0, 0.02), (5, False, 0.1, 0.4), (4, True, 0.1, 0.4)],
-)
+@pytest.mark.parametrize(("is_alone", "least", "most"), [(True, 0, 0.02), (False, 0.1, 0.4)])
 async def test_an_only_trainer_hardly_rounds_its_gradient(
-    version: int, is_alone: bool, least: float, most: float
+    is_alone: bool, least: float, most: float
 ) -> None:
-    graph = replace(ONE_STEP, training_version=version)
+    graph = ONE_STEP
     trainer, data = LocalTrainer(replace(PLAIN, clip_norm=0.0), {}, 0), batch(5)
     start = RoundStart(graph, 0, trainer.states())
     assigned = replace(Assignment.of((range(5),), 1, 1), is_gradient=True, is_alone=is_alone)
@@ -149,14 +145,14 @@ async def test_an_only_trainer_hardly_rounds_its_gradient(
     assert least < np.linalg.norm(found - exact) / np.linalg.norm(exact) < most
 
 
-@pytest.mark.parametrize(("version", "is_fine"), [(4, False), (5, True)])
-def test_the_outer_step_hardly_rounds_a_single_update(version: int, is_fine: bool) -> None:
-    graph = with_adapters(PLAIN, Adaptation(rounds="auto", training_version=version))
+@pytest.mark.parametrize("is_single", [False, True])
+def test_the_outer_step_hardly_rounds_a_single_update(is_single: bool) -> None:
+    graph = with_adapters(PLAIN, Adaptation(rounds="auto"))
     update = np.random.default_rng(0).standard_normal((4, 256), np.float32)
-    optimizer = OuterOptimizer(graph, 10, 20, is_single=True)
+    optimizer = OuterOptimizer(graph, 1, 20, 1, is_single=is_single)
     state = encode_state({"param.w": 0 * update}, 10)
     new, _ = optimizer.apply("v", state, lambda key: quantize(update))
-    assert (np.std(view_state(new)[0]["param.w"] + update) < 0.02) == is_fine
+    assert (np.std(view_state(new)[0]["param.w"] + update) < 0.02) == is_single
 
 
 def test_the_gradients_of_unequal_shares_add_up_to_the_batchs() -> None:
@@ -205,7 +201,7 @@ def test_the_next_plan_uses_the_measured_lengths() -> None:
 
 
 def test_a_small_round_of_several_steps_is_divided_by_tokens_too() -> None:
-    adapter = with_adapters(llama(576), Adaptation(rounds="auto", training_version=3))
+    adapter = with_adapters(llama(576), Adaptation(rounds="auto"))
     rounds = ledger(30, adapter, keeps_work=False)
     tokens = [60 if at < 10 else 4 for at in rounds.upcoming]
     rounds.measured(tokens)
@@ -219,17 +215,12 @@ def test_a_small_round_of_several_steps_is_divided_by_tokens_too() -> None:
 
 
 def test_the_first_samples_tell_the_planner_their_length() -> None:
-    adapter = with_adapters(llama(576), Adaptation(rounds="auto", training_version=3))
+    adapter = with_adapters(llama(576), Adaptation(rounds="auto"))
     rounds = ledger(4, adapter, keeps_work=False)
     assumed = rounds.view(AFTER, Conditions()).work.usual_speed
     assert rounds.upcoming == list(range(4 * BATCH))
     rounds.measured([1] * BATCH)
     assert rounds.view(AFTER, Conditions()).work.usual_speed > assumed
-
-
-def test_earlier_versions_keep_their_rounds_of_one_inner_step() -> None:
-    plan = begin(ledger(4, replace(ONE_STEP, training_version=2)), AFTER, peers(2))
-    assert [each.is_gradient for each in plan.values()] == [False, False]
 
 
 def test_a_gradient_of_several_steps_is_refused() -> None:
@@ -240,7 +231,7 @@ def test_a_gradient_of_several_steps_is_refused() -> None:
 
 @pytest.mark.parametrize(
     ("overhead_s", "was_gradient", "is_gradient"),
-    [(1, None, True), (3, None, False), (3, True, True), (4, True, False), (1, False, False)],
+    [(0.5, None, True), (1, None, False), (1, True, True), (2, True, False), (0.5, False, False)],
 )
 def test_overhead_decides_the_kind_of_round(
     overhead_s: float, was_gradient: bool | None, is_gradient: bool
@@ -260,25 +251,21 @@ def test_the_usual_schedule_warms_up_holds_and_falls() -> None:
 
 
 @pytest.mark.more
-async def test_only_a_new_network_gets_that_schedule(tmp_path: Path) -> None:
+async def test_that_schedule_is_the_default(tmp_path: Path) -> None:
     async with imported(tmp_path) as (_, base):
-        new = await base.adapter(2, rounds=20)
-        old = await base.adapter(2, rounds=20, name="old", training_version=2)
-        for network, options, expected in (
-            (new, {}, Schedule("wsd", 1)),
-            (new, {"warmup": 0}, Schedule("wsd")),
-            (new, {"schedule": "constant"}, Schedule()),
-            (old, {}, Schedule()),
+        network = await base.adapter(2, rounds=20)
+        for options, expected in (
+            ({}, Schedule("wsd", 1)),
+            ({"warmup": 0}, Schedule("wsd")),
+            ({"schedule": "constant"}, Schedule()),
         ):
             await network.train(texts(20), batch_size=1, **options)
             assert schedule_of(begun((await network.status()).job.begin)) == expected
-        with pytest.raises(UsageError, match="use --schedule cosine"):
-            await old.train(texts(20), schedule="wsd")
 
 
 @pytest.mark.parametrize(("width", "lr"), [(64, 1e-3), (576, 1e-3), (2048, 3e-4), (4096, 2e-4)])
 def test_a_wider_model_gets_a_lower_rate(width: int, lr: float) -> None:
-    assert usual_lr(with_adapters(llama(width), Adaptation(rounds=1, training_version=3))) == lr
+    assert usual_lr(with_adapters(llama(width), Adaptation(rounds=1))) == lr
 
 
 @pytest.mark.more
@@ -286,7 +273,6 @@ async def test_only_a_new_adapter_with_that_schedule_gets_the_higher_rate(tmp_pa
     async with imported(tmp_path) as (_, base):
         for options, lr in (
             ({"name": "new", "rounds": 20}, 1e-3),
-            ({"name": "old", "rounds": 20, "training_version": 2}, 2e-4),
             ({"name": "synchronous", "rounds": 0}, 2e-4),
             ({"name": "given", "rounds": 20, "lr": 2e-4}, 2e-4),
             ({"name": "given", "rounds": 20}, 2e-4),
@@ -342,18 +328,13 @@ async def test_objectives_train_in_rounds_of_one_step(
 
 
 @pytest.mark.parametrize(
-    ("version", "given", "sizes"),
-    [
-        (3, {}, (4, 4, 128)),
-        (2, {}, (8, 8, 256)),
-        (3, {"group_size": 8, "batch_size": 2}, (2, 8, 128)),
-    ],
+    ("given", "sizes"), [({}, (4, 4, 128)), ({"group_size": 8, "batch_size": 2}, (2, 8, 128))]
 )
-async def test_grpo_samples_less_by_default_in_new_networks(
-    tmp_path: Path, version: int, given: dict[str, int], sizes: tuple[int, ...]
+async def test_grpo_samples_little_by_default(
+    tmp_path: Path, given: dict[str, int], sizes: tuple[int, ...]
 ) -> None:
     async with imported(tmp_path) as (_, base):
-        adapter = await base.adapter(2, rounds=2, training_version=version)
+        adapter = await base.adapter(2, rounds=2)
         await adapter.begin_job(prompts(range(8)), objective="grpo", reward="json", **given)
         begin = (await history_of(adapter._network.session, adapter._network.info)).job.begin
     assert (begin.batch_size, begin.objective.group_size, begin.objective.reply_tokens) == sizes

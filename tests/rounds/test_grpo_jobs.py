@@ -115,8 +115,8 @@ async def test_a_forger_is_quarantined(
 async def test_a_machine_that_cannot_sample_is_left_out_without_blame(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has trained the job before, and an earlier version is never asked."""
-    async with imported(tmp_path, "axyz", trusted="a") as (swarm, base):
+    """It has trained the job before."""
+    async with imported(tmp_path, "axy", trusted="a") as (swarm, base):
         unable = [swarm["y"].host.compute]
 
         async def check_as(self: InnerLoop, objective: Any) -> None:
@@ -126,7 +126,6 @@ async def test_a_machine_that_cannot_sample_is_left_out_without_blame(
                 objective.check_machine(self._frozen)
 
         monkeypatch.setattr(InnerLoop, "check", check_as)
-        swarm["z"].training_version = 1
         for node in swarm.nodes.values():
             slow_down(node, 0.5)
         adapter = await base.adapter(2, rounds=2)

@@ -14,6 +14,7 @@ from community_rounds import (
     standings,
     start_job,
     train,
+    trainers,
 )
 from invited_machines import ban, claim, invite, revoke
 from job_swarm import ended
@@ -38,11 +39,11 @@ async def test_each_seat_behind_one_address_has_its_own_standing(tmp_path: Path)
         assert await claim(swarm, secret, left_out) == "SEATED"
         assert await claim(swarm, secret, "the cheater's new key") == "FULL"
         await train(network)
-        assert counted(swarm)[-1] == "awyz"
+        assert trainers(swarm, -5) == "awyz"
 
         await revoke(swarm)
         await train(network, 2)
-        assert len(counted(swarm)[-1]) == 2, "the subnet has one standing again"
+        assert len(trainers(swarm, -2)) == 2, "the subnet has one standing again"
 
 
 @pytest.mark.release

@@ -13,7 +13,7 @@ from typing import Any
 import other_device as stand_in
 import pytest
 import torch
-from community_rounds import community, counted, quarantined
+from community_rounds import community, quarantined, trainers
 from community_rounds import train as train_rounds
 from job_swarm import submitted
 from memory_client import MemorySession
@@ -122,11 +122,11 @@ async def test_a_volunteer_counts_with_its_gpu_and_after_it_is_full(
         for name in "ay":
             await swarm[name].host.compute.ensure_fingerprint()
         network = await submitted(swarm, **ROUNDS, hosts_min=1, nodes=DROPOUT)
-        await train_rounds(network, 2)
-        assert (compute.device, counted(swarm)[-1]) == (DEVICE, "axy")
+        await train_rounds(network)
+        assert (compute.device, trainers(swarm)) == (DEVICE, "axy")
         run_out_of_memory(monkeypatch, 10)
-        await train_rounds(network, 3)
-        assert (compute.device, counted(swarm)[-1]) == ("cpu", "axy")
+        await train_rounds(network)
+        assert (compute.device, trainers(swarm, -2)) == ("cpu", "axy")
         assert compute.fingerprint == swarm["a"].host.compute.fingerprint
         assert not any(event["reason"] for event in swarm.emitted("repeated"))
 
@@ -288,6 +288,6 @@ async def test_a_community_of_macs_trains(tmp_path: Path, add_gpu: Any) -> None:
         async with community(tmp_path, volunteers="xy") as swarm:
             for name in "axy":
                 add_gpu(swarm[name])
-            await train_rounds(await submitted(swarm, **ROUNDS, hosts_min=1), 2)
-            assert counted(swarm)[-1] == "axy"
+            await train_rounds(await submitted(swarm, **ROUNDS, hosts_min=1))
+            assert trainers(swarm) == "axy"
             assert not any(event["reason"] for event in swarm.emitted("repeated"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import threading
 import tracemalloc
 from collections.abc import Mapping
@@ -23,14 +24,17 @@ from p2pnet.hops.tensors import Array, compressed, quantize_int8
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.rounds.algorithm import inner_loop
 from p2pnet.rounds.algorithm.assignments import Assignment
+from p2pnet.rounds.algorithm.buckets import Bucket
 from p2pnet.rounds.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.rounds.algorithm.outer_step import (
+    OuterStep,
     apply_outer_step,
     encode_pseudo_gradient,
     local_graph,
+    parameter_changes,
     trained,
 )
-from p2pnet.rounds.algorithm.update_weights import weights_of
+from p2pnet.rounds.algorithm.update_weights import pseudo_gradient_weights
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
@@ -76,27 +80,35 @@ def test_pseudo_gradient_and_outer_step_do_not_copy_whole_states() -> None:
         tracemalloc.stop()
 
 
-def test_outer_step_matches_torch_with_momentum_warm_up() -> None:
-    here = states(0)
-    params = {name: torch.tensor(array) for name, array in weights(here).items()}
-    sgd = torch.optim.SGD(params.values(), lr=1.0, momentum=0.8, nesterov=True)
+def test_outer_optimizer_matches_torch_with_momentum_warm_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Bucket, "quantize", lambda self, values, *_: self.split(values))
+    monkeypatch.setattr(Bucket, "dequantize", Bucket.join)
+    means = np.random.default_rng(0).standard_normal((6, 64), np.float32)
+    param, state = torch.zeros(64), encode_state({f"{PARAM}w": 0 * means[0]}, 0)
+    sgd = torch.optim.SGD([param], lr=1.0, momentum=0.8, nesterov=True)
     for number, momentum in enumerate((1e-9, 1 / 2, 2 / 3, 3 / 4, 0.8, 0.8)):
-        sgd.param_groups[0]["momentum"] = momentum
-        updates = {peer: (count, update(peer, here, states(number + 7 * count)))
-                   for peer, count in (("a", 1), ("b", 3))}  # fmt: skip
-        changes = {}
-        for peer, (_, data) in updates.items():  # each peer's result alone, without momentum
-            plain = small_graph(rounds={"steps": 3, "momentum": 0.0})
-            after = weights(apply_outer_step(plain, here, {peer: (1, data)}, 3)[0])
-            changes[peer] = {name: array - after[name] for name, array in weights(here).items()}
-        for name, param in params.items():
-            param.grad = torch.tensor(changes["a"][name] / 4 + changes["b"][name] * 3 / 4)
+        sgd.param_groups[0]["momentum"], param.grad = momentum, torch.tensor(means[number])
         sgd.step()
-        here, invalid = apply_outer_step(GRAPH, here, updates, 3 * number + 3)
-        assert not invalid
-        assert all(decode_state(data)[1] == 3 * number + 3 for data in here.values())
-        for name, array in weights(here).items():
-            np.testing.assert_allclose(array, params[name], rtol=1e-4, atol=1e-4)
+        optimizer = OuterOptimizer(GRAPH, 3 * number, 3 * number + 3)
+        state, _ = optimizer.apply("v", state, {f"v/{PARAM}w": means[number]}.__getitem__)
+        tensors, step = decode_state(state)
+        assert step == 3 * number + 3
+        np.testing.assert_allclose(tensors[f"{PARAM}w"], param, rtol=1e-4, atol=1e-4)
+
+
+def test_updates_are_averaged_by_their_samples() -> None:
+    here = states(0)
+    updates = {peer: (n, update(peer, here, states(7 * n))) for peer, n in (("a", 1), ("b", 3))}
+    a, b = (np.concatenate([*parameter_changes(GRAPH, here, data)]) for _, data in updates.values())
+    outer = OuterStep(OuterOptimizer(GRAPH, 0, 3), here)
+    for peer, (size, data) in updates.items():
+        outer.inspect(peer, size, io.BytesIO(data))
+    for vnode, state in here.items():
+        outer.apply(vnode, state)
+    mean = np.concatenate([*parameter_changes(GRAPH, here, encode_state(outer.mean, 3))])
+    np.testing.assert_allclose(mean, a / 4 + 3 * b / 4, atol=np.abs(mean).max() / 127)
 
 
 def test_the_order_of_updates_does_not_matter() -> None:
@@ -122,11 +134,18 @@ def test_an_invalid_update_is_left_out_by_all() -> None:
 
 def test_huge_update_is_clipped_to_twice_the_others() -> None:
     samples = dict.fromkeys("abc", 4)
-    assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 600.0})["c"] == pytest.approx(2.4 / 1800)
-    assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 2.0}) == dict.fromkeys("abc", 1 / 3)
+    assert pseudo_gradient_weights(samples, {"a": 1.0, "b": 1.2, "c": 600.0})["c"] == pytest.approx(
+        2.4 / 1800
+    )
+    assert pseudo_gradient_weights(samples, {"a": 1.0, "b": 1.2, "c": 2.0}) == dict.fromkeys(
+        "abc", 1 / 3
+    )
     # A tiny update does not clip the others, and with two updates neither is clipped.
-    assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 1e-9})["a"] == 1 / 3
-    assert weights_of({"a": 1, "b": 3}, {"a": 1.0, "b": 900.0}) == {"a": 0.25, "b": 0.75}
+    assert pseudo_gradient_weights(samples, {"a": 1.0, "b": 1.2, "c": 1e-9})["a"] == 1 / 3
+    assert pseudo_gradient_weights({"a": 1, "b": 3}, {"a": 1.0, "b": 900.0}) == {
+        "a": 0.25,
+        "b": 0.75,
+    }
 
 
 def test_statistics_are_averaged() -> None:
@@ -238,11 +257,9 @@ def test_rare_tokens_get_small_steps_and_frequent_ones_bounded_steps() -> None:
     np.testing.assert_allclose(params["other"], -0.2, rtol=1e-3)
 
 
-@pytest.mark.parametrize(("version", "is_reset"), [(2, False), (3, True)])
-def test_a_new_job_begins_without_momentum(version: int, is_reset: bool) -> None:
-    graph = replace(GRAPH, training_version=version)
+def test_a_new_job_begins_without_momentum() -> None:
     updates = {"a": (1, update("a", states(0), states(1)))}
-    moving, _ = apply_outer_step(graph, states(0), updates, 30, 27)
+    moving, _ = apply_outer_step(GRAPH, states(0), updates, 30, 27)
     resting = {
         vnode: encode_state({k: v for k, v in decode_state(state)[0].items() if PARAM in k}, 30)
         for vnode, state in moving.items()
@@ -250,29 +267,26 @@ def test_a_new_job_begins_without_momentum(version: int, is_reset: bool) -> None
 
     def is_same(job_after: int) -> bool:
         first, second = (
-            weights(apply_outer_step(graph, each, updates, 33, 30, job_after)[0])
+            weights(apply_outer_step(GRAPH, each, updates, 33, 30, job_after)[0])
             for each in (moving, resting)
         )
         return all(np.array_equal(first[name], second[name]) for name in first)
 
-    assert is_same(job_after=30) == is_reset
+    assert is_same(job_after=30)
     assert not is_same(job_after=0), "a resumed job keeps it"
 
 
-@pytest.mark.parametrize(
-    ("version", "digest"),
-    [(1, "42c475467a295fcd"), (2, "d24015f551dbcfe4"), (3, "b06e35b0944d8ab5")],
-)
-def test_the_outer_step_of_a_version_never_changes(version: int, digest: str) -> None:
-    graph, here = replace(GRAPH, training_version=version), states(0)
+def test_the_outer_step_is_unchanged() -> None:
+    """See `test_recorded_arithmetic`."""
+    here = states(0)
     for step in (3, 6, 9):
         updates = {peer: (n, update(peer, here, states(n))) for n, peer in enumerate("abc", step)}
-        here, _ = apply_outer_step(graph, here, updates, step, step - 3)
-    assert sha256(b"".join(here.values())).hex()[:16] == digest
+        here, _ = apply_outer_step(GRAPH, here, updates, step, step - 3)
+    assert sha256(b"".join(here.values())).hex()[:16] == "1e7f2396db1ec4cd"
 
 
 def test_a_delta_is_as_small_as_planned_and_its_errors_cancel_over_rounds() -> None:
-    graph = replace(GRAPH, training_version=4, round_momentum=0.0)
+    graph = replace(GRAPH, round_momentum=0.0)
     mean = np.random.default_rng(0).standard_normal(1 << 16, np.float32)
     quantized = np.frombuffer(quantize_int8(mean), np.uint8)
     state, errors = encode_state({f"{PARAM}w": np.zeros_like(mean)}, 0), []

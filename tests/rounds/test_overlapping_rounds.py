@@ -1,10 +1,9 @@
-"""A community's rounds in training version 2: they overlap, and move only what has changed."""
+"""A community's rounds: they overlap, and move only what has changed."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -127,7 +126,7 @@ async def test_half_train_while_the_others_verify(
 @pytest.mark.medium
 async def test_a_network_without_a_max_length_trains(tmp_path: Path) -> None:
     async with community(tmp_path, "ab", "xy") as swarm:
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=2)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         await network.begin_job(classes(), epochs=4, batch_size=16)
         await assert_job_succeeds(swarm, network)
         assert await standings(swarm, network) == {
@@ -200,27 +199,6 @@ async def test_rounds_go_on_during_validation_which_sees_only_commits(tmp_path: 
         assert len(scored) > 2
         assert {*scored} <= {event["step"] for event in swarm.emitted("committed")}
         assert "d" not in order(swarm)
-
-
-@pytest.mark.more
-async def test_an_outdated_volunteer_is_told_to_update(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with community(tmp_path, "a", "xy") as swarm:
-        asked: list[Request] = []
-        tamper(monkeypatch, swarm["x"], lambda request, _: asked.append(request))
-        members, old = FedSwarm.members, swarm["x"].peer_id
-
-        def with_an_old_one(self: Any) -> Any:
-            return [
-                replace(m, training_version=0) if m.peer_id == old else m for m in members(self)
-            ]
-
-        monkeypatch.setattr(FedSwarm, "members", with_an_old_one)
-        network = await start(swarm, 1)
-        await succeeds(network)
-        row = (await rows(swarm, network))["x"]
-        assert (asked, row["why"], row["until_ms"]) == ([], roster.OUTDATED, None)
 
 
 def doubled(states: dict[str, bytes]) -> dict[str, bytes]:

@@ -1,4 +1,4 @@
-"""Jobs in training version 2: rounds of planned length, and every sample once despite restarts."""
+"""Rounds of planned length, and every sample once despite restarts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def test_samples_that_a_peer_left_are_trained_after_a_restart(
     async with FedSwarm(tmp_path, "abcde") as swarm:
         for node in swarm.nodes.values():
             slow_down(node, 3.0)
-        network = await packed(swarm, training_version=2)
+        network = await packed(swarm)
         await network.begin_job(data(120), batch_size=BATCH)
         await swarm.until(lambda: swarm["b"].host.compute.steps == 1)
         swarm.kill(sorted(swarm[name].peer_id for name in "bcde")[0])  # its samples leave a gap
@@ -57,16 +57,6 @@ async def test_train_says_what_would_make_it_faster(tmp_path: Path, committed: R
     said = [notice for notice in notices if not notice.startswith("waiting")]
     assert said == ["more machines would make it faster"]
     assert positions_in(committed) == list(range(200))
-
-
-async def test_outdated_member_does_not_replicate_the_log(tmp_path: Path) -> None:
-    async with FedSwarm(tmp_path, "abc") as swarm:
-        swarm["b"].training_version = swarm["c"].training_version = 0
-        network = await packed(swarm, training_version=2)
-        await network.begin_job(data(16), batch_size=BATCH)
-        assert (await ended(network))["state"] == DONE
-        history = await history_of(network._client.session, network.info)
-        assert history.log_replicas == (swarm["a"].peer_id,)
 
 
 @pytest.mark.parametrize("bounds", [[3], [5, 3], range(2 * UNTRAINED_MAX + 2)])

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from planner_inputs import AFTER, AUTO, BATCH, GRAPH, SECOND, begin, ledger, peers, unit
+from planner_inputs import AFTER, AUTO, BATCH, GRAPH, begin, ledger, peers, unit
 from tiny_language import CONTEXT, language_graph
 
 from p2pnet.errors import MalformedError
@@ -42,11 +42,9 @@ def test_each_peer_adds_a_batch_to_a_step_of_a_long_job(number: int) -> None:
     assert [plan["p0"].step_of(inner) for inner in (0, 29)] == [1, 1 + 29 * number]
 
 
-@pytest.mark.parametrize(
-    ("version", "number", "is_alone"), [(5, 1, True), (5, 2, False), (4, 1, False)]
-)
-def test_an_only_trainer_is_told_so(version: int, number: int, is_alone: bool) -> None:
-    plan = begin(ledger(1000, replace(GRAPH, training_version=version)), AFTER, peers(number))
+@pytest.mark.parametrize(("number", "is_alone"), [(1, True), (2, False)])
+def test_an_only_trainer_is_told_so(number: int, is_alone: bool) -> None:
+    plan = begin(ledger(1000), AFTER, peers(number))
     assert [each.is_alone for each in plan.values()] == [is_alone] * number
     assert Assignment.from_proto(plan["p0"].to_proto()) == plan["p0"]
 
@@ -93,7 +91,7 @@ def commit_of(rounds: WholeBatches, step: int) -> log_pb2.Commit:
     return log_pb2.Commit(step=step, untrained=bounds)
 
 
-@pytest.mark.parametrize("graph", [SECOND, AUTO], ids=["fixed", "auto"])
+@pytest.mark.parametrize("graph", [GRAPH, AUTO], ids=["fixed", "auto"])
 @pytest.mark.parametrize("seed", range(2))
 def test_takeovers_neither_skip_nor_repeat_samples(graph: CompiledGraph, seed: int) -> None:
     rng, steps = random.Random(seed), 3000
@@ -117,13 +115,10 @@ def test_takeovers_neither_skip_nor_repeat_samples(graph: CompiledGraph, seed: i
     assert trained == Counter(range(steps * BATCH))
 
 
-def test_only_a_commit_of_this_job_in_version_2_has_untrained_samples() -> None:
-    rounds = ledger(100)
-    plan = begin(rounds, AFTER, peers(2))
-    rounds.conclude([unit(plan["p1"])], peers(2))
-    assert rounds.untrained == ()
+def test_only_a_commit_of_this_job_has_untrained_samples() -> None:
+    plan = begin(ledger(100), AFTER, peers(2))
     earlier = log_pb2.Commit(step=AFTER, untrained=[400, 800])
-    assert begin(ledger(100, SECOND, earlier), AFTER, peers(2)) == plan
+    assert begin(ledger(100, GRAPH, earlier), AFTER, peers(2)) == plan
 
 
 def test_too_many_ranges_are_recorded_without_their_smallest_gaps() -> None:
@@ -206,7 +201,7 @@ def test_status_says_why_a_short_job_gains_less(steps: int, number: int, note: s
 )
 def test_rounds_of_one_step_do_not_call_a_long_job_short(number: int, note: str) -> None:
     graph = language_graph(max_length=CONTEXT, rounds={"steps": 1}, optimizer={"type": "AdamW"})
-    rounds = ledger(100_000, replace(graph, training_version=4))
+    rounds = ledger(100_000, graph)
     begin(rounds, AFTER, peers(number))
     assert rounds.plan.is_gradient
     assert rounds.plan.note == note
@@ -249,32 +244,27 @@ def test_each_epoch_has_every_sample_in_a_new_order() -> None:
         at(range(40, 49))
 
 
-@pytest.mark.parametrize(
-    ("version", "steps", "for_rate"), [(3, 100, 1), (3, 2000, 2), (3, 10_000, 4), (2, 100, 4)]
-)
-def test_muons_rate_grows_with_whole_batches(version: int, steps: int, for_rate: int) -> None:
-    graph = replace(
-        GRAPH, optimizer=replace(GRAPH.optimizer, type="Muon"), training_version=version
-    )
+@pytest.mark.parametrize(("steps", "for_rate"), [(100, 1), (2000, 2), (10_000, 4)])
+def test_muons_rate_grows_with_whole_batches(steps: int, for_rate: int) -> None:
+    graph = replace(GRAPH, optimizer=replace(GRAPH.optimizer, type="Muon"))
     plan = begin(ledger(steps, graph), AFTER, peers(4))
     assert [each.peers for each in plan.values()] == [for_rate] * 4
 
 
 @pytest.mark.parametrize(
-    ("version", "times_usual", "steps", "for_rate"),
+    ("times_usual", "steps", "for_rate"),
     [
-        (5, 0.5, 100, 8),
-        (5, 1.0, 100, 8),
-        (5, 1.2, 100, 4),
-        (5, TASK_LR_FACTOR, 100, 1),
-        (5, TASK_LR_FACTOR, 4000, 4),
-        (4, TASK_LR_FACTOR, 100, 8),
+        (0.5, 100, 8),
+        (1.0, 100, 8),
+        (1.2, 100, 4),
+        (TASK_LR_FACTOR, 100, 1),
+        (TASK_LR_FACTOR, 4000, 4),
     ],
 )
 def test_sharing_a_batch_does_not_raise_an_adapters_high_rate(
-    version: int, times_usual: float, steps: int, for_rate: int
+    times_usual: float, steps: int, for_rate: int
 ) -> None:
-    base, usual = GRAPH, Adaptation(rounds=30, max_length=CONTEXT, training_version=version)
+    base, usual = GRAPH, Adaptation(rounds=30, max_length=CONTEXT)
     lr = times_usual * usual_lr(with_adapters(base, usual))
     plan = begin(ledger(steps, with_adapters(base, replace(usual, lr=lr))), AFTER, peers(8))
     assert [each.peers for each in plan.values()] == [for_rate] * 8
@@ -286,7 +276,7 @@ def test_sharing_a_batch_does_not_raise_an_adapters_high_rate(
 def test_a_jobs_own_rate_counts_instead_of_the_adapters(
     of_spec: float, of_job: float, for_rate: int
 ) -> None:
-    adaptation = Adaptation(rounds=30, max_length=CONTEXT, training_version=5)
+    adaptation = Adaptation(rounds=30, max_length=CONTEXT)
     usual = usual_lr(with_adapters(GRAPH, adaptation))
     graph = with_adapters(GRAPH, replace(adaptation, lr=of_spec * usual))
     plan = begin(ledger(100, graph, lr=of_job * usual), AFTER, peers(8))

@@ -58,7 +58,7 @@ async def test_only_conversations_get_the_defaults(
     async with imported(tmp_path) as (swarm, base):
         slow_down(swarm["a"], 100.0)
         new = await base.adapter(2, rounds="auto")
-        old = await base.adapter(2, rounds="auto", training_version=3, name="old")
+        pipeline = await base.adapter(2, name="pipeline")
         for network, data, options, expected in (
             (new, conversations(4), {}, (60, 4)),
             (new, conversations(80), {}, (160, 4)),
@@ -66,7 +66,6 @@ async def test_only_conversations_get_the_defaults(
             (new, conversations(20), {"epochs": 2}, (6, 4)),
             (new, conversations(501), {}, (1008, 4)),
             (new, [{"text": "a document"}], {}, (1, None)),
-            (old, conversations(4), {}, (1, None)),
         ):
             caplog.clear()
             steps = await network.begin_job(data, **DEFAULTS | options)
@@ -75,14 +74,14 @@ async def test_only_conversations_get_the_defaults(
                 in caplog.text
             )
             assert ". They take " in caplog.text
-            assert ('"auto" does not apply' in caplog.text) == (network is old)
+            assert '"auto" does not apply' not in caplog.text
             assert (steps, (await network.job()).get("rehearsal")) == expected
             await network.stop_job()
         await new.begin_job(conversations(20), epochs="auto", validation=conversations(1, "soon"))
         assert begun((await new.status()).job.begin).validate_every == 12
         for network, options, message in (
             (new, {"rehearsal": 2}, "another job trains the network"),
-            (old, {"rehearsal": 2}, "training version 4"),
+            (pipeline, {"rehearsal": 2}, "adapter that trains in rounds"),
             (new, {"rehearsal": 2, "objective": "dpo"}, "leave out it or --objective"),
             (new, {"rehearsal": 0.5}, "0 to 1024 conversations"),
         ):
@@ -105,12 +104,7 @@ async def test_an_open_swarm_uses_rounds_to_rehearse_or_says_why_not(
 
         assert await has_rounds("talks", conversations(4))
         assert not await has_rounds("texts", [{"text": "a document"}])
-        swarm["a"].training_version = 4
-        assert await has_rounds("earlier", conversations(4))
         assert "cannot rehearse" not in caplog.text
-        swarm["a"].training_version = 3
-        assert not await has_rounds("outdated", conversations(4))
-        assert "cannot rehearse, since some hosts run an earlier p2pnet" in caplog.text
         made = await base.adapter(rounds="auto")
         assert (await base.adapter()).info.network_id == made.info.network_id
 
@@ -234,8 +228,7 @@ async def test_volunteers_rehearse_and_only_a_cheater_is_blamed(tmp_path: Path) 
         for node in swarm.nodes.values():
             slow_down(node, 0.5)
         cheat(swarm["z"], "with-standing")
-        swarm["w"].training_version = 3
         adapter = await base.adapter(2, lr=0.01, rounds=1)
         await adapter.train(conversations(48), batch_size=4, rehearsal=2)
         assert quarantined(swarm) == ["z"]
-        assert set("".join(counted(swarm))) & set("wxy") == {"x", "y"}
+        assert set("".join(counted(swarm))) & set("wxy") == set("wxy")

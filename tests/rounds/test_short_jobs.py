@@ -33,7 +33,7 @@ async def test_the_founder_begins_while_volunteers_are_loading(tmp_path: Path) -
         slow_down(swarm["a"], 0.1)
         for name in "xy":
             swarm[name].host.compute.warm = once(partial(asyncio.sleep, LOADING_S))  # type: ignore[method-assign]
-        network = await packed(swarm, nodes=PARTLY_FROZEN, training_version=2)
+        network = await packed(swarm, nodes=PARTLY_FROZEN)
         await network.begin_job(data(), batch_size=4)
         began = now()
         while not swarm.emitted("round_begun"):  # noqa: ASYNC110
@@ -67,7 +67,7 @@ async def test_members_drop_their_work_when_a_job_is_ended(tmp_path: Path, comma
     async with community(tmp_path, "a", "xy") as swarm:
         for name in "axy":
             slow_down(swarm[name], 2.0)
-        network = await packed(swarm, training_version=3)
+        network = await packed(swarm)
         await network.begin_job(data(), batch_size=4, epochs=100)
         await swarm.until(lambda: len(swarm.emitted("round_begun")) >= 3)
         await getattr(network, command)()

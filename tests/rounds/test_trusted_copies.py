@@ -47,15 +47,14 @@ async def holders_after_a_job(swarm: FedSwarm, network: AsyncNetwork) -> str:
     return names
 
 
-@pytest.mark.parametrize(("version", "receivers"), [(2, 2), (3, 0)])
 @pytest.mark.medium
-async def test_states_are_uploaded_only_before_version_3(
-    tmp_path: Path, uploads: Counter[str], version: int, receivers: int
+async def test_states_are_not_uploaded_to_nodes_that_train(
+    tmp_path: Path, uploads: Counter[str]
 ) -> None:
     async with community(tmp_path, "abc", "") as swarm:
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=version)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         assert await holders_after_a_job(swarm, network) == "abc"
-        assert len(uploads) == receivers
+        assert not uploads
 
 
 @pytest.mark.more
@@ -75,7 +74,7 @@ async def test_only_a_node_that_cannot_train_gets_uploads(
 
     async with community(tmp_path, "abc", "") as swarm:
         tamper(monkeypatch, swarm["c"], refuse)
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=3)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         assert await holders_after_a_job(swarm, network) == holders
         assert swarm.names(list(uploads)) == receivers
 
@@ -89,13 +88,13 @@ async def test_commits_go_on_without_a_node_that_cannot_fetch_the_mean(
 
     async with community(tmp_path, "abc", "") as swarm:
         monkeypatch.setattr(swarm["c"].blobs, "open", fail)
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=3)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         assert await holders_after_a_job(swarm, network) == "ab"
 
 
 async def test_a_job_that_cannot_fit_on_a_disk_is_refused(tmp_path: Path) -> None:
     async with community(tmp_path, "ab", "") as swarm:
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=3)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         graph = await network.graph()
         swarm["b"].disk_bytes = trusted_needs(graph, trainers=0).disk_bytes
         plan = await auto_settings.plan(network._client.session, graph, BATCH)
@@ -108,7 +107,7 @@ async def test_a_job_that_cannot_fit_on_a_disk_is_refused(tmp_path: Path) -> Non
 
 async def test_other_data_counts_against_the_disk_and_its_own_does_not(tmp_path: Path) -> None:
     async with community(tmp_path, "a", "") as swarm:
-        network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=3)
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
         node, other = swarm["a"], "ab" * 16
         node.disk_bytes = node.store.bytes_max = 1 << 20
         await network.register_data(data())

@@ -384,28 +384,9 @@ def test_without_a_referee_nothing_counts_and_nobody_is_blamed() -> None:
     assert core.advance(READY, core.deadline()) == [Ruling(task, verification_task.UNDECIDED)]
 
 
-def test_trainer_slots_are_drawn_anew_with_a_trusted_node_and_few_newcomers() -> None:
-    rng, seen = random.Random(1), set[str]()
-    standing, new = ([f"{kind}{at}" for at in range(200)] for kind in "sn")
-    for _ in range(60):
-        drawn = trainer_slots.draw_trainers(["T", "U"], standing, new, 64, rng)
-        assert len({*drawn}) == 64
-        assert drawn[0] in "TU"
-        assert sum(peer in new for peer in drawn) == 2 * trainer_slots.NEWCOMERS_PER_TRUSTED
-        seen.update(drawn)
-    assert seen >= {*standing}
-    assert trainer_slots.draw_trainers(["T"], standing, new, 1, rng) == ["T"]
-
-
 def test_a_share_is_at_most_twice_the_median() -> None:
-    speeds = {"a": 1.0, "b": 1.0, "fast": 1e9, "unknown": 0.0, "new": 1e9}
-    assert trainer_slots.capped(speeds, ["new"]) == {
-        "a": 1,
-        "b": 1,
-        "fast": 2,
-        "unknown": 1,
-        "new": 0.5,
-    }
+    speeds = {"a": 1.0, "b": 1.0, "fast": 1e9, "unknown": 0.0}
+    assert trainer_slots.capped(speeds) == {"a": 1, "b": 1, "fast": 2, "unknown": 1}
 
 
 def test_quick_volunteers_do_not_end_a_round_and_slow_ones_do_not_prolong_it() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,9 @@ from round_jobs import ROUND, STEPS, assert_job_succeeds, data, start_job
 from rounding_emulation import emulate_rounding
 from virtual_time import InlineCompute
 
+from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.log import new_entries
 from p2pnet.rounds.algorithm import outer_step
 from p2pnet.rounds.open_swarm.verification import RoundVerification
 from p2pnet.rounds.open_swarm.worker import OpenSwarmWorker
@@ -97,7 +100,7 @@ async def test_peer_with_a_unique_fingerprint_is_verified_too(tmp_path: Path) ->
 async def test_audit_names_the_first_wrong_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pnet.training.audit.round_replayer.ComputePool", InlineCompute)
+    monkeypatch.setattr("p2pnet.training.audit.audit.ComputePool", InlineCompute)
     async with FedSwarm(tmp_path, "abc") as swarm:
         await emulate_rounding(swarm)
         swarm["c"].host.faults.make_runner = faulty_runner(lambda: ("state", STEPS - 2))
@@ -172,3 +175,29 @@ async def test_first_two_ready_peers_do_not_only_verify_each_other(
         assert pools[0] == list("abcd")
         assert counted(swarm)[0]
         assert quarantined(swarm) == []
+
+
+@pytest.mark.more
+async def test_audit_replays_only_the_commits_of_todays_rules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pnet.training.audit.audit.ComputePool", InlineCompute)
+    async with FedSwarm(tmp_path, "ab") as swarm:
+        await emulate_rounding(swarm)
+        with monkeypatch.context() as patch:
+            patch.setattr(new_entries, "PROTOCOL_VERSION", 0)  # as before 0.7.0
+            network = await start_job(swarm)
+            await ended(network)
+        with pytest.raises(UsageError, match=rf"rules up to step {STEPS},.*p2pnet 0\.6\.0 can"):
+            await network.audit(data())
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                network._network, "_graph", replace(await network.graph(), training_version=5)
+            )
+            assert (await network.audit(data())).verdict == "same"
+
+        await network.begin_job(data(), batch_size=16)
+        last = STEPS + (await ended(network))["steps"]
+        assert (await network.audit(data())).verdict == "same"
+        with pytest.raises(UsageError, match=f"pass --commits {STEPS}:{last}"):
+            await network.audit(data(), commits=(0, last))

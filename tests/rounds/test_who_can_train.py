@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from community_rounds import community, counted, start_job
+from community_rounds import community, start_job, trainers
 from job_swarm import FedSwarm, ended, submitted
 from memory_client import MemorySession
 from round_jobs import ROUNDS, data
@@ -31,7 +31,7 @@ async def test_a_trusted_node_without_memory_is_never_asked_to_train(tmp_path: P
         server = swarm.add("s", advertised_bytes=0, hosting=False)
         swarm.found("as")
         await ended(await start_job(swarm))
-        assert counted(swarm)[-1] == "axy"
+        assert trainers(swarm) == "axy"
         assert "PNode/Round" not in {c.method for c in swarm.sent_calls if c.to == server.peer_id}
 
 

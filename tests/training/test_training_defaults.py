@@ -125,27 +125,15 @@ async def test_only_pretraining_defaults_to_muon(model: Path, tmp_path: Path) ->
         tuned = await client.import_model(model, name="a", train=["norm"], optimizer={"lr": 0.5})
         chosen = await new.adapter(2, lr=0.5, name="chosen", optimizer="muon")
         for network, expected in (
-            (new, ("Muon", 2)),
-            (tuned, ("AdamW", 1)),
-            (await new.adapter(2, lr=0.5), ("AdamW", 1)),
-            (chosen, ("Muon", 2)),
-            (await new.adapter(2, lr=0.5, name="chosen"), ("Muon", 2)),
+            (new, "Muon"),
+            (tuned, "AdamW"),
+            (await new.adapter(2, lr=0.5), "AdamW"),
+            (chosen, "Muon"),
+            (await new.adapter(2, lr=0.5, name="chosen"), "Muon"),
         ):
             graph = await network.graph()
-            assert (graph.optimizer.type, graph.training_version) == expected
+            assert graph.optimizer.type == expected
             assert graph.optimizer.config["lr"] == 0.5
-        assert frozen(await new.graph(), "release").training_version == 1
+        assert frozen(await new.graph(), "release").optimizer.type == "SGD"
         with pytest.raises(SpecError, match="optimizer is AdamW or Muon, not 'sgd'"):
             await new.adapter(2, name="other", optimizer="sgd")
-
-
-async def test_pretraining_with_older_peers_gets_and_keeps_adamw(
-    model: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with MemorySwarm(tmp_path, "ab") as swarm, InMemory(swarm, tmp_path) as client:
-        for version in (1, 2):
-            swarm["b"].training_version = version
-            graph = await (await client.import_model(model, name="lm", from_scratch=True)).graph()
-            assert (graph.optimizer.type, graph.optimizer.config["lr"]) == ("AdamW", 0.001)
-            assert graph.training_version == 1
-        assert caplog.text.count("1 peer(s) run a version before 0.3.0, so lm will train") == 1

@@ -24,6 +24,7 @@ from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.training.audit import audit
 from p2pnet.training.audit.audited_run import Audit, AuditedRun
 from p2pnet.training.batches import validate_batch
+from p2pnet.training.data.intake import recognize
 from p2pnet.training.data.network_data import NetworkData
 from p2pnet.v1 import common_pb2
 from p2pnet.verification.attempts import TensorOrder
@@ -91,8 +92,22 @@ async def test_faulty_host_is_quarantined(
 async def audited(session: Any, network: Any, steps: list[int], **settings: Any) -> Audit:
     handle = NetworkHandle(SimpleNamespace(session=session), network)
     handle._graph = packed_graph(**settings)
-    run = AuditedRun(NetworkData(handle), lambda epoch: map(batch, steps))
+    run = AuditedRun(NetworkData(handle), await recognize(lambda epoch: map(batch, steps)))
     return await audit.audit(run, (0, len(steps)))
+
+
+@virtual
+@pytest.mark.medium
+async def test_audit_refuses_commits_that_had_no_tiles(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pnet.log.new_entries.PROTOCOL_VERSION", 0)  # as before 0.7.0
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        session = MemorySession(swarm)
+        network = await submit(session, swarm["a"].peer_id, 1)
+        await train(session, network, STEPS)
+        with pytest.raises(UsageError, match=r"earlier rules.*p2pnet 0\.6\.0 can"):
+            await audited(session, network, [1, 2])
 
 
 @virtual

@@ -11,7 +11,6 @@ from typing import Any
 import click
 
 from p2pnet.base.text import decode_text
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.cli.options import (
     PEER,
     WEIGHT_FORMAT,
@@ -41,7 +40,7 @@ class _Steps(Integer):
 
 _IMPORT_SECTIONS = {
     "The model": "--name --context --weights --chat-template --draft-model --base-model",
-    "Training": "--train --max-length --optimizer --lr --rounds --check --training-version",
+    "Training": "--train --max-length --optimizer --lr --rounds --check",
     "Pre-training": "--from-scratch --tokenizer --seed",
 }
 
@@ -82,12 +81,6 @@ _IMPORT_SECTIONS = {
     "--rounds", type=_Steps(0), default=None, metavar="STEPS",
     help="Train in rounds (DiLoCo) of this many steps. `auto` chooses their length, and is the "
     "default in a community; 0 trains without rounds.",
-)  # fmt: skip
-@option(
-    "--training-version", type=Integer(1, TRAINING_VERSION), default=None, metavar="N",
-    advanced=True,
-    help="The version of the training algorithm. Earlier ones follow the rules of earlier "
-    "releases, and train more slowly.",
 )  # fmt: skip
 @option(
     "--check", type=click.Choice(["off", "auto", "all"]), default=None, advanced=True,

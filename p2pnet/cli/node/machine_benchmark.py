@@ -196,7 +196,7 @@ def _model(width: int, layers: int, **settings: Any) -> tuple[CompiledGraph, dic
         "num_attention_heads": width // 64,
     }  # fmt: skip
     if "train" in settings:
-        settings |= {"training_version": 2, "optimizer": {"type": "AdamW", "lr": 1e-3}}
+        settings["optimizer"] = {"type": "AdamW", "lr": 1e-3}
     weights = _HashedWeights({"config.json": json.dumps(config)}, 0)
     graph, plan = network_of(weights, "benchmark", **settings)
     return graph, dict(States(graph, weights, plan))

@@ -16,9 +16,10 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.state_upload import Delta, LazyState, held_state
 from p2pnet.data.labels import NAMELESS
 from p2pnet.graph.adapters import adapters_of
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, Optimizer
 from p2pnet.graph.compiler import changed, draft_of, from_json
-from p2pnet.graph.draft import FORWARD_ONLY, TRAIN, Settings, least_version
+from p2pnet.graph.draft import FORWARD_ONLY, TRAIN, Settings
 from p2pnet.graph.spec import with_access
 from p2pnet.graph.swarm_defaults import inherited_access
 from p2pnet.language.export.base_model import named
@@ -66,8 +67,8 @@ def merged_graph(graph: CompiledGraph, name: str, weights: str = "") -> Compiled
 
 
 def _optimizer(graph: CompiledGraph) -> Optimizer:
-    """A frozen network's optimizer is unused, but earlier versions must be able to parse it."""
-    return graph.optimizer if least_version(graph.optimizer.type) == 1 else Optimizer("SGD", {})
+    """A frozen network's optimizer is unused, but stored releases have hashed this choice."""
+    return Optimizer("SGD", {}) if graph.optimizer.type == MUON else graph.optimizer
 
 
 def _settings(graph: CompiledGraph) -> Settings:

@@ -80,13 +80,11 @@ class Grpo(Objective):
         reward, tokenizer = self._reward, self._tokenizer
         prompts, answers = zip(*prompts_of(data[0][rows], data[1][rows]), strict=True)
         size, longest = terms.group_size, min(graph.max_length + 1, graph.context_tokens)
-        numbers: Sequence[int] = range(len(rows))
-        if graph.rules.seeds_by_position:
-            numbers = [self._positions[row] for row in rows]
+        positions = [self._positions[row] for row in rows]  # so any peer samples the same replies
         sampled = yield from sample_groups(
             fixed.runner,
             prompts,
-            [[_seed(f"{seed} {number} {at}") for at in range(size)] for number in numbers],
+            [[_seed(f"{seed} {position} {at}") for at in range(size)] for position in positions],
             temperature=terms.temperature,
             max_tokens=[max(1, min(terms.reply_tokens, longest - len(each))) for each in prompts],
             ends=tokenizer.ends,

@@ -27,7 +27,7 @@ from p2pnet.vnode.training.step_events import Metrics, combined
 if TYPE_CHECKING:
     from p2pnet.vnode.training.local_trainer import LocalTrainer
 
-KL_WEIGHT = 6.0  # of a rehearsed token, if one of the job's has 1; a rule of the training version
+KL_WEIGHT = 6.0  # of a rehearsed token, if one of the job's has 1
 _PASSES = 1.5  # over a rehearsed token: the reference's forward pass is half of training it
 
 Samples = tuple[Array, Array]  # inputs and targets
@@ -72,10 +72,7 @@ class Rehearsal(Objective):
         for (_, numbers), recorder in zip(rehearsed_packs, recorders, strict=True):
             baselines |= zip(numbers.tolist(), recorder.gradient, strict=True)
 
-        if graph.rules.mixes_rehearsal:
-            packs = pack_numbered(graph, x, y, slice(None))
-        else:
-            packs = pack_numbered(graph, x, y, taught) + rehearsed_packs
+        packs = pack_numbered(graph, x, y, slice(None))
         scale = max(1, trained_tokens(y)) / max(1, trained_tokens(y[taught]))
         weights = [_Weights(scale, [*map(baselines.get, numbers.tolist())]) for _, numbers in packs]
         return WeightedBatch([pack for pack, _ in packs], weights, partial(_metrics, weights))

@@ -17,10 +17,9 @@ from p2pnet.v1 import log_pb2
 GROUP_SIZE_MAX, TEMPERATURE_MIN, TEMPERATURE_MAX = 256, 0.01, 100.0
 _DEFAULTS: Mapping[str, Mapping[str, Any]] = {
     DPO: {"beta": 0.1},
-    GRPO: {"reward": (), "group_size": 8, "temperature": 1.0, "reply_length": 256},
+    # With TRL's defaults, which are twice as large, a CPU's step takes eight times as long.
+    GRPO: {"reward": (), "group_size": 4, "temperature": 1.0, "reply_length": 128},
 }
-# From training version 3 on. With TRL's defaults above, a CPU's step takes eight times as long.
-GRPO_BATCH, GRPO_GROUP_SIZE, GRPO_REPLY_TOKENS = 4, 4, 128
 
 
 def objective_terms(options: Mapping[str, Any]) -> log_pb2.Objective:
@@ -44,17 +43,6 @@ def objective_terms(options: Mapping[str, Any]) -> log_pb2.Objective:
         raise UsageError(f"the settings of {kind} must be positive numbers: {given}") from None
     _check_settings(terms)
     return terms
-
-
-def preset_objective(
-    graph: CompiledGraph, terms: log_pb2.JobBegin, options: Mapping[str, Any]
-) -> None:
-    """Gives a job the sizes that suit its objective, except those that its `options` name."""
-    if terms.objective.kind != GRPO or not graph.rules.has_small_rollouts:
-        return
-    terms.batch_size = options.get("batch_size") or GRPO_BATCH
-    terms.objective.group_size = options.get("group_size") or GRPO_GROUP_SIZE
-    terms.objective.reply_tokens = options.get("reply_length") or GRPO_REPLY_TOKENS
 
 
 def _check_settings(terms: log_pb2.Objective) -> None:
@@ -82,9 +70,9 @@ def check_network(graph: CompiledGraph, terms: log_pb2.Objective) -> None:
             f"{kind} needs a language model with a max_length, and {name} has none: train a new "
             "adapter with --max-length"
         )
-    if not graph.rounds or graph.training_version < 2:
+    if not graph.rounds:
         raise UsageError(
-            f"{kind} trains in rounds of training version 2, and {name} does not: run `p2pnet "
+            f"{kind} trains in rounds, and {name} does not: run `p2pnet "
             f"merge {name} --name NEW`, and train NEW with --adapter r=8,rounds=auto"
         )
     if kind == GRPO and (why := why_not_deterministic(graph)):

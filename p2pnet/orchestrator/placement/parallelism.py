@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.default_split import useful_workers
 from p2pnet.graph.packed import PACK_TOKENS
-from p2pnet.graph.tiles import is_tiled, tile_count
+from p2pnet.graph.tiles import tile_count
 
 # The serial fraction of a pack is about _SERIAL / (width + _SERIAL_WIDTH). Measured for adapters:
 # 0.18 with a width of 576, and 0.06 with 4,096.
@@ -62,7 +62,7 @@ def parallelism_of(graph: CompiledGraph, batch_size: int, micro_batches: int = 0
         parts = -(-batch_size // min(PACK_TOKENS, graph.max_length))
     keeps_order = not graph.copied and any("running_mean" in n.buffers for n in graph.nodes)
     if (
-        (parts == 1 and not is_tiled(graph))
+        (parts == 1 and not graph.is_packed)
         or keeps_order
         or graph.staleness
         or not graph.trainable
@@ -70,7 +70,7 @@ def parallelism_of(graph: CompiledGraph, batch_size: int, micro_batches: int = 0
         return Parallelism(parts, 1)
     samples = batch_size * graph.micro_batches // parts  # in micro-batches of the same size
     workers = useful_workers(graph, graph.vnodes(), samples)
-    if workers == 1 or not is_tiled(graph):
+    if workers == 1 or not graph.is_packed:
         return Parallelism(parts, workers)
     width = graph.tensor(graph.hidden).shape[-1]
     return Parallelism(parts, workers, tile_count(width), _SERIAL / (width + _SERIAL_WIDTH))

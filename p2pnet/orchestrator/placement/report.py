@@ -19,10 +19,8 @@ from p2pnet.graph.data_parallel import Replicas
 from p2pnet.graph.default_split import is_splittable, useful_workers, worthwhile_split
 from p2pnet.graph.draft import IN_FLIGHT_MAX, OFF, REPLICAS_MAX
 from p2pnet.graph.memory import vnode_bytes
-from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.round_needs import least_memory_bytes
 from p2pnet.graph.swarm_defaults import exempt_host
-from p2pnet.graph.tiles import is_tiled
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
 from p2pnet.orchestrator.controller_state import primaries
@@ -225,11 +223,8 @@ def _how_to_use_more(graph: CompiledGraph, size: int) -> str:
         return "splitting its batches would change its results"
     if useful_workers(graph, graph.vnodes(), size) == 1:
         return "its layers are too small for more"
-    if is_tiled(graph):
-        return "a larger --batch-size would use more"
     if graph.is_packed:
-        tokens = min(PACK_TOKENS, graph.max_length)
-        return f"a larger --batch-size uses one for every {tokens:,} tokens"
+        return "a larger --batch-size would use more"
     better = worthwhile_split(graph, size)
     if better > graph.micro_batches and not better % graph.lanes:
         return f"write `micro_batches: {better}` in its spec to use more"

@@ -157,7 +157,6 @@ class Commits:
             and peer not in (host, *barred)
             and member.hosting
             and not member.community  # it would refuse
-            and network.can_read_log(peer)
         ]
         at = sum(host.encode()) % max(1, len(others))
         turned = others[at:] + others[:at]

@@ -75,7 +75,8 @@ class Assignment:
         span: in a packed network, the job's steps that the whole round is expected to train.
         peers: in a packed network, how many train in the round, as far as that raises the rate.
         is_gradient: it has one step, and its update is that step's gradient.
-        is_alone: no other peer trains in the round; see the rule `rounds_less_alone`.
+        is_alone: no other peer trains in the round. No averaging would cancel the rounding errors
+            of its update, so that has 8 bits instead of 4.
         length: the mean length of its samples, relative to the job's. It is not sent.
     """
 

@@ -202,12 +202,9 @@ class InnerLoop:
             with _refusing(), _stopping(trainer), _stopping(fixed), lent:
                 if objective is None:
                     batch = WeightedBatch(await run_for(self, _micro_batches, graph, data, rows))
-                    trainer.runner.shares_prefixes = graph.rules.shares_prefixes
                 else:
                     fixed.runner.recomputation.use_workers_of(trainer.runner.recomputation)
-                    seed = f"{graph.seed} {number}"
-                    if graph.rules.seeds_by_position:
-                        seed = f"{start.graph.seed} {start.step}"
+                    seed = f"{start.graph.seed} {start.step}"  # the same for all peers
                     making = objective.batch(fixed, data, rows, seed)
                     if (made := await self._make_batch(making, progress)) is None:
                         break
@@ -238,17 +235,16 @@ class InnerLoop:
         if mode_of(graph).counts_tokens:  # its steps have different numbers of targets
             unit.loss = math.fsum(each.loss * each.samples for each in done) / max(1, unit.answers)
         if assignment.is_gradient:  # of the summed loss, so that the peers' gradients add up
-            targets = targets_of(unit) if graph.rules.clips_once else unit.answers
-            gradients = await run_for(self, trainer.gradients, targets)
+            gradients = await run_for(self, trainer.gradients, targets_of(unit))
             encode = partial(outer_step.encode_gradient, graph, start.states, gradients)
         else:
             after = await run_for(self, trainer.states, outer_step.trained(graph))
             encode = partial(outer_step.encode_pseudo_gradient, graph, start.states, after)
         if start.graph.has_gradient_rounds and not trainer.runner.draws:  # seeds would differ
             self._idle = trainer, fixed if objective and objective.reference else None
-        is_fine = assignment.is_alone and graph.rules.rounds_less_alone
+        grain = 1 if assignment.is_alone else outer_step.GRAIN
         try:
-            update = await asyncio.to_thread(encode, start.step, 1 if is_fine else outer_step.GRAIN)
+            update = await asyncio.to_thread(encode, start.step, grain)
         except UsageError:
             why = "the weights are not finite any more: a lower learning rate may help"
             raise RefusedError(why, code=BAD_REQUEST) from None
@@ -268,11 +264,10 @@ class InnerLoop:
             await self._compute.run(idle.runner.do_load_weights, states, step)
             return idle
         weights = _without_optimizer(graph, states)
-        trainer = await self._compute.run(
-            LocalTrainer, graph, weights, step, self.device, self._make_runner, self._frozen
+        make = partial(LocalTrainer, is_inner_loop=True)
+        return await self._compute.run(
+            make, graph, weights, step, self.device, self._make_runner, self._frozen
         )
-        trainer.runner.fuses_products = graph.rules.fuses_products
-        return trainer
 
     async def _make_batch(
         self, making: Generator[float | None, None, WeightedBatch], progress: Progress
@@ -315,11 +310,10 @@ class InnerLoop:
 
 
 def _lacks_kernels(runner: StageRunner) -> bool:
-    """Whether a CPU has to leave products to torch that the network's rules would fuse."""
+    """Whether a CPU has to leave products to torch that other CPUs compute in kernels."""
     from p2pnet.vnode.language_layers.quantized_kernels import has_kernels
 
-    graph = runner.graph
-    if not (graph.rules.fuses_products and runner.device == CPU and uses_kernels(graph)):
+    if runner.device != CPU or not uses_kernels(runner.graph):
         return False
     return not (runner.kernels and has_kernels())
 
@@ -353,7 +347,7 @@ def _terms(start: RoundStart, assignment: Assignment, number: int) -> TrainingTe
 
 def _micro_batches(graph: CompiledGraph, data: Data, rows: Array) -> list[dict[str, Array]]:
     x, y = data[0][rows], data[1][rows]
-    if graph.is_packed and graph.rules.shares_prefixes:
+    if graph.is_packed:
         return pack_sharing(graph, x, y)
     return batching_of(graph).split({next(iter(graph.inputs)): x, TARGET: y})
 

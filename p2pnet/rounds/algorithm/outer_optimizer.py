@@ -26,11 +26,16 @@ from p2pnet.vnode.training.all_reduce import rounding_noise
 
 _ADAM_STEPS = f"{OPTIMIZER}step"
 _VELOCITY = "momentum_buffer"
+# After inner loops, the delta's int8 values are stochastically rounded to multiples of this, so
+# that it can be compressed. Its noise has a quarter of the variance of an update's.
+DELTA_GRAIN = 9
 
 
 @dataclass(frozen=True)
 class OuterOptimizer:
-    """Applies the mean of a round's updates. Each optimizer discards the other's state.
+    """Applies the mean of a round's updates. Only this class reads a commit's optimizer state.
+
+    Each of the two optimizers starts afresh unless it finds its own state, and discards any other.
 
     Attributes:
         after, step: the steps of the states before and after the round.
@@ -57,26 +62,23 @@ class OuterOptimizer:
         """Returns a VNode's new state, and its part of the delta.
 
         Args:
-            mean_of: returns the mean of a tensor `VNODE/NAME`, quantized if the rules say so.
+            mean_of: returns the mean of a tensor `VNODE/NAME`; that of a parameter is quantized.
         """
 
         def own_mean(name: str) -> Array:
             return mean_of(f"{vnode}/{name}")
 
-        rules, old = self.graph.rules, view_state(state)[0]
+        old = view_state(state)[0]
         optimize = self._adamw if self.takes_gradients else self._nesterov
         new = {name: own_mean(name) for name in old if name.startswith(BUFFER)}
         delta = dict(new)
-        is_like_one_machine = self.takes_gradients or (self.is_single and rules.rounds_less_alone)
-        grain = 1 if is_like_one_machine else rules.delta_grain
+        grain = 1 if self.takes_gradients or self.is_single else DELTA_GRAIN
         random = np.random.Philox(key=self.step << 32 | zlib.crc32(vnode.encode()))
         for bucket in buckets_of(old):
-            mean = bucket.dequantize(own_mean) if rules.quantizes_mean else bucket.join(own_mean)
-            change, kept = optimize(bucket, mean, old)
-            if rules.quantizes_outer_step:
-                noise = rounding_noise(random, bucket.size) if grain > 1 else None
-                delta |= bucket.quantize(change, noise, grain)
-                change = bucket.dequantize(delta.__getitem__)
+            change, kept = optimize(bucket, bucket.dequantize(own_mean), old)
+            noise = rounding_noise(random, bucket.size) if grain > 1 else None
+            delta |= bucket.quantize(change, noise, grain)
+            change = bucket.dequantize(delta.__getitem__)
             new |= bucket.split(bucket.join(old.__getitem__) - change) | kept
         return encode_state(new, self.step), {f"{vnode}/{name}": delta[name] for name in delta}
 
@@ -94,7 +96,7 @@ class OuterOptimizer:
 
     @cached_property
     def _momentum(self) -> float:
-        """It is 0 in the first round of its warm-up, which discards any earlier velocity.
+        """It is 0 in a job's first round, which discards any earlier velocity.
 
         So it is for an adapter's single update. No averaging has shortened that, so momentum would
         overshoot, and a short job has too few rounds to recover.
@@ -106,9 +108,8 @@ class OuterOptimizer:
         if self.is_single and graph.has_gradient_rounds:
             return 0.0
         steps = self.step - self.after if graph.is_packed else graph.rounds
-        warmup_after = self.job_after if graph.rules.resets_momentum else 0
-        momentum = outer_momentum(graph.round_momentum, steps, self.step - warmup_after)
-        if graph.rules.shrinks_rounds and graph.plans_steps and self.job_steps:
+        momentum = outer_momentum(graph.round_momentum, steps, self.step - self.job_after)
+        if graph.plans_steps and self.job_steps:
             steps_left = max(steps, self.job_after + self.job_steps - self.after)
             return outer_momentum(momentum, steps, steps_left)
         return momentum

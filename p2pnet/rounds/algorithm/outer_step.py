@@ -5,10 +5,9 @@ It is quantized with stochastic rounding, so that errors cancel out without erro
 outer step passes the weighted mean of all pseudo-gradients to the `OuterOptimizer`. In a round of
 one step the updates may be gradients instead, and the mean is then the batch's gradient.
 
-From training version 2 on, the outer step's change of the weights, the *delta*, is quantized to
-int8 before it is applied. So a peer with the old weights needs only the delta for the new ones.
-From version 3 on, the mean is quantized too. So a trusted node with the old states needs only the
-mean for the new ones, including their momentum.
+The outer step's change of the weights, the *delta*, is quantized to int8 before it is applied. So a
+peer with the old weights needs only the delta for the new ones. The mean is quantized too. So a
+trusted node with the old states needs only the mean for the new ones, including their momentum.
 """
 
 from __future__ import annotations
@@ -27,13 +26,12 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph, per_graph
 from p2pnet.graph.draft import OFF
-from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, Array, flat, packed_bytes, quantize_int8
+from p2pnet.hops.tensors import INT8_BLOCK, INT8_CODEC, Array, packed_bytes
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.rounds.algorithm import update_weights
 from p2pnet.rounds.algorithm.buckets import Bucket, TensorOf, buckets_of, is_parameter
 from p2pnet.rounds.algorithm.outer_optimizer import OuterOptimizer
 from p2pnet.vnode.state import (
-    BUFFER,
     PARAM,
     Expected,
     StateFile,
@@ -43,7 +41,7 @@ from p2pnet.vnode.state import (
     view_state,
     without_optimizer,
 )
-from p2pnet.vnode.training.all_reduce import rounded, rounding_noise
+from p2pnet.vnode.training.all_reduce import rounding_noise
 
 GRAIN = 18  # int8 step size: a block has 17 distinct values, under 4 bits each when compressed
 # The largest relative distance between two pseudo-gradients of the same samples. Measured after 30
@@ -125,21 +123,8 @@ def encode_pseudo_gradient(
     Raises:
         UsageError: a parameter is no longer finite.
     """
-    if graph.rules.rounds_by_bucket:
-        old, new = _all_weights(graph, before), _all_weights(graph, after)
-        return _encode(graph, new, lambda key: old[key] - new[key], step, grain)
-    found: dict[str, Array] = {}
-    coarse = replace(graph, exchange="int8")
-    for vnode in trained(graph):
-        old, new = view_state(before[vnode])[0], view_state(after[vnode])[0]
-        for name, array in new.items():
-            key = f"{vnode}/{name}"
-            if name.startswith(BUFFER):
-                found[key] = array
-            elif name.startswith(PARAM):
-                change = rounded(flat(old[name] - array), coarse, key, step, (0, 1), grain=grain)
-                found[key] = np.frombuffer(quantize_int8(change), np.uint8)
-    return encode_state(found, step)
+    old, new = _all_weights(graph, before), _all_weights(graph, after)
+    return _encode(graph, new, lambda key: old[key] - new[key], step, grain)
 
 
 def encode_gradient(
@@ -172,7 +157,7 @@ class OuterStep:
 
     Attributes:
         invalid: the reason for each pseudo-gradient that is left out.
-        delta, mean: the tensors of the VNodes so far, where the rules quantize them.
+        delta, mean: the quantized tensors of the VNodes so far.
     """
 
     def __init__(
@@ -211,7 +196,7 @@ class OuterStep:
         if not self._sizes:
             why = next(iter(self.invalid.values()), "none")
             raise MalformedError(f"a round has no valid update: {why}")
-        if self.optimizer.takes_gradients and self.optimizer.graph.rules.clips_once:
+        if self.optimizer.takes_gradients:
             means = self.mean or self._clipped_mean()
         else:
             means = self._means(self._like[vnode])
@@ -231,14 +216,11 @@ class OuterStep:
         return mean
 
     def _means(self, like: _Tensors) -> dict[str, Array]:
-        """The means of some tensors, quantized if the rules say so."""
-        quantizes = self.optimizer.graph.rules.quantizes_mean
+        """The means of some tensors; those of parameters are quantized."""
         means = {key: self._buffer_mean(key, like[key]) for key in like if not is_parameter(key)}
         for bucket in buckets_of(like):
-            mean = self._parameter_mean(bucket)
-            means |= bucket.quantize(mean) if quantizes else bucket.split(mean)
-        if quantizes:
-            self.mean |= means
+            means |= bucket.quantize(self._parameter_mean(bucket))
+        self.mean |= means
         return means
 
     def _parameter_mean(self, bucket: Bucket) -> Array:
@@ -263,17 +245,10 @@ class OuterStep:
 
     @cached_property
     def _shares(self) -> dict[str, float]:
-        graph, sizes, norms = self.optimizer.graph, self._sizes, self._norms
-        if not self.optimizer.takes_gradients:
-            if graph.rules.limits_by_size:
-                return update_weights.pseudo_gradient_weights(sizes, norms)
-            return update_weights.weights_of(sizes, norms)
-        if graph.rules.clips_once:
-            return update_weights.gradient_weights(sizes, norms, graph.clip_norm)
-        if not self._limits_norms:
-            return dict.fromkeys(sizes, 1.0)
-        shares = update_weights.weights_of(dict.fromkeys(sizes, 1), norms)
-        return {peer: share * len(shares) for peer, share in shares.items()}
+        sizes, norms = self._sizes, self._norms
+        if self.optimizer.takes_gradients:
+            return update_weights.gradient_weights(sizes, norms, self.optimizer.graph.clip_norm)
+        return update_weights.pseudo_gradient_weights(sizes, norms)
 
 
 def apply_delta(weights: _Tensors, delta: bytes) -> dict[str, Array]:

@@ -10,7 +10,6 @@ import math
 import statistics
 from collections.abc import Mapping
 
-from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.rounds.algorithm.assignments import samples_of
 from p2pnet.v1.pnode_pb2 import Unit
 
@@ -21,11 +20,9 @@ Sizes = Mapping[str, int]  # by peer
 Norms = Mapping[str, float]
 
 
-def size_of(graph: CompiledGraph, unit: Unit) -> int:
+def size_of(unit: Unit) -> int:
     """What a valid unit's update counts for: its samples, or the `targets_of` a gradient."""
-    if unit.assignment.is_gradient and graph.rules.clips_once:
-        return targets_of(unit)
-    return samples_of(unit)
+    return targets_of(unit) if unit.assignment.is_gradient else samples_of(unit)
 
 
 def targets_of(unit: Unit) -> int:
@@ -59,15 +56,6 @@ def pseudo_gradient_weights(samples: Sizes, norms: Norms) -> dict[str, float]:
         peer: _median_cap(norms[peer], _comparable_norms(peer, samples, norms)) * count / whole
         for peer, count in samples.items()
     }
-
-
-def weights_of(samples: Sizes, norms: Norms) -> dict[str, float]:
-    """Before training version 4: like `pseudo_gradient_weights`, but all norms count alike."""
-    whole, found = sum(samples.values()), {}
-    for peer, count in samples.items():
-        others = [norm for other, norm in norms.items() if other != peer]
-        found[peer] = _median_cap(norms[peer], others) * count / whole
-    return found
 
 
 def _comparable_norms(peer: str, sizes: Sizes, norms: Norms) -> list[float]:

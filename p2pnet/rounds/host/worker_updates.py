@@ -110,7 +110,7 @@ class WorkerUpdates:
                 ref = common_pb2.BlobRef(digest=unit.update.digest, holders=[peer])
                 file = await self._blobs.open(ref, base.net.network_id, base.net.guard)
                 files.enter_context(file)
-                await asyncio.to_thread(outer.inspect, peer, size_of(optimizer.graph, unit), file)
+                await asyncio.to_thread(outer.inspect, peer, size_of(unit), file)
             yield outer
 
     async def combine(

@@ -186,8 +186,8 @@ class _NextRound:
 class WholeBatches(RoundLedger):
     """Each peer trains batches of its own, so every sample is accounted for.
 
-    Samples that a peer did not train are assigned again. Commits record them, except in training
-    version 1: there a takeover skips them, and trains equally many twice.
+    Samples that a peer did not train are assigned again. Commits record them, so that a new
+    orchestrator neither skips nor repeats any.
 
     Args:
         commit: the network's last one.
@@ -243,8 +243,8 @@ class WholeBatches(RoundLedger):
 
     @property
     def untrained(self) -> Positions:
-        is_recorded = self._graph.rules.records_untrained and self._next.after < self._job.last_step
-        return merged(self._next.untrained, UNTRAINED_MAX) if is_recorded else ()
+        is_over = self._next.after >= self._job.last_step
+        return () if is_over else merged(self._next.untrained, UNTRAINED_MAX)
 
     @property
     def upcoming(self) -> list[int]:
@@ -275,7 +275,7 @@ class WholeBatches(RoundLedger):
             and stated.samples <= BATCH_FACTOR_MAX * self._batch_size + 1  # rounded up
         )
         is_valid = stated == assigned or (self._adopts and is_possible)
-        if not (is_valid and self._adopts and self._graph.rules.records_untrained):
+        if not (is_valid and self._adopts):
             return is_valid
         trained = first(stated.positions, samples_of(unit))
         others = (positions for each, positions in self._adopted.items() if each != assigned)

@@ -18,7 +18,7 @@ narrows down the `Candidates`, and every step that drops one names an `Idle` rea
 Language models are *packed* networks: their samples differ in length, and each is assigned to one
 trainer. `graph.rounds` is the number of inner steps in a round, unless the user has left that to
 the planner (`graph.plans_steps`). In a *round of gradients*, trainers share one batch and return
-its gradient. That needs AdamW, training version 3, and either `rounds=1` or an adapter.
+its gradient. That needs AdamW, and either `rounds=1` or an adapter.
 
 In a community, a *trusted node's* update counts at once, and a *volunteer's* is verified by a
 *replay* on another machine. The *aggregator* is the trusted node that combines the updates. A

@@ -64,8 +64,6 @@ def plan_community_round(job: JobView, community: CommunityView, rng: random.Ran
     able = Candidates(others, unable)
     if not able.trusted:
         return Decision(able.wait_for(WaitsFor.TRUSTED_NODE))
-    if not job.graph.rules.publishes_weights:  # so rounds cannot overlap
-        return Decision(_plan_version_1(job, community, able, rng))
 
     fast_trainers, fast_verifiers = trainer_slots.fast_machines(
         speed_estimates.assumed_or_slow(able.machines),
@@ -126,21 +124,6 @@ def _with_machines(given: Conditions, community: CommunityView, able: Candidates
 
 
 # Who trains
-
-
-def _plan_version_1(
-    job: JobView, community: CommunityView, able: Candidates, rng: random.Random
-) -> RoundPlan:
-    """Training version 1: all train, and then all verify."""
-    free = able.without(Idle.REPLAYING, lambda each: each.is_replaying and not each.is_trusted)
-    newcomers = [peer for peer in free.volunteers if free.machines[peer].is_newcomer]
-    standing = [peer for peer in free.volunteers if not free.machines[peer].is_newcomer]
-    peers = trainer_slots.draw_trainers(free.trusted, standing, newcomers, job.slots, rng)
-    drawn = free.only(peers, others=Idle.NO_SLOT)
-    speeds = trainer_slots.capped(speed_estimates.assumed(drawn.machines), newcomers)
-    count = len(free.machines)
-    job = replace(job, conditions=replace(job.conditions, machines=count, trainers=count))
-    return _plan_for(job, community, drawn, speeds)
 
 
 def _plan_alone(job: JobView, community: CommunityView, able: Candidates, trusted: str) -> Decision:
@@ -235,7 +218,7 @@ def _are_too_few(
     """Whether a round should wait for verifiers, since the free machines would take far longer."""
     if not any(each.is_replaying for each in able.machines.values()):
         return False
-    speeds = trainer_slots.capped(speed_estimates.assumed(able.machines), ())
+    speeds = trainer_slots.capped(speed_estimates.assumed(able.machines))
     usual = min(job.conditions.trainers, job.slots) * statistics.fmean(speeds.values())
     return sum(speeds[peer] * free_shares[peer] for peer in free.machines) < CAPACITY_MIN * usual
 
@@ -262,7 +245,7 @@ def _divide(
 ) -> Decision:
     """Divides the round among the drawn machines by their speeds, which may leave out some more."""
     expected = speed_estimates.in_steps_of(job.choice.train_s / job.choice.steps, able.machines)
-    speeds = trainer_slots.capped({peer: expected[peer] for peer in drawn.machines}, ())
+    speeds = trainer_slots.capped({peer: expected[peer] for peer in drawn.machines})
     if not (job.plans_gradients or job.has_newcomers):
         for peer in speeds:
             speeds[peer] *= FIRST_SHARE if drawn.machines[peer].is_newcomer else 1
@@ -276,7 +259,7 @@ def _divide(
     # distort its speed. Only if all steps are needed does it get a smaller share.
     if plan.waits_for_all_steps:
         reduced = {peer: speed * free_shares[peer] for peer, speed in speeds.items()}
-        plan = _plan_for(job, community, drawn, trainer_slots.capped(reduced, ()))
+        plan = _plan_for(job, community, drawn, trainer_slots.capped(reduced))
     return Decision(plan)
 
 

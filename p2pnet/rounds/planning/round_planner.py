@@ -59,7 +59,7 @@ def assign(job: JobView, speeds: Speeds, backlogs: Mapping[str, float]) -> Assig
         found = started or _assign_gradients(job, speeds, backlogs)
     else:
         found = _assign_inner_loops(job, speeds, backlogs, started)
-    if len(found) == 1 and not started and job.graph.rules.rounds_less_alone:
+    if len(found) == 1 and not started:
         return {peer: replace(own, is_alone=True) for peer, own in found.items()}
     return found
 
@@ -199,8 +199,8 @@ def _peers_for_rate(job: JobView, steps: int, shares: Mapping[str, int]) -> int:
     graph, peers = job.graph, len(shares)
     batches = min(peers, max(1, round(sum(shares.values()) / steps / job.work.batch_size)))
     if graph.optimizer.type == MUON:
-        return batches if graph.rules.scales_muon_by_batch else peers
-    if graph.rules.limits_adapter_rate and (excess := lr_over_usual(graph, job.lr)) > 1:
+        return batches
+    if (excess := lr_over_usual(graph, job.lr)) > 1:
         return max(batches, round(peers * excess**-4))  # `peers_factor` is the fourth root
     return peers
 

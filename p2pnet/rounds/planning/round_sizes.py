@@ -116,7 +116,6 @@ class Workload:
         is_divided: the trainers share one batch, however long the job is.
         has_gradients: rounds of one step are possible, in which they share one batch too.
         waste_share: how much of the expected waste counts against longer rounds.
-        shrinks: rounds may become shorter towards the end.
         delta_bytes: see `sent_delta_bytes`.
     """
 
@@ -132,7 +131,6 @@ class Workload:
     has_gradients: bool = False
     waste_share: float = ADAPTER_WASTE_SHARE
     step_cost_s_max: float = math.inf
-    shrinks: bool = False
     delta_bytes: float = DELTA_BYTES
 
     @classmethod
@@ -181,7 +179,6 @@ class Workload:
             speed,
             has_gradients=has_gradients,
             step_cost_s_max=STEP_COST_SLOWDOWN_MAX * fixed_ns / 1e9,
-            shrinks=graph.rules.shrinks_rounds,
             delta_bytes=delta_bytes,
         )
 
@@ -346,7 +343,7 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
         # No round overlaps the last one's verification. Halving that round saves half of this wait,
         # and costs another round's overhead.
         replay_chance = min(1.0, given.machines - given.trainers)
-        if work.shrinks and not work.steps:
+        if not work.steps:
             worthwhile = 2 * overhead_s / (replay_chance * step_s)
             last_steps = max(worthwhile, math.ceil(steps / 2**HALVINGS_MAX))
             seconds += overhead_s * max(0.0, math.log2(steps / last_steps))

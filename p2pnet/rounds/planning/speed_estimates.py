@@ -61,7 +61,7 @@ def trusted_lead(machines: Machines) -> float:
     """
     known = {peer: max(each.assumed_speed, each.claimed_speed) for peer, each in machines.items()}
     speeds = _with_unknown(machines, known)
-    average = statistics.fmean(capped(speeds, ()).values())
+    average = statistics.fmean(capped(speeds).values())
     return max(1.0, speeds[fastest_trusted(machines)] / average)
 
 

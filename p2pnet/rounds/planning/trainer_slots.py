@@ -1,4 +1,4 @@
-"""Draws who trains in a round, and limits each one's share. Sans-I/O."""
+"""How many machines train in a round, which of them can, and each one's share. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -9,27 +9,10 @@ from collections.abc import Container, Mapping, Sequence
 
 from p2pnet.rounds.algorithm.assignments import TRAINERS_MAX
 
-NEWCOMERS_PER_TRUSTED = 2  # in one round
-NEWCOMER_SHARE = 0.5  # of the median, so that a trusted node repeats at most one share in all
 SHARE_MAX = 2.0  # times the median
 ROTATED = 1 / 8  # this share of the prefetching peers is replaced in each round
 FAST_SHARE = 1 / 4  # of the fastest trusted node's speed, from which a machine counts as fast
 FAST_GAIN_MIN = 1.25  # the speed-up that justifies drawing verifiers among fewer machines
-
-
-def draw_trainers(
-    trusted: Sequence[str],
-    standing: Sequence[str],
-    newcomers: Sequence[str],
-    slots: int,
-    rng: random.Random,
-) -> list[str]:
-    """Draws a round's trainers. One is trusted, since the round's clock follows its speed."""
-    first = rng.choice(trusted)
-    others = [peer for peer in (*trusted, *standing) if peer != first]
-    room = max(slots // 2, slots - 1 - len(others))  # newcomers must not crowd out the others
-    new = rng.sample(newcomers, min(len(newcomers), newcomers_max(len(trusted)), room))
-    return [first, *new, *rng.sample(others, min(len(others), slots - 1 - len(new)))]
 
 
 def draw_prefetching(
@@ -64,7 +47,7 @@ def throughput(speeds: Mapping[str, float], trusted: Container[str], replays: fl
     """The samples per second that these machines train together; see `average_trainers`."""
     count = sum(peer in trusted for peer in speeds)
     trainers = min(TRAINERS_MAX, average_trainers(count, len(speeds) - count, replays))
-    return trainers * statistics.fmean(capped(speeds, ()).values())
+    return trainers * statistics.fmean(capped(speeds).values())
 
 
 def fast_machines(
@@ -94,18 +77,9 @@ def fast_machines(
     return list(dict.fromkeys((*fast, *said_fast))), fast
 
 
-def newcomers_max(trusted: int) -> int:
-    """How many first updates this many trusted nodes repeat in one round."""
-    return NEWCOMERS_PER_TRUSTED * trusted
-
-
-def capped(speeds: Mapping[str, float], newcomers: Container[str]) -> dict[str, float]:
+def capped(speeds: Mapping[str, float]) -> dict[str, float]:
     """The speeds by which a round's samples are divided. An unknown one, 0, is the median."""
-    known = [speed for peer, speed in speeds.items() if speed and peer not in newcomers]
-    usual = statistics.median(known or [1.0])
-    rates = {
-        peer: usual * NEWCOMER_SHARE if peer in newcomers else speed or usual
-        for peer, speed in speeds.items()
-    }
+    usual = statistics.median([speed for speed in speeds.values() if speed] or [1.0])
+    rates = {peer: speed or usual for peer, speed in speeds.items()}
     most = SHARE_MAX * statistics.median(rates.values())
     return {peer: min(rate, most) for peer, rate in rates.items()}

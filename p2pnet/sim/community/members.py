@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.community.policies.community_policy import CommunityFollower
 from p2pnet.community.policies.service_file import Pin
 from p2pnet.community.policies.service_policy import LIST_REFRESH_S
@@ -159,7 +158,6 @@ class MemberNode(SimulatedPNode):
             packs=True,
             exempts=True,
             inherits_jobs=True,
-            training_version=TRAINING_VERSION,
             serving=self.host.serving,
             fingerprint=FINGERPRINT,
             community=community.community_id,

@@ -12,11 +12,10 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, cast
 
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.graph.draft import UPDATES_VERIFIED_MIN
 from p2pnet.records.access import Access
 from p2pnet.rounds.algorithm.assignments import TRAINERS_MAX
@@ -101,7 +100,7 @@ class Rounds:
         self._colluders = dict.fromkeys(self._all[peers - round(share * peers) :])
         self._slow = dict.fromkeys(self._all[: round(slow * peers)], _SLOW)
         self._network = SimpleNamespace(
-            graph=replace(chain("model", 2, 1), training_version=TRAINING_VERSION),
+            graph=chain("model", 2, 1),
             trusted=self._trusted,
             hosts=SimpleNamespace(alive=self._all, members={}, is_leaving=lambda peer: False),
             access=Access(),

@@ -42,9 +42,9 @@ class Story:
     def __init__(self, world: World, untrusted: int, options: Mapping[str, float]) -> None:
         self._verifiers, self._rounds = int(options["verifiers"]), int(options["rounds"])
         self._check = SOME if options["sampled"] else ALL
-        steps, version = int(options["steps"]), int(options["version"])
+        steps = int(options["steps"])
         spec, self._data = language_model() if steps == 1 else classifier()
-        self._spec = spec | {"rounds": {"steps": steps}, "training_version": version}
+        self._spec = spec | {"rounds": {"steps": steps}}
         self._swarm = CommunitySwarm(
             world,
             untrusted,

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import UsageError
-from p2pnet.graph.training_rules import RULES
 from p2pnet.sim.scenario import Report, Scenario
 from p2pnet.testing.environment.world import World
 
@@ -23,8 +21,6 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
         raise UsageError("verifiers is 1, 2 or 3")
     if options["sampled"] not in (0, 1):
         raise UsageError("sampled is 0 or 1")
-    if options["version"] not in RULES:
-        raise UsageError(f"version is that of training, from 1 to {TRAINING_VERSION}")
     if not 1 <= options["steps"] <= 10:
         raise UsageError("steps is the count of a round's inner steps, from 1 to 10")
     if options["rounds"] < 1 or not 0 <= options["sybils"] <= 100:
@@ -50,7 +46,6 @@ SCENARIO = Scenario(
         "verifiers": 1.0,
         "sampled": 0.0,  # 1: the charter has `check: auto`
         "sybils": 20.0,  # around each DHT key
-        "version": float(TRAINING_VERSION),  # of training
         "steps": 2.0,  # of a round; with 1, a language model trains, and peers return gradients
         "rounds": 20.0,  # before the deaths, between them, and after the revival
     },

@@ -6,7 +6,7 @@ on the right batch. `Golden` computes the fault-free reference.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import numpy as np
 
@@ -17,6 +17,7 @@ from p2pnet.graph.data_parallel import Span, fold
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode.training.runner_options import RunnerOptions
 from p2pnet.vnode.training.step_events import Metrics
 
 SAMPLES = 4  # per micro-batch
@@ -229,7 +230,7 @@ class HashingRunner(Hosted):
         super().__init__(graph, dict.fromkeys(here, b""))
         self.device = device
         self._step = 0
-        self.on_sums: Callable[[int, str, Mapping[Span, Array]], None] | None = None
+        self.options = RunnerOptions()
         self.shared: Mapping[str, Collection[int]] = {}
         self.repeats = 0
 
@@ -265,8 +266,8 @@ class HashingRunner(Hosted):
 
     def _share(self, step: int) -> None:
         for vnode, shards in self.shared.items():
-            if (sums := self.sums(vnode, step, shards)) and self.on_sums is not None:
-                self.on_sums(step, vnode, sums)
+            if sums := self.sums(vnode, step, shards):
+                self.options.on_sums(step, vnode, sums)
 
     def do_hold(self, step: int, totals: Mapping[str, Array]) -> None:
         self._totals[step] = dict(totals)

@@ -14,20 +14,21 @@ from itertools import pairwise
 
 from p2pnet.errors import UsageError
 from p2pnet.training.audit.audited_run import Audit, AuditedRun
-from p2pnet.training.audit.replayer import Commit
+from p2pnet.training.audit.replayer import Commit, Replayer
 from p2pnet.training.audit.round_replayer import RoundReplayer
 from p2pnet.training.audit.step_replayer import StepReplayer
 from p2pnet.vnode.executor import ComputePool
 
 _NAMED_MAX = 12  # commits, in messages
+_LAST_WITH_EARLIER_RULES = "0.6.0"  # it has those of all releases before it, too
 
 
 async def audit(run: AuditedRun, commits: tuple[int, int] | None) -> Audit:
     """Replays the training between two commits, by default the last two, with a `Replayer`.
 
     Raises:
-        UsageError: the network cannot be replayed, has no such commits, or there are too few
-            batches.
+        UsageError: the network cannot be replayed, has no such commits, made them by earlier
+            rules of training, or there are too few batches.
         ForgedError: the log contradicts itself.
         NotFoundError, UnreachableError: no peer still has the states of the first commit.
     """
@@ -36,12 +37,27 @@ async def audit(run: AuditedRun, commits: tuple[int, int] | None) -> Audit:
         compute = resources.enter_context(closing(ComputePool()))  # one thread, like hosts
         replayer = (RoundReplayer if graph.rounds else StepReplayer)(run, graph, compute)
         chosen = commits_between(run.data.network.name, await replayer.read_commits(), commits)
+        _check_rules(replayer, chosen)
         await compute.ensure_fingerprint()
         await replayer.start(chosen, resources)
         for before, commit in pairwise(chosen):
             if wrong := await replayer.replay(before, commit):
                 return wrong
         return replayer.summary(chosen[0], chosen[-1])
+
+
+def _check_rules(replayer: Replayer, commits: Sequence[Commit]) -> None:
+    """Raises UsageError if a replay from the first commit would need earlier rules of training."""
+    earlier = [commit.step for commit in commits[1:] if not replayer.has_todays_rules(commit)]
+    if not earlier:
+        return
+    advice = f"p2pnet {_LAST_WITH_EARLIER_RULES} can, with nodes that run it too"
+    if earlier[-1] < commits[-1].step:
+        advice += f"; for the later steps, pass --commits {earlier[-1]}:{commits[-1].step}"
+    raise UsageError(
+        f"{replayer.network.name} was trained by earlier rules up to step {earlier[-1]}, which "
+        f"this p2pnet cannot replay: {advice}"
+    )
 
 
 def commits_between(

@@ -45,6 +45,13 @@ class Replayer(ABC):
         """Returns the valid commits that the log still has, oldest first."""
 
     @abstractmethod
+    def has_todays_rules(self, commit: Commit) -> bool:
+        """Whether this release's arithmetic has made a commit.
+
+        Before 0.7.0 a commit has no protocol version, and its network's label tells its rules.
+        """
+
+    @abstractmethod
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
         """Loads the data and the states of the first of these commits."""
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from itertools import groupby
 
 from p2pnet.base.keys import parse_message, sha256, short
@@ -38,6 +37,7 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 
 OTHER_DATA = "no pseudo-gradient follows from this data, so the network was trained on other data"
 WRONG_OUTER_STEP = "all pseudo-gradients are correct, but the outer step is not"
+_LAST_LABEL = 5  # of 0.6.0, whose rounds have today's arithmetic
 
 
 class RoundReplayer(Replayer):
@@ -63,6 +63,9 @@ class RoundReplayer(Replayer):
         assert history.parsed_manifest is not None
         self._in_community = bool(trusted_nodes(history.parsed_manifest))
         return commits
+
+    def has_todays_rules(self, commit: Commit) -> bool:
+        return commit.log.protocol_version > 0 or self.graph.training_version >= _LAST_LABEL
 
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
         self._source = await self.run.data.open(await job_data(self.run.data, self.run.batches))
@@ -101,10 +104,7 @@ class RoundReplayer(Replayer):
                 return Audit(before.step, commit.step, {}, steps, host=host, why=why)
             if len(updates) < len(units):  # so the outer step cannot be replayed
                 return None
-            outer = partial(self._outer_step, start, job, units, updates, step)
-            states = outer(is_verified=self._in_community)
-            if self._in_community and not self.graph.rules.clips_once and _unequal(states, commit):
-                states = outer(is_verified=False)  # version 0.4.0 limited verified gradients too
+            states = self._outer_step(start, job, units, updates, step)
             refs |= {vnode: common_pb2.BlobRef(digest=sha256(states[vnode])) for vnode in states}
             bases = {rounds.base_of(step, refs, (job.signed, *terms.signed)): (terms, job)}
         if unequal := _unequal(states, commit):
@@ -139,20 +139,18 @@ class RoundReplayer(Replayer):
         units: Mapping[str, pnode_pb2.Unit],
         updates: Mapping[str, bytes],
         step: int,
-        *,
-        is_verified: bool,
     ) -> dict[str, bytes]:
         is_gradient = any(unit.assignment.is_gradient for unit in units.values())
         states, _ = outer_step.apply_outer_step(
             self.graph,
             start.states,
-            {peer: (size_of(self.graph, units[peer]), updates[peer]) for peer in units},
+            {peer: (size_of(units[peer]), updates[peer]) for peer in units},
             step,
             start.step,
             job.begin.after_step,
             start.terms if is_gradient else None,
             job_steps=job.begin.steps,
-            is_verified=is_verified,
+            is_verified=self._in_community,
         )
         return states
 

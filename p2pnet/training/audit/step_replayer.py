@@ -84,6 +84,10 @@ class StepReplayer(Replayer):
                 )
         return commits
 
+    def has_todays_rules(self, commit: Commit) -> bool:
+        has_no_tiles = self.graph.is_packed and self.graph.training_version == 1
+        return commit.log.protocol_version > 0 or not has_no_tiles
+
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
         run, first = self.run, commits[0]
         epochs = await epochs_of(run.data, run.batches, run.epochs, run.batch_size, run.seed)

@@ -1,4 +1,4 @@
-"""An adapted attention or MLP as one launch of CPU kernels in each pass; the rule `fuses_layers`.
+"""An adapted attention or MLP as one launch of CPU kernels in each pass of an inner loop.
 
 With the few tokens of a short pack, torch's many small operations cost more than the matrix
 products. Each product also evicts the interpreter from the caches, which makes the Python between

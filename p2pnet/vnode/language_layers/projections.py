@@ -5,8 +5,8 @@ et al., "QLoRA", NeurIPS 2023). The blocks depend only on the layer's shape and 
 bits are the same whether or not a host has fused the layer with others, or laid it out for the
 kernels. Each tile of a product (`p2pnet.graph.tiles`) dequantizes only its own rows or columns.
 
-The exception is a short pack under the rule `fuses_products`, which a kernel multiplies. See
-also `fused_training`.
+The exception is a short pack in an inner loop, which a kernel multiplies. See also
+`fused_training`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.lora import Pair, add_lora, pairs
 from p2pnet.vnode.layers.tiles import in_tiles, product, tiles
-from p2pnet.vnode.parallel import FUSES_LAYERS, FUSES_PRODUCTS
+from p2pnet.vnode.parallel import IS_FUSED
 
 if TYPE_CHECKING:
     from p2pnet.vnode.kernels.launch import Plan
@@ -166,7 +166,7 @@ class Projection:
 
     def _fused_for(self, tokens: int) -> FrozenMatrix | None:
         """The weight, if its `product_plan` is used for a pack of this length."""
-        is_used = self.has_kernel and FUSES_PRODUCTS.get() and tokens <= _SHORT_PACK_TOKENS
+        is_used = self.has_kernel and IS_FUSED.get() and tokens <= _SHORT_PACK_TOKENS
         return cast(FrozenMatrix, self.weight) if is_used else None
 
     def stored(self, rows: slice) -> slice:
@@ -189,7 +189,7 @@ class Projection:
 def can_fuse(layers: Sequence[Projection], x: Tensor) -> bool:
     """Whether `fused_training` may compute an adapted component with these layers for a pack."""
     is_short = x.numel() <= _FUSED_PACK_TOKENS * x.shape[-1]
-    return is_short and FUSES_LAYERS.get() and all(layer.has_kernel for layer in layers)
+    return is_short and IS_FUSED.get() and all(layer.has_kernel for layer in layers)
 
 
 def _add_product(

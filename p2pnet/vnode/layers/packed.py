@@ -36,11 +36,11 @@ class SharedPrefixes:
         lengths: of the complete samples.
         shared_lengths: how many tokens each of them shares.
         every_token: those of all complete samples, as places in the pack.
-        shares_queries: see `TrainingRules`.
+        shares_queries: attention computes the queries of shared tokens once, as it can on a CPU.
     """
 
-    def __init__(self, positions: Tensor, device: torch.device, shares_queries: bool) -> None:
-        self.shares_queries = shares_queries and device.type == "cpu"
+    def __init__(self, positions: Tensor, device: torch.device) -> None:
+        self.shares_queries = device.type == "cpu"
         self.shared_lengths: list[int] = []
         row, samples = positions[0].numpy(), [np.arange(0)]
         for own in np.split(np.arange(len(row)), np.flatnonzero(np.diff(row) != 1) + 1):
@@ -74,12 +74,7 @@ def forward_tokens(module: nn.Module, inputs: Sequence[Tensor]) -> Tensor:
 
 
 def forward_packed(
-    module: nn.Module,
-    inputs: Sequence[Tensor],
-    positions: Tensor,
-    *,
-    may_share: bool = False,
-    shares_queries: bool = False,
+    module: nn.Module, inputs: Sequence[Tensor], positions: Tensor, *, may_share: bool = False
 ) -> Tensor:
     """A module's output for a pack; raises ValueError for invalid positions.
 
@@ -93,7 +88,7 @@ def forward_packed(
         raise ValueError("each token must have a position")
     if not may_share:
         return _forward_samples(module, inputs, lengths_of(positions))
-    shared = _shared_prefixes(tuple(positions[0].tolist()), inputs[0].device, shares_queries)
+    shared = _shared_prefixes(tuple(positions[0].tolist()), inputs[0].device)
     if getattr(module, "shares_prefixes", False):
         output: Tensor = cast(Any, module).forward_packed(shared.lengths, *inputs, shared=shared)
         return output
@@ -102,10 +97,8 @@ def forward_packed(
 
 
 @lru_cache(maxsize=8)  # the same in all layers
-def _shared_prefixes(
-    positions: tuple[int, ...], device: torch.device, shares_queries: bool
-) -> SharedPrefixes:
-    return SharedPrefixes(torch.tensor([positions]), device, shares_queries)
+def _shared_prefixes(positions: tuple[int, ...], device: torch.device) -> SharedPrefixes:
+    return SharedPrefixes(torch.tensor([positions]), device)
 
 
 def _forward_samples(module: nn.Module, inputs: Sequence[Tensor], lengths: list[int]) -> Tensor:

@@ -65,13 +65,7 @@ class _Step:
 
 
 def rounded(
-    values: Array,
-    graph: CompiledGraph,
-    vnode: str,
-    step: int,
-    span: Span,
-    begin: int = 0,
-    grain: int = 1,
+    values: Array, graph: CompiledGraph, vnode: str, step: int, span: Span, begin: int = 0
 ) -> Array:
     """Quantizes a sum over some shards with the network's lossy codec, as every replica does.
 
@@ -81,7 +75,6 @@ def rounded(
 
     Args:
         begin: the offset of `values` in the VNode's gradients, a multiple of `INT8_BLOCK`.
-        grain: see `through`.
 
     Raises:
         UsageError: the codec cannot represent a value.
@@ -92,7 +85,7 @@ def rounded(
     key = int.from_bytes(hashlib.sha256(about.encode()).digest()[:16], "little")
     # Each Philox counter value gives 256 bits, enough for 16 values.
     noise = rounding_noise(np.random.Philox(counter=begin // 16, key=key), len(values))
-    return through(values, graph.exchange, noise, grain)
+    return through(values, graph.exchange, noise)
 
 
 def rounding_noise(random: np.random.Philox, count: int) -> Array:

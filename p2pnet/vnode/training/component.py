@@ -156,7 +156,6 @@ class Component(InferenceComponent):
         soft_cap: float = 0.0,
         weights: TokenWeights | None = None,
         shares_prefixes: bool = False,
-        shares_queries: bool = False,
     ) -> tuple[Tensor, Metrics | None]:
         """Computes the output in training mode, and the metrics if this is a loss.
 
@@ -170,7 +169,7 @@ class Component(InferenceComponent):
             age: use the weights from this many steps ago, at most `stash`.
             extra, soft_cap: for a pack; see `Operation`.
             weights: for a pack; see `head_loss`.
-            shares_prefixes, shares_queries: for a pack; see `forward_packed`.
+            shares_prefixes: for a pack; see `forward_packed`.
 
         Raises:
             MalformedError: inputs that the component does not support.
@@ -212,13 +211,7 @@ class Component(InferenceComponent):
             elif extra == POSITIONS:
                 # An objective's packs never cross the network either.
                 is_local = shares_prefixes or weights is not None
-                output = forward_packed(
-                    self.module,
-                    leaves[:-1],
-                    leaves[-1],
-                    may_share=is_local,
-                    shares_queries=shares_queries,
-                )
+                output = forward_packed(self.module, leaves[:-1], leaves[-1], may_share=is_local)
                 metrics = None
             elif extra:
                 output = head_loss(self.module, leaves[0], leaves[1], soft_cap, weights)

@@ -24,6 +24,7 @@ from p2pnet.vnode.preemption import preemption_point
 from p2pnet.vnode.token_weights import LogprobRecorder, TokenWeights
 from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
+from p2pnet.vnode.training.runner_options import RunnerOptions
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics, combined
 
@@ -45,6 +46,8 @@ class LocalTrainer:
         device: str = CPU,
         make_runner: Callable[..., StageRunner] | None = None,
         frozen: StageRunner | None = None,
+        *,
+        is_inner_loop: bool = False,
     ) -> None:
         """Prepares for the step after `after_step`.
 
@@ -52,6 +55,7 @@ class LocalTrainer:
             states: safetensors by VNode; other VNodes are initialized from the seed.
             make_runner: see `Breakpoints`.
             frozen: has loaded the network's frozen VNodes, which this trainer then shares.
+            is_inner_loop: see `RunnerOptions`.
 
         Raises:
             UsageError: this network's steps do not depend on states and batches alone.
@@ -82,15 +86,17 @@ class LocalTrainer:
         }
         self.runner.step = after_step
         self._all_reduce: AllReduce | None = None
-        self._recorder: DigestRecorder | None = None
-        if graph.checked != OFF:
-            self._recorder = self.runner.statements = DigestRecorder()
-            self.runner.shards_separately = True
+        self._recorder = None if graph.checked == OFF else DigestRecorder()
         if graph.is_rounded or graph.checked != OFF:  # like a host without other replicas
             assignment = ReplicaAssignment(graph.lanes, dict.fromkeys(graph.vnodes(), (_HERE,)))
             self._all_reduce = exchange = AllReduce(graph, _HERE, assignment)
             self.runner.shared = dict.fromkeys(exchange.vnodes, range(graph.lanes))
-            self.runner.on_sums = self._summed
+        self.runner.options = RunnerOptions(
+            recorder=self._recorder,
+            on_sums=self._summed,
+            shards_separately=graph.checked != OFF,
+            is_inner_loop=is_inner_loop,
+        )
 
     def step(
         self, micro_batches: Sequence[Mapping[str, Array]], terms: TrainingTerms = NO_TERMS
@@ -148,16 +154,9 @@ class LocalTrainer:
             runner.do_apply(number, self._gradient_norm(number))
 
     def gradients(self, scale: float) -> dict[str, Array]:
-        """The gradients of the step that was not applied, multiplied by `scale`.
-
-        They are clipped first, unless the rules leave that to the outer step.
-        """
-        from p2pnet.vnode.training.optimizers import clip_scale  # torch
-
-        number = self.runner.step + 1
-        if self._graph.clip_norm and not self._graph.rules.clips_once:
-            scale *= clip_scale(self._gradient_norm(number), self._graph.clip_norm)
-        return {key: each * scale for key, each in self.runner.held_gradients(number).items()}
+        """The unclipped gradients of the step that was not applied, multiplied by `scale`."""
+        held = self.runner.held_gradients(self.runner.step + 1)
+        return {key: each * scale for key, each in held.items()}
 
     def _gradient_norm(self, step: int) -> float:
         return math.sqrt(math.fsum(self.runner.do_squared_norms(step)))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Self
@@ -21,12 +21,10 @@ from p2pnet.base.units import CPU
 from p2pnet.errors import CancelledByUs, LocalError, MalformedError, UsageError
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.default_split import has_fillers
 from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import training_graph
 from p2pnet.graph.stages import stages_of
-from p2pnet.graph.tiles import is_tiled
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
@@ -50,9 +48,9 @@ from p2pnet.vnode.state import (
 from p2pnet.vnode.streaming.disk_state import DiskState
 from p2pnet.vnode.token_weights import TokenWeights
 from p2pnet.vnode.training.all_reduce import rounded
-from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.component_factory import make_component
 from p2pnet.vnode.training.recomputation import Recomputation
+from p2pnet.vnode.training.runner_options import RunnerOptions
 from p2pnet.vnode.training.step_checks import (
     check_finite,
     check_held,
@@ -88,19 +86,11 @@ class StageRunner(InferenceRunner):
             self._made, self.stages = StagePlanner(trained), stages_of(trained, self.vnodes)
             self._runs = tuple(map(self._made.of_stage, self.stages))
         self._base_step = 0  # the step of the initial states
-        # Called with a step, a VNode in `shared` and its shard sums, once all shards that `shared`
-        # lists for that VNode are complete.
-        self.on_sums: Callable[[int, str, Mapping[Span, Array]], object] | None = None
-        self.shared: Mapping[str, Collection[int]] = {}
-        # In a verified network, records the tensors that cross hosts, and all tensors of a
-        # recomputed step.
-        self.statements: DigestRecorder | None = None
+        self.options = RunnerOptions()
+        self.shared: Mapping[str, Collection[int]] = {}  # by VNode: its shards in the all-reduce
         self.repeats = 0  # see `ReplicaAssignment`
-        self.shards_separately = False  # pass `on_sums` a separate sum for each shard
         self.terms = NO_TERMS  # the learning rate and schedule
         self.token_weights: Sequence[TokenWeights] = ()  # by pack, if an objective is trained
-        self.shares_prefixes = False  # its packs are made here, and may have `SharedPrefixes`
-        self.fuses_products = False  # see `TrainingRules`
         self.stopped = False  # the term has ended: a pass in progress gives up
         self.recomputation = Recomputation(graph)
         self._summing = {vnode: threading.Lock() for vnode in self.vnodes}  # guards held gradients
@@ -119,7 +109,7 @@ class StageRunner(InferenceRunner):
     @property
     def tile_workers(self) -> int:
         """How many workers may share the tiles of one pack; 0: it has no tiles."""
-        has_tiles = is_tiled(self.graph) and self.device == CPU
+        has_tiles = self.graph.is_packed and self.device == CPU
         return self.workers + self.recomputation.helpers if has_tiles else 0
 
     @property
@@ -174,8 +164,8 @@ class StageRunner(InferenceRunner):
             tensors, step = view_state(state)
             if frozen and not self._mode.keeps_quantized:
                 tensors = plain(tensors)
-            is_served_only = self.graph.has_gradient_rounds
-            if is_served_only:  # its state may be that of either outer optimizer
+            is_served_only = self.graph.rounds > 0  # its optimizer state is the outer step's
+            if is_served_only:
                 tensors = without_optimizer(tensors)
             made.load(tensors, step, may_rest=is_served_only or self.graph.experts == TRAIN)
         self._add(vnode, made)
@@ -276,7 +266,7 @@ class StageRunner(InferenceRunner):
     ) -> tuple[dict[str, Tensor], Metrics | None]:
         """Returns values by node, and the loss's metrics; `last`: the last micro-batch."""
         outside = checked_inputs(run.shape, inputs, step, merges=self.device != CPU)
-        recorder = self.statements
+        recorder = self.options.recorder
         whole = recorder is not None and (step == self._again or recorder.keeps)
         sent, learns = dict.fromkeys(edge.node for edge in run.shape.outputs), run.shape.learns
         metrics: Metrics | None = None
@@ -322,8 +312,7 @@ class StageRunner(InferenceRunner):
             extra=op.extra,
             soft_cap=op.soft_cap,
             weights=self.token_weights[micro_batch] if self.token_weights else None,
-            shares_prefixes=self.shares_prefixes,
-            shares_queries=self.graph.rules.shares_queries,
+            shares_prefixes=self.options.is_inner_loop,
         )
         if not (keep and op.is_reached):
             component.discard(key)
@@ -361,7 +350,7 @@ class StageRunner(InferenceRunner):
         weight: float = 1.0,
     ) -> tuple[Array, ...]:
         arrived: dict[str, list[tuple[int, int, Tensor]]] = {}
-        recorder = self.statements
+        recorder = self.options.recorder
         whole = recorder is not None and (step == self._again or recorder.keeps)
         for out, array in zip(run.shape.gradients_wanted, gradients, strict=True):
             if array is not None:
@@ -414,11 +403,11 @@ class StageRunner(InferenceRunner):
         leaving = dict(zip(leaving, on_host([*leaving.values()]), strict=True))
         for edge in wanted:
             check_finite(leaving[edge.node, edge.slot], f"the gradient of {edge.node}", step)
-        if self.statements is not None:
+        if recorder is not None:
             for out, array in zip(run.shape.gradients_wanted, gradients, strict=True):
                 assert array is not None  # verified hosts send each gradient separately
                 name = gradient_name(micro_batch, out.consumer, out.slot)
-                self.statements.got(self.repeats, step, name, array)
+                recorder.got(self.repeats, step, name, array)
         return tuple(to_array(leaving[edge.node, edge.slot]) for edge in wanted)
 
     def _share(self, step: int, vnode: str, held: HeldGradients) -> None:
@@ -431,8 +420,8 @@ class StageRunner(InferenceRunner):
                 except UsageError as error:
                     raise MalformedError(f"{vnode} in step {step}: {error}") from None
                 sums[span] = np.concatenate([gradients, row[size:]])
-        if sums and self.on_sums is not None:
-            self.on_sums(step, vnode, sums)
+        if sums:
+            self.options.on_sums(step, vnode, sums)
 
     def do_hold(self, step: int, totals: Mapping[str, Array]) -> None:
         """Holds the all-reduced gradients, by VNode.
@@ -538,7 +527,7 @@ class StageRunner(InferenceRunner):
                 buffers=held.buffers,
                 terms=self.terms,
                 step=step,
-                is_fused=self._fuses_layers,
+                is_fused=self.options.is_inner_loop and self.graph.is_packed,
             )
 
         self._partly_applied = True  # until all VNodes have applied it
@@ -566,9 +555,9 @@ class StageRunner(InferenceRunner):
             for index, (part, tensors) in enumerate(parts)
         }
         for vnode, shards in self.shared.items():
-            if shards and self.on_sums is not None:
+            if shards:
                 total = self._held[step][vnode].total
-                self.on_sums(step, vnode, {(0, 1): flat(total) if total else NO_GRADIENTS})
+                self.options.on_sums(step, vnode, {(0, 1): flat(total) if total else NO_GRADIENTS})
         return found
 
     def _train_part(
@@ -590,13 +579,8 @@ class StageRunner(InferenceRunner):
 
     # Helpers
 
-    @property
-    def _fuses_layers(self) -> bool:
-        return self.fuses_products and self.graph.is_packed and self.graph.rules.fuses_layers
-
     def _tiling(self) -> AbstractContextManager[None]:
-        fuses = self.fuses_products
-        return tiling(self.tile_workers, fuses_products=fuses, fuses_layers=self._fuses_layers)
+        return tiling(self.tile_workers, is_fused=self.options.is_inner_loop)
 
     def _check_running(self) -> None:
         preemption_point()
@@ -610,7 +594,7 @@ class StageRunner(InferenceRunner):
         held = self._held.setdefault(step, {})
         if vnode not in held:
             graph = self.graph
-            apart = graph.is_rounded or self.shards_separately
+            apart = graph.is_rounded or self.options.shards_separately
             held[vnode] = HeldGradients(
                 len(graph.entries(vnode)), self._micro_batches_in(step), graph.lanes, apart
             )

@@ -37,6 +37,7 @@ from p2pnet.vnode.training import step_events as m
 from p2pnet.vnode.training.all_reduce_shell import AllReduceShell
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.recomputation import pack_length
+from p2pnet.vnode.training.runner_options import RunnerOptions
 from p2pnet.vnode.training.snapshots import StateSnapshots
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step import StepCore
@@ -94,7 +95,7 @@ class TrainingVNodes(LoadedVNodes):
         if net.graph.checked != OFF:
             has_any_size = not mode_of(net.graph).micro_batches
             self._statements = DigestRecorder(on_disk=has_any_size)
-        self._hosted.statements = self._statements
+        self._hosted.options = RunnerOptions(recorder=self._statements, on_sums=self._computed)
         self._reporter = Reporter(net, vnodes, self._hosted, context, self._statements)
         if net.assignment.copied or net.graph.is_rounded or net.graph.checked != OFF:
             self._all_reduce = AllReduceShell(
@@ -105,7 +106,6 @@ class TrainingVNodes(LoadedVNodes):
                 self._reporter.report_trouble,
                 self._statements,
             )
-            self._hosted.on_sums = self._computed
             self._hosted.shared = self._shards_here()
         shards = [self._stages_in(shard) for shard in range(net.graph.lanes)]
         self._core = StepCore(

@@ -1,6 +1,6 @@
 """With `check: auto`, a sample of the updates is verified, mostly after their rounds' commits.
 
-The shipped controller, with its roster and scheduler, runs the current training version among
+The shipped controller, with its roster and scheduler, runs among
 modelled workers. Each rule has a mutant, for which the rule's test must fail.
 """
 
@@ -16,7 +16,6 @@ import pytest
 from year_community import DAY_S, Club, seldom_polls
 from year_workers import CPUS
 
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.graph.draft import SOME
 from p2pnet.rounds.community.orchestrator.screens import Screens
 from p2pnet.rounds.community.orchestrator.trust import Trust
@@ -39,7 +38,6 @@ class Sampling:
 
     def __init__(self) -> None:
         self.club = Club(seed=0, check=SOME)
-        assert self.club.core.network.graph.training_version == TRAINING_VERSION
         self.volunteers = [self.club.add(8, CPUS[0]) for _ in range(4)]
         self.quarantined: list[str] = []
         self.club.on_event = self._event

@@ -22,7 +22,6 @@ from year_workers import CPUS, Software, Worker, stored
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import ACCEPTANCE
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.submission import new_manifest
 from p2pnet.community.charters import charter_actions
 from p2pnet.graph.compiled import CompiledGraph
@@ -73,7 +72,6 @@ def _graph() -> CompiledGraph:
     return load_spec(
         {
             "name": "model",
-            "training_version": TRAINING_VERSION,
             "inputs": {"tokens": {"shape": [_LENGTH], "dtype": "int64"}},
             "nodes": [
                 {"id": "embed", "type": "Embedding", "config": embed},

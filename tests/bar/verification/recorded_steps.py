@@ -32,6 +32,7 @@ from p2pnet.verification.comparison import Task, do_recompute, input_names
 from p2pnet.verification.comparison_shell import Comparison
 from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
+from p2pnet.vnode.training.runner_options import RunnerOptions
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 Corruptor = Callable[[Array], Array]
@@ -76,7 +77,7 @@ def record_steps(model: str, steps: int) -> Iterator[Computed]:
     sources = [edge.source for edge in runner.stages[0].inputs]
     for step, (x, y) in enumerate(batches(model, steps), start=1):
         states, notes = runner.do_save(step - 1), _Notes()
-        runner.statements = notes
+        runner.options = RunnerOptions(recorder=notes)
         half, found = len(x) // 2, []
         for micro_batch, part in enumerate((slice(half), slice(half, None))):
             inputs = [(y if source == TARGET else x)[part] for source in sources]
@@ -96,7 +97,7 @@ def record_steps(model: str, steps: int) -> Iterator[Computed]:
                 for number, (begin, end) in enumerate(_exchange(graph).parts(vnode)):
                     tensors[sum_name(vnode, number, span)] = row[begin:end]
         yield Computed(model, step, states, tensors, result, answers)
-        runner.statements = None
+        runner.options = RunnerOptions()
         runner.do_apply(step, 0.0)
 
 

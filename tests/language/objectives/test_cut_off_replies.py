@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from scripted_model import tokenizer_files
 
-from p2pnet.graph.training_rules import RULES
 from p2pnet.language.generation.rollouts import Reply
 from p2pnet.language.objectives import grpo
 from p2pnet.language.objectives.rewards import parse_reward, reward_text
@@ -31,9 +30,9 @@ def test_the_same_text_is_scored_by_whether_it_ends(monkeypatch, version, length
     monkeypatch.setattr(grpo, "prompts_of", lambda *_: [(TOKENIZER.encode("Q"), "41")])
     monkeypatch.setattr(grpo.Grpo, "weighted", lambda _, graph, found: groups.extend(found))
     terms = Objective(reward=reward_text(["number", f"version:{version}"]), reply_tokens=length)
-    graph, rows = SimpleNamespace(max_length=64, context_tokens=64, rules=RULES[3]), np.arange(1)
+    graph, rows = SimpleNamespace(max_length=64, context_tokens=64), np.arange(1)
     trainer = SimpleNamespace(runner=SimpleNamespace(graph=graph))
-    list(grpo.Grpo(terms, TOKENIZER).batch(trainer, (rows, rows), rows, "seed"))
+    list(grpo.Grpo(terms, TOKENIZER).at([range(1)]).batch(trainer, (rows, rows), rows, "seed"))
     assert [group.rewards for group in groups] == [[1, cut_off_score, 0, 0]]
 
 

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from dataclasses import replace
 from datetime import datetime
 from fractions import Fraction
 from importlib.util import find_spec
@@ -85,10 +84,6 @@ class Models(AdapterPair):
 
         return list(run())[-1]
 
-    def use_version(self, version: int) -> None:
-        self.graph = replace(self.graph, training_version=version)
-        self.fixed = LocalTrainer(self.graph, self._states, 0)
-
     def move(self, factor: float) -> None:
         for vnode in self._trained():
             tensors = decode_state(self._states[vnode])[0]
@@ -101,8 +96,7 @@ class Models(AdapterPair):
         return (logits / temperature).log_softmax(1)[range(len(reply)), reply]
 
     def assert_same_gradients(self, batch: WeightedBatch, loss: Any) -> None:
-        trainer = LocalTrainer(self.graph, self._states, 0)
-        trainer.runner.shares_prefixes = True
+        trainer = LocalTrainer(self.graph, self._states, 0, is_inner_loop=True)
         list(trainer.passes(batch.micro_batches, token_weights=batch.token_weights))
         before, after = (
             _weights({vnode: states[vnode] for vnode in self._trained()})
@@ -113,7 +107,6 @@ class Models(AdapterPair):
         theirs = {name: param.grad.numpy() for name, param in self._params.items()}
         found = Difference.of(0, self._as_peft("gradients", ours), theirs)
         assert max(found.gradient, found.relative) < 1e-4
-        assert len(batch.micro_batches) > 1 or self.graph.rules.mixes_rehearsal
 
     def _trained(self) -> list[str]:
         return [vnode for vnode in self._states if not self.graph.is_frozen(vnode)]
@@ -183,7 +176,8 @@ def test_grpo(models: Models, is_aged: bool, by_trl: bool) -> None:
         reward=REWARD, group_size=GROUP, temperature=TEMPERATURE, reply_tokens=5
     )
     batch = models.batch(
-        Recording(terms, models.tokenizer), models.data(PromptEncoder, rows, REWARD)
+        Recording(terms, models.tokenizer).at([range(len(rows))]),
+        models.data(PromptEncoder, rows, REWARD),
     )
     assert [group.has_signal for group in groups] == [True, True, False]
     sampled = [(group.prompt, reply.tokens) for group in groups for reply in group.replies]
@@ -222,17 +216,15 @@ def test_grpo(models: Models, is_aged: bool, by_trl: bool) -> None:
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("version", "packs"), [(4, 2), (5, 1)])
-def test_rehearsal(models: Models, version: int, packs: int) -> None:
+def test_rehearsal(models: Models) -> None:
     """Positions 3 to 5 go with the rehearsed conversations 1 and 2."""
-    models.use_version(version)
     taught, own = (
         models.data(RecordEncoder, [{"messages": [user(t[0]), assistant(t[side])]} for t in TEXTS])
         for side in (1, 2)
     )
     rehearsal = Rehearsal(own, Fraction(1, 2), {})
     batch = models.batch(rehearsal.at([range(3, 6)]), taught)
-    assert len(batch.micro_batches) == packs
+    assert len(batch.micro_batches) == 1
     added = [rehearsal.added_tokens(position) for position in (3, 4)]
     assert added == [round(1.5 * sample_lengths(own[1])[1]), 0]
 

@@ -51,37 +51,36 @@ def test_gradients_equal_those_of_separate_samples(name: str, tmp_path: Path) ->
         tokens, targets = inputs_and_targets(each)
         x[row, : len(tokens)], y[row, : len(tokens)] = tokens, targets
 
-    def gradient(micro_batches: Any, weights: Any, version: int) -> Any:
-        trainer = LocalTrainer(replace(graph, training_version=version), states, 0, frozen=loaded)
+    def gradient(micro_batches: Any, weights: Any) -> Any:
+        trainer = LocalTrainer(graph, states, 0, frozen=loaded)
         list(trainer.passes(micro_batches, token_weights=weights))
         after = {v: decode_state(state)[0] for v, state in trainer.states(list(states)).items()}
         before = [(v, *each) for v in states for each in decode_state(states[v])[0].items()]
         return np.concatenate([(array - after[v][key]).ravel() for v, key, array in before])
 
-    wanted = gradient(pack(graph, x, y), (), 3)
+    wanted = gradient(pack(graph, x, y), ())
     assert np.linalg.norm(wanted) > 0
     in_order = [each.arrays for each in pack_items(graph, ITEMS)]
-    by_prefix = pack_sharing(replace(graph, training_version=4), x, y)
-    for version, shared in ((3, in_order), (4, in_order), (4, by_prefix)):
-        found = gradient(shared, [Ones() for _ in shared], version)
+    by_prefix = pack_sharing(graph, x, y)
+    for shared in (in_order, by_prefix):
+        found = gradient(shared, [Ones() for _ in shared])
         assert np.linalg.norm(found - wanted) < 1e-4 * np.linalg.norm(wanted)
 
 
 @pytest.mark.parametrize(
-    ("version", "max_length", "prompts", "sizes"),
+    ("max_length", "prompts", "sizes"),
     [
-        (3, 2048, [0] * 8, [400, 200]),
-        (4, 2048, [0] * 8, [500]),
-        (4, 1024, [0] * 8, [400, 200]),  # memory is reserved for no more complete samples
-        (4, 600, [0, 1] * 4, [300, 300]),
-        (4, 8192, [0] * 20, [1000, 200]),
-        (4, 2048, range(8), [900, 300]),
+        (2048, [0] * 8, [500]),
+        (1024, [0] * 8, [400, 200]),  # memory is reserved for no more complete samples
+        (600, [0, 1] * 4, [300, 300]),
+        (8192, [0] * 20, [1000, 200]),
+        (2048, range(8), [900, 300]),
     ],
 )
 def test_a_common_prompt_counts_once_in_a_packs_size(
-    version: int, max_length: int, prompts: Any, sizes: list[int]
+    max_length: int, prompts: Any, sizes: list[int]
 ) -> None:
-    graph = replace(language_graph(), max_length=max_length, training_version=version)
+    graph = replace(language_graph(), max_length=max_length)
     x = np.array([[prompt] * 100 + [row] * 50 for row, prompt in enumerate(prompts)])
     y = np.where(np.arange(150) < 100, IGNORED, x)
     targets = [each["y"] for each in pack_sharing(graph, x, y)]
@@ -119,13 +118,13 @@ def test_only_local_packs_share_and_only_what_is_there(positions: Any, may_share
 def test_the_spare_memory_covers_the_tokens_that_layers_repeat(name: str, tmp_path: Path) -> None:
     saved(tmp_path, *MODELS[name])
     loaded = adapted_runner(open_checkpoint(tmp_path))
-    graph = replace(loaded.graph, training_version=4)
+    graph = loaded.graph
     x = np.ones((4, graph.max_length // 4), np.int64)
     y = np.full_like(x, IGNORED)
     y[:, -2:] = 1
     (arrays,) = pack_sharing(graph, x, y)
-    runner, storages = LocalTrainer(graph, {}, 0, frozen=loaded).runner, {}
-    runner.shares_prefixes, runner.recomputation.spare_bytes = True, 1 << 40
+    runner, storages = LocalTrainer(graph, {}, 0, frozen=loaded, is_inner_loop=True).runner, {}
+    runner.recomputation.spare_bytes = 1 << 40
 
     def note(tensor: torch.Tensor) -> torch.Tensor:
         storages[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()

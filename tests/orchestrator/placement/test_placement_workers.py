@@ -39,19 +39,19 @@ def test_only_idle_workers_take_tiles(packs: int, workers: int, time: float) -> 
     assert step.speedup(workers) == pytest.approx(packs / time)
 
 
-def test_one_pack_uses_several_workers_from_version_2(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_pack_uses_several_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(default_split, "CALL_FLOPS_MIN", 0)
     monkeypatch.setattr(tiles, "_COLUMNS", 1)
     monkeypatch.setattr(cost_model, "VNODE_NS", 0)
     monkeypatch.setattr(parallelism, "_SERIAL", 10**9)
     monkeypatch.setattr(parallelism, "_SERIAL_WIDTH", 4 * 10**9)
-    member = replace(MemberView("a", True, True, (), 4.0, 1 << 34, 0, 0.01, 0), workers=4)
-    old, new = (
-        plan_json(replace(language_graph(max_length=8), training_version=v), [member], batch_size=1)
-        for v in (1, 2)
+    member = MemberView("a", True, True, (), 4.0, 1 << 34, 0, 0.01, 0)
+    alone, shared = (
+        plan_json(language_graph(max_length=8), [replace(member, workers=workers)], batch_size=1)
+        for workers in (1, 4)
     )
-    assert (old["workers"]["used"], new["workers"]["used"]) == (1, 4)
-    speedup = old["predicted"]["step_ms"] / new["predicted"]["step_ms"]
+    assert (alone["workers"]["used"], shared["workers"]["used"]) == (1, 4)
+    speedup = alone["predicted"]["step_ms"] / shared["predicted"]["step_ms"]
     assert speedup == pytest.approx(1 / (0.25 + 0.75 / 4), rel=0.01)
 
 

@@ -74,6 +74,11 @@ def counted(swarm: FedSwarm) -> list[str]:
     return ["".join(sorted(swarm.names(e["counted"]))) for e in swarm.emitted("round_over")]
 
 
+def trainers(swarm: FedSwarm, since: int = 0) -> str:
+    """The names of all who have `counted` from some round on. They take turns with verifying."""
+    return "".join(sorted(set("".join(counted(swarm)[since:]))))
+
+
 def quarantined(swarm: FedSwarm) -> list[str]:
     return swarm.names([event["peer"] for event in swarm.emitted("condemned")])
 

@@ -13,20 +13,17 @@ from packed_rounds import packed, slow_down
 from rounding_emulation import emulate_rounding
 
 from p2pnet import AsyncNetwork
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.log.jobs import DONE
 
 EPOCHS, BATCH = 4, 4
 
 
-async def start(
-    swarm: FedSwarm, epochs: int = EPOCHS, version: int = TRAINING_VERSION, **options: Any
-) -> AsyncNetwork:
+async def start(swarm: FedSwarm, epochs: int = EPOCHS, **options: Any) -> AsyncNetwork:
     """Starts a language model's job on machines that need a second for a step."""
     await emulate_rounding(swarm)
     for node in swarm.nodes.values():
         slow_down(node, 1.0)
-    network = await packed(swarm, training_version=version)
+    network = await packed(swarm)
     await network.begin_job(tokens(), epochs=epochs, batch_size=BATCH, **options)
     return network
 

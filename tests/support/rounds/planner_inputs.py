@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 from tiny_language import CONTEXT, language_graph
 
@@ -16,7 +15,6 @@ from p2pnet.rounds.planning.round_sizes import Conditions
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
 GRAPH = language_graph(max_length=CONTEXT, rounds={"steps": 30})
-SECOND = replace(GRAPH, training_version=2)
 AUTO = language_graph(max_length=CONTEXT, rounds={"steps": "auto"})
 BATCH, AFTER = 8, 7
 

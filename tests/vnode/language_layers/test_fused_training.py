@@ -1,4 +1,4 @@
-"""Fused layers train like those of training version 4, with any number of workers."""
+"""Fused layers train like torch's own operations, with any number of workers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from model_families import LLAMA, MODELS, saved
 from random_states import random_state
 
-from p2pnet.data.packing import pack_sharing
+from p2pnet.data.packing import pack, pack_sharing
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
@@ -35,12 +35,14 @@ SMALL = LLAMA | {"model_type": "llama", "num_hidden_layers": 2, "max_position_em
 SHORT = 20, 11, 7
 
 
-def adapter_of(config: dict[str, Any], weights: str = "int8", version: int = 5) -> CompiledGraph:
+def adapter_of(config: dict[str, Any], weights: str = "int8") -> CompiledGraph:
     base = load_spec({**design(config).spec, "name": "m", "weights": weights})
-    return with_adapters(base, Adaptation(rank=3, training_version=version))
+    return with_adapters(base, Adaptation(rank=3))
 
 
-def trainer_of(graph: CompiledGraph, spare_bytes: int = 1 << 30) -> LocalTrainer:
+def trainer_of(
+    graph: CompiledGraph, spare_bytes: int = 1 << 30, *, is_fused: bool = True
+) -> LocalTrainer:
     """Its adapters are random too, so that all their matrices get a gradient."""
     nodes = (graph.node(vnode) for vnode in graph.vnodes())
     states = {
@@ -48,29 +50,29 @@ def trainer_of(graph: CompiledGraph, spare_bytes: int = 1 << 30) -> LocalTrainer
         for node in nodes
         if node.param_shapes
     }
-    trainer = LocalTrainer(graph, states, 0)
-    trainer.runner.fuses_products = trainer.runner.shares_prefixes = True
+    trainer = LocalTrainer(graph, states, 0, is_inner_loop=is_fused)
     trainer.runner.recomputation.spare_bytes = spare_bytes
     return trainer
 
 
-def packs_of(graph: CompiledGraph, lengths: tuple[int, ...]) -> list[dict[str, Any]]:
+def packs_of(trainer: LocalTrainer, lengths: tuple[int, ...]) -> list[dict[str, Any]]:
     """The first two samples begin with the same prompt."""
     x, y = np.random.default_rng(0).integers(0, 90, (2, len(lengths), max(lengths)))
     x[:2, :4], y[:, :5] = x[0, :4], IGNORED
     for row, length in zip(y, lengths, strict=True):
         row[length:] = IGNORED
-    return pack_sharing(graph, x, y)
+    runner = trainer.runner
+    return (pack_sharing if runner.options.is_inner_loop else pack)(runner.graph, x, y)
 
 
 def gradients(trainer: LocalTrainer, lengths: tuple[int, ...] = SHORT) -> dict[str, Any]:
-    list(trainer.passes(packs_of(trainer.runner.graph, lengths), applies=False))
+    list(trainer.passes(packs_of(trainer, lengths), applies=False))
     return trainer.gradients(1.0) | {"loss": np.float32(trainer.metrics.loss)}
 
 
-def assert_like_version_4(graph: CompiledGraph, lengths: tuple[int, ...] = SHORT) -> None:
+def assert_like_unfused(graph: CompiledGraph, lengths: tuple[int, ...] = SHORT) -> None:
     found = gradients(trainer_of(graph), lengths)
-    for name, wanted in gradients(trainer_of(replace(graph, training_version=4)), lengths).items():
+    for name, wanted in gradients(trainer_of(graph, is_fused=False), lengths).items():
         assert np.linalg.norm(found[name] - wanted) <= 1e-3 * np.linalg.norm(wanted) + 1e-9, name
 
 
@@ -105,7 +107,7 @@ def fused(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 def test_short_packs_are_fused(
     lengths: tuple[int, ...], expected: dict[str, int], fused: Counter[str]
 ) -> None:
-    assert_like_version_4(adapter_of(SMALL), lengths)
+    assert_like_unfused(adapter_of(SMALL), lengths)
     assert fused == expected
 
 
@@ -113,7 +115,7 @@ def test_short_packs_are_fused(
 @pytest.mark.parametrize("family", MODELS)
 def test_every_family_gets_the_same_gradients(tmp_path: Path, family: str) -> None:
     saved(tmp_path, *MODELS[family])
-    assert_like_version_4(adapter_of(json.loads((tmp_path / "config.json").read_text())))
+    assert_like_unfused(adapter_of(json.loads((tmp_path / "config.json").read_text())))
 
 
 @pytest.mark.medium
@@ -131,12 +133,12 @@ async def test_bits_depend_on_neither_workers_nor_memory(monkeypatch: pytest.Mon
 @pytest.mark.medium
 def test_fused_adam_takes_the_same_steps() -> None:
     changes = []
-    for version in (4, 5):
-        trainer = trainer_of(graph := adapter_of(SMALL, version=version))
+    for is_fused in (False, True):
+        trainer = trainer_of(graph := adapter_of(SMALL), is_fused=is_fused)
         vnode = next(each for each in graph.vnodes() if not graph.is_frozen(each))
         before = decode_state(trainer.states([vnode])[vnode])[0]
         for _ in range(3):
-            trainer.step(packs_of(graph, SHORT))
+            trainer.step(packs_of(trainer, SHORT))
         after = decode_state(trainer.states([vnode])[vnode])[0]
         names = [name for name in before if name.startswith(PARAM)]
         changes.append(np.concatenate([(after[name] - before[name]).ravel() for name in names]))

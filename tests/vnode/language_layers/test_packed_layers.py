@@ -8,7 +8,7 @@ from torch import nn
 from p2pnet.vnode.language_layers import packed_attention
 from p2pnet.vnode.language_layers.attention import pack_angles
 from p2pnet.vnode.layers.components import InferenceComponent
-from p2pnet.vnode.layers.packed import forward_packed, forward_tokens
+from p2pnet.vnode.layers.packed import SharedPrefixes, forward_packed, forward_tokens
 from p2pnet.vnode.parallel import tiling
 from p2pnet.vnode.quantization import KINDS, quantize
 from p2pnet.vnode.state import PARAM
@@ -75,14 +75,15 @@ def test_shared_queries_give_the_gradients_of_repeated_ones(config, tile_workers
     module = InferenceComponent("layer", "RotaryAttention", config, seed=0).module
     positions = torch.tensor([[*range(20), *range(13, 31), 17, *range(2, 9), *range(4)]])
     inputs = [torch.randn(*positions.shape, WIDTH, requires_grad=True), *inputs_of(module)[1:]]
+
+    def gradients(*, shares_queries):
+        shared = SharedPrefixes(positions, positions.device)
+        shared.shares_queries = shares_queries
+        output = module.forward_packed(shared.lengths, *inputs, shared=shared)
+        return with_gradients(output, [*inputs, *module.parameters()])
+
     with tiling(tile_workers):
-        found, wanted = (
-            with_gradients(
-                forward_packed(module, inputs, positions, may_share=True, shares_queries=shares),
-                [*inputs, *module.parameters()],
-            )
-            for shares in (True, False)
-        )
+        found, wanted = gradients(shares_queries=True), gradients(shares_queries=False)
     torch.testing.assert_close(found, wanted, rtol=1e-4, atol=1e-4)
 
 

@@ -30,6 +30,7 @@ from p2pnet.vnode.layers import tiles as tiled_layers
 from p2pnet.vnode.parallel import in_parallel
 from p2pnet.vnode.state import PARAM, decode_state
 from p2pnet.vnode.training.local_trainer import LocalTrainer
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
@@ -60,7 +61,7 @@ def small_tiles(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @cache
-def network(kind: str, version: int = 2) -> CompiledGraph:
+def network(kind: str) -> CompiledGraph:
     """Full training of a family, or adapters on a Llama with these weights."""
     spec = {**design(GPT2 if kind == "gpt2" else LLAMA).spec, "name": "m"}
     if kind in ("gpt2", "llama"):
@@ -68,10 +69,12 @@ def network(kind: str, version: int = 2) -> CompiledGraph:
     else:
         graph = with_adapters(load_spec({**spec, "weights": kind}), Adaptation(max_length=TOKENS))
     sgd = replace(graph.optimizer, type="SGD", config={"lr": 0.1})  # its steps show the gradients
-    return replace(graph, training_version=version, optimizer=sgd, clip_norm=0.0)
+    return replace(graph, optimizer=sgd, clip_norm=0.0)
 
 
-async def trained(graph: CompiledGraph, workers: int, steps: int = 2) -> tuple[Any, ...]:
+async def trained(
+    graph: CompiledGraph, workers: int, steps: int = 2, *, is_fused: bool = False
+) -> tuple[Any, ...]:
     """The metrics, and the states before and after steps that each have one pack of two samples."""
     x, y = np.random.default_rng(0).integers(0, VOCABULARY, (2, 2, TOKENS))
     y[0, 40:] = y[1, 110:] = IGNORED
@@ -80,10 +83,8 @@ async def trained(graph: CompiledGraph, workers: int, steps: int = 2) -> tuple[A
     vnodes = [vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode)]
     with closing(ComputePool(cpus=workers)) as compute:
         frozen = filter(graph.is_frozen, graph.vnodes())
-        trainer = LocalTrainer(
-            graph, {vnode: random_state(graph, graph.node(vnode)) for vnode in frozen}, 0
-        )
-        trainer.runner.fuses_products = graph.rules.fuses_products
+        states = {vnode: random_state(graph, graph.node(vnode)) for vnode in frozen}
+        trainer = LocalTrainer(graph, states, 0, is_inner_loop=is_fused)
         before = trainer.states(vnodes)
         for _ in range(steps):
             with spare.lent_to(trainer.runner, trained_tokens(y)):
@@ -103,11 +104,14 @@ def update(before: dict[str, bytes], after: dict[str, bytes]) -> dict[str, Any]:
 
 @pytest.mark.more
 @pytest.mark.parametrize("kind", ["int4", "bfloat16", "llama", "gpt2"])
-async def test_bits_do_not_depend_on_workers_and_are_close_to_whole_products(kind: str) -> None:
+async def test_bits_do_not_depend_on_workers_and_are_close_to_whole_products(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     metrics, *states = expected = await trained(network(kind), 1)
     for workers in (2, 3):
         assert await trained(network(kind), workers) == expected
-    whole_metrics, *whole = await trained(network(kind, version=1), 1)
+    monkeypatch.setattr(StageRunner, "tile_workers", 0)
+    whole_metrics, *whole = await trained(network(kind), 1)
     assert metrics.loss == pytest.approx(whole_metrics.loss, rel=1e-4)
     assert metrics.correct == whole_metrics.correct
     found = update(*states)
@@ -156,17 +160,16 @@ async def test_fused_products_change_only_the_last_bits(
     _, *by_torch = await trained(network(kind), 1)
     if this_cpu().has("avx2", "fma"):
         monkeypatch.setattr(quantized_kernels.KernelLinear, "rows", None)
-    _, *states = expected = await trained(network(kind, version=3), 1)
-    assert await trained(network(kind, version=3), 3) == expected
+    _, *states = expected = await trained(network(kind), 1, is_fused=True)
+    assert await trained(network(kind), 3, is_fused=True) == expected
     found = update(*states)
     for name, wanted in update(*by_torch).items():
         assert np.linalg.norm(found[name] - wanted) <= 1e-3 * np.linalg.norm(wanted) + 1e-6, name
 
 
-@pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("lacks", ["", "memory", "llvmlite"])
 async def test_a_node_that_cannot_fuse_products_is_not_verified_bit_for_bit(
-    version: int, lacks: str, monkeypatch: pytest.MonkeyPatch
+    lacks: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def load(runner: Any, vnodes: Any) -> None:
         runner.kernels = lacks != "memory"
@@ -175,16 +178,9 @@ async def test_a_node_that_cannot_fuse_products_is_not_verified_bit_for_bit(
     with closing(ComputePool()) as compute:
         compute.fingerprint = usual = "0123456089abcdef"
         loop = InnerLoop(compute)
-        await loop.load_frozen(network("int4", version), load)
-        assert (loop.fingerprint == usual) == (version == 2 or not lacks)
+        await loop.load_frozen(network("int4"), load)
+        assert (loop.fingerprint == usual) == (not lacks)
         assert may_compare((loop.fingerprint, usual))
-
-
-async def test_version_1_has_no_tiles(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(tiled_layers, "in_parallel")
-    await trained(network("llama", version=1), 2, steps=1)
-    with pytest.raises(NameError, match="in_parallel"):
-        await trained(network("llama"), 1, steps=1)
 
 
 @pytest.mark.parametrize(("room", "workers"), [(0, 1), (1, 2), (2, 3)])

@@ -1,9 +1,9 @@
 """A trusted node's outer steps, and the copies of their states on the other trusted nodes.
 
 States have 8 or 12 bytes per value, with the optimizer's. Large ones stay on the disk, and are read
-one VNode at a time. A small adapter's stay in memory, and are written only for a commit. From
-training version 3 on, they are not uploaded either: each trusted node that trains the network
-repeats the aggregator's outer step from the mean of the updates, which has one byte.
+one VNode at a time. A small adapter's stay in memory, and are written only for a commit. They are
+not uploaded to a trusted node that trains the network: it repeats the aggregator's outer step from
+the mean of the updates, which has one byte.
 """
 
 from __future__ import annotations
@@ -91,13 +91,10 @@ class Aggregator:
             return RoundReply(missing=counted, invalid=counted)
         finally:
             held.cancel()
-        invalid = sorted(outer.invalid)
-        if not base.net.graph.rules.publishes_weights:
-            return RoundReply(states=await self._upload(made, request), invalid=invalid)
         made = made.at(step, made.digest, self._in_memory.get(made.digest, {}))
         start = await self._weights.publish(made, base.digest, outer)
         tokens = await self._trainer.sample_lengths(base, request.upcoming)
-        return RoundReply(start=start, invalid=invalid, upcoming_tokens=tokens)
+        return RoundReply(start=start, invalid=sorted(outer.invalid), upcoming_tokens=tokens)
 
     async def copy(self, job: StartingPoint, request: RoundRequest) -> RoundReply:
         """Has the states of a round stored here, and on the trusted nodes that a request names."""

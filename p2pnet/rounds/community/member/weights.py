@@ -1,4 +1,4 @@
-"""The weights that rounds start from since training version 2: publishes, fetches and loads them.
+"""The weights that rounds start from: publishes, fetches and loads them.
 
 The aggregator publishes a `RoundStart` after every outer step. A peer that has the weights before
 that step fetches only its delta, and then serves the new weights to those that are further behind.

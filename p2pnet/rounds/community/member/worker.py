@@ -15,7 +15,6 @@ from enum import Enum, auto
 from functools import partial
 from itertools import count
 
-from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import TaskSet, loop_time
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError
 from p2pnet.hops.peers import Peers
@@ -37,7 +36,6 @@ from p2pnet.vnode.hosting.breakpoints import Breakpoints
 
 logger = logging.getLogger(__name__)
 
-COMMITS_KEPT = 3  # in training version 1: the starting points whose states and updates stay on disk
 READ_EVERY_S = 60.0  # how often the log is read, in case the job or this host's part has ended
 RETRY_S = 5.0
 RETRIES_MAX = 3  # of work that another member could do instead
@@ -158,9 +156,7 @@ class CommunityWorker:
         self._last_request = request
         self._follow_starts(request)
 
-        # The log is read again periodically, or for each commit if rounds start from those.
-        period = loop_time() // READ_EVERY_S if self._is_published else request.after_step
-        self._want(Kind.PREPARE, (request.job, period), self._prepare)
+        self._want(Kind.PREPARE, (request.job, loop_time() // READ_EVERY_S), self._prepare)
 
         # A download continues although newer weights exist, or a slow link would never finish one.
         starts, digest = self._weights.starts, request.base
@@ -193,10 +189,7 @@ class CommunityWorker:
         self._weights.follow(request.starts)
         starts = self._weights.starts
         self._aggregator.follow(request.starts)
-        if request.starts or self._is_published:
-            self._stored = {
-                digest: kept for digest, kept in self._stored.items() if digest in starts
-            }
+        self._stored = {digest: kept for digest, kept in self._stored.items() if digest in starts}
         for start in request.starts:
             if start.is_settled:
                 self._stored.pop(start.base, None)
@@ -282,10 +275,7 @@ class CommunityWorker:
         return self._stored_for(base).updates
 
     def _stored_for(self, base: bytes) -> _Stored:
-        stored = self._stored.setdefault(base, _Stored())
-        if not self._is_published:
-            keep_latest(self._stored, base, stored, COMMITS_KEPT)
-        return stored
+        return self._stored.setdefault(base, _Stored())
 
     async def _pin(self) -> None:
         if not self._is_over:
@@ -293,17 +283,11 @@ class CommunityWorker:
             pinned = [*made, *self._weights.digests()]
             for stored in self._stored.values():
                 pinned += stored.states + stored.updates
-                if self._is_published:  # then only trusted nodes have states
-                    made.update(stored.states)
+                made.update(stored.states)  # only trusted nodes have any
             spared, self._spared = self._spared, made
             await self._blobs.pin(self._network_id, pinned, spared)
 
     # Starting points
-
-    @property
-    def _is_published(self) -> bool:
-        """Whether rounds start from weights that the aggregator publishes, instead of commits."""
-        return self._job is not None and self._job.net.graph.rules.publishes_weights
 
     @property
     def _has_job(self) -> bool:
@@ -332,17 +316,12 @@ class CommunityWorker:
         self._stored_for(base).states = [found.refs[vnode].digest for vnode in trained]
         return found
 
-    async def _load_states(self, base: bytes) -> StartingPoint:
-        return await self._trainer.with_states(await self._find(base))
-
     async def _load(self, base: bytes) -> StartingPoint:
         """A starting point with at least its weights."""
         job, loaded = await self._current_job(), self._loaded
         if loaded is None or loaded.digest != base:
             self._loaded = loaded = None  # frees its memory first
-            loaded = await (
-                self._weights.load(job, base) if self._is_published else self._load_states(base)
-            )
+            loaded = await self._weights.load(job, base)
         self._loaded = replace(loaded, net=job.net)
         return self._loaded
 

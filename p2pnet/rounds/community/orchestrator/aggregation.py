@@ -79,10 +79,6 @@ class Aggregation:
     def choose_updates(self, current: PendingRound, *, overlaps: bool) -> None:
         """Requests the outer step on a round's valid updates, and again if one proves false."""
         chain = self._chain
-        if not self._network.graph.rules.publishes_weights and not current.has_required_rulings:
-            if current.phase is Phase.OUTER_STEP:  # a sampled update has just been disputed
-                current.withdraw_outer_step()
-            return
         current.leave_out_penalized()
         authors = current.valid_authors
         if not authors:
@@ -151,15 +147,13 @@ class Aggregation:
             chain.ledger.measured(reply.upcoming_tokens)
         for each in list(chain.rounds):
             if each.phase is Phase.OUTER_STEP and list(request.units) == each.units:
-                self._take_outer_step(each, reply, may_commit=may_commit)
+                self._take_outer_step(each, reply)
                 continue
             is_stored = bool(reply.states) and request.commit == each.result_digest
             if is_stored and may_commit and chain.awaits_copies(each):
                 self._commit(each, reply)
 
-    def _take_outer_step(
-        self, current: PendingRound, reply: RoundReply, *, may_commit: bool
-    ) -> None:
+    def _take_outer_step(self, current: PendingRound, reply: RoundReply) -> None:
         if reply.missing or reply.invalid:
             self._give_up(current, "the aggregator has lost an update")
         elif reply.HasField("start"):
@@ -167,10 +161,3 @@ class Aggregation:
             self._chain.continue_from(reply.start)
             current.ledger.measured(reply.upcoming_tokens)
             self._times.ended(waited_s)
-        elif (
-            not self._network.graph.rules.publishes_weights
-            and reply.states
-            and may_commit
-            and current.has_required_rulings
-        ):
-            self._commit(current, reply)

@@ -65,7 +65,6 @@ class CommunityTraining(RoundStrategy):
 
     def __init__(self, network: ControllerState, records: TrustRecords) -> None:
         super().__init__(network, records)
-        self._rules = network.graph.rules
         self._rng = records.rng()
         self._workers = self._roster = roster = Roster(network, records)
         self._trust = roster.trust
@@ -85,7 +84,7 @@ class CommunityTraining(RoundStrategy):
 
     def _start_chain(self) -> None:
         """Creates the parts that last for one job."""
-        self._chain = RoundChain(self._rules)
+        self._chain = RoundChain()
         self._aggregation = Aggregation(
             self._network,
             self._roster,
@@ -309,7 +308,7 @@ class CommunityTraining(RoundStrategy):
         committing = chain.committing
         if committing is not None and committing.new_step == step:
             chain.remove_committed()
-            if committing.result is None or committing.result_digest == digest:
+            if committing.result_digest == digest:
                 return
         # The network was rolled back, or the job's terms have changed.
         self._aggregation.discard(chain.rounds)
@@ -369,8 +368,7 @@ class CommunityTraining(RoundStrategy):
         takes_s = mode_of(self._network.graph).slow_step_s()
         if chain.last_begun is not None:
             takes_s = min(takes_s, chain.last_begun.clock.replay_s)
-        start = chain.newest if self._rules.publishes_weights else chain.committed
-        self._trials.advance(start, takes_s + self._slack_s, chain.ledger)
+        self._trials.advance(chain.newest, takes_s + self._slack_s, chain.ledger)
 
     @property
     def _slack_s(self) -> float:

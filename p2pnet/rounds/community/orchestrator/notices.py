@@ -53,10 +53,6 @@ REASONS = {
         "would hide all volunteers' addresses",
         _ASK_FOR_SEAT,
     ),
-    Notice.PROBATION: (
-        "trusted nodes repeat all its updates for a while, since one was not reproduced",
-        f"if that recurs, {_CHECK}",
-    ),
     Notice.RETRIAL: (
         "it must wait for a while, since one of its results was not reproduced",
         f"if that recurs, {_CHECK}",
@@ -145,7 +141,7 @@ class Notices:
     def why_left_out(self, peer: str) -> str:
         """What keeps a live peer from working for longer than a round; may be empty."""
         notice = self._explained(peer, self._trust.status(peer))
-        is_passing = notice.reason in (Notice.UNSEEN, Notice.FIRST_UPDATE, Notice.PROBATION)
+        is_passing = notice.reason in (Notice.UNSEEN, Notice.FIRST_UPDATE)
         return self._roster.by_peer[peer].why or ("" if is_passing else notice.why)
 
     def rows(self) -> list[VolunteerStatus]:
@@ -201,7 +197,7 @@ class Notices:
         if status is Status.NO_STANDING:
             return Notice.SHARED_SUBNET if "/" in group else Notice.PROXIED
         if self._trust.penalty(peer) is not None:
-            return Notice.RETRIAL if self._graph.rules.has_trials else Notice.PROBATION
+            return Notice.RETRIAL
         if not roster.builds.is_admitted(peer):
             return Notice.UNLIKE if roster.builds.has_failed(peer) else Notice.UNTESTED
         if (backoff := roster.backoff(peer)) is not None:

@@ -56,8 +56,7 @@ class Phase(Enum):
 _TRANSITIONS = {
     Phase.COLLECTING: (Phase.VERIFYING,),
     Phase.VERIFYING: (Phase.OUTER_STEP,),
-    # Training version 1 has no provisional results, and commits right after the outer step.
-    Phase.OUTER_STEP: (Phase.PROVISIONAL, Phase.COMMITTING, Phase.VERIFYING),
+    Phase.OUTER_STEP: (Phase.PROVISIONAL, Phase.VERIFYING),
     Phase.PROVISIONAL: (Phase.COMMITTING, Phase.VERIFYING),
     Phase.COMMITTING: (),
 }
@@ -131,8 +130,7 @@ class PendingRound:
             assert self.new_step > self.after
         if self._phase is Phase.COMMITTING:
             assert not self._verification.queue.is_awaiting_ruling(self.counted_updates)
-        else:
-            assert (self.result is not None) == (self._phase is Phase.PROVISIONAL)
+        assert (self.result is not None) == (self._phase in (Phase.PROVISIONAL, Phase.COMMITTING))
 
     @property
     def phase(self) -> Phase:
@@ -217,7 +215,7 @@ class PendingRound:
         ]
         clock = RoundClock(self._network.now, statistics.median_low(times or [0.0]), slack_s)
         are_most_speeds_known = 2 * len(times) > len(self.assignments)
-        if graph.rules.publishes_weights and len(self.assignments) > 1 and are_most_speeds_known:
+        if len(self.assignments) > 1 and are_most_speeds_known:
             clock.planned_s = clock.expected_s
             clock.is_rough = self.ledger.plan.job.has_rough_speeds
         return clock, UpdateCollector(
@@ -294,7 +292,7 @@ class PendingRound:
                 self._sketches[peer] = Sketch.of(
                     found.sketch, self._updates[peer].load, is_gradient=self.ledger.plan.is_gradient
                 )
-            if self._network.graph.rules.publishes_weights and peer in self._roster.by_peer:
+            if peer in self._roster.by_peer:
                 # This includes the upload, so that a peer with a slow uplink gets a smaller share.
                 self._measure_speed(peer)
 
@@ -414,7 +412,7 @@ class PendingRound:
     # OUTER_STEP and PROVISIONAL
 
     def withdraw_outer_step(self) -> None:
-        """Forgets the outer step, because one of its updates is rejected or disputed."""
+        """Forgets the outer step, because one of its updates is rejected."""
         self._enter(Phase.VERIFYING)
         self.trainers.counted = ()
         self.result = None

@@ -140,7 +140,7 @@ class Polls:
 
         A verifier hears of the next round's weights seconds later, so that trainers get them first.
         """
-        if peer in self._woken or not self._network.graph.rules.publishes_weights:
+        if peer in self._woken:
             return False
         replay = self._asked.get(peer, RoundRequest()).replay
         only_verifies = work.HasField("replay") and assignment_in(work) is None

@@ -39,14 +39,12 @@ class Requests:
 
     def involved(self) -> set[str]:
         """The peers that have work, or weights and updates to keep."""
-        chain, involved = self._chain, self.working()
-        if self._publishes_weights:
-            involved.update(self._scheduler.prefetching, self._roster.trust.aggregators)
-            involved.update(self._verification.queue.result_holders())
-            involved.update(peer for each in chain.rounds for peer in each.trainers.unfetched)
-        elif self._inspections() or any(each.phase is Phase.OUTER_STEP for each in chain.rounds):
-            involved.add(chain.aggregator)
-        return involved
+        return self.working().union(
+            self._scheduler.prefetching,
+            self._roster.trust.aggregators,
+            self._verification.queue.result_holders(),
+            *(each.trainers.unfetched for each in self._chain.rounds),
+        )
 
     def work_of(self, peer: str, *, may_commit: bool) -> RoundRequest:
         """The request with a peer's current work. The deadline of new work runs from this call."""
@@ -58,32 +56,22 @@ class Requests:
         is_replaying = self._verification.ask(peer, request, is_trainer=is_trainer)
         if peer in self._trials.running:
             self._trials.ask(peer, request)
-        elif chain.rounds:
-            self._ask_trainer(peer, request, is_trainer=is_trainer, is_replaying=is_replaying)
+        elif is_trainer:
+            self._ask_trainer(peer, request, is_replaying=is_replaying)
         if peer == chain.aggregator:
             self._ask_aggregator(request, may_commit=may_commit)
         elif (uncommitted := chain.first_provisional) and peer in self.repeating(uncommitted):
             request.commit = uncommitted.result_digest
         return request
 
-    @property
-    def _publishes_weights(self) -> bool:
-        return self._network.graph.rules.publishes_weights
-
-    def _ask_trainer(
-        self, peer: str, request: RoundRequest, *, is_trainer: bool, is_replaying: bool
-    ) -> None:
+    def _ask_trainer(self, peer: str, request: RoundRequest, *, is_replaying: bool) -> None:
         """Adds a peer's part in the newest round to a request."""
         current = self._chain.rounds[-1]
-        if is_trainer:
-            # Where rounds overlap, replays come first, since a commit is waiting for them.
-            if not (is_replaying and self._publishes_weights):
-                current.ask(peer)
-            if current.was_asked(peer):
-                request.base = current.start.base
-                request.MergeFrom(current.ledger.request(current.assignments[peer], None))
-        elif not self._publishes_weights and current.phase is not Phase.COMMITTING:
+        if not is_replaying:  # replays come first, since a commit is waiting for them
+            current.ask(peer)
+        if current.was_asked(peer):
             request.base = current.start.base
+            request.MergeFrom(current.ledger.request(current.assignments[peer], None))
 
     def _ask_aggregator(self, request: RoundRequest, *, may_commit: bool) -> None:
         chain = self._chain
@@ -105,7 +93,7 @@ class Requests:
             # A node that is only interrupted will catch up by itself, with far less traffic.
             lacking = (peer for peer in self._holders if peer not in request.held_by)
             request.copy_to.extend(filter(self._only_stores, lacking))
-        elif request.commit or (request.over and not self._publishes_weights):
+        elif request.commit:
             request.copy_to.extend(self._holders)
 
     @property

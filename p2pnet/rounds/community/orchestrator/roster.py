@@ -40,7 +40,7 @@ class Roster(Participants):
     def __init__(self, network: ControllerState, records: TrustRecords) -> None:
         super().__init__(network)
         # The next round waits for a first update's replay, which only a packed network keeps short.
-        by_seat = network.graph.is_packed and network.graph.rules.has_trials
+        by_seat = network.graph.is_packed
         self.trust = Trust(network.trusted, self.by_peer, records, admits_by_seat=by_seat)
         self.builds = Compatibility(network.graph)
         self.rejected: dict[str, str] = {}
@@ -164,7 +164,7 @@ class Roster(Participants):
 
     def lacks_weights(self, peer: str, digest: bytes) -> bool:
         """Whether a peer says that it is still fetching these starting weights."""
-        return self._network.graph.rules.publishes_weights and self.weights_held.get(peer) != digest
+        return self.weights_held.get(peer) != digest
 
     def sits_out(self, peer: str) -> bool:
         """Whether a peer neither trains nor verifies in this round, whatever its status."""

@@ -1,7 +1,7 @@
 """A job's uncommitted rounds, each of which starts from the result of the one before. Sans-I/O.
 
 Half of the machines train a round while the others verify the last one. So the chain usually has
-two rounds, and only its first can be committed. In training version 1 it has at most one.
+two rounds, and only its first can be committed.
 
 A commit costs more than a round of gradients, so those are committed by time, several at once.
 """
@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from p2pnet.graph.round_needs import DELTAS_MAX, UNCOMMITTED_MAX
-from p2pnet.graph.training_rules import TrainingRules
 from p2pnet.log.jobs import Job
 from p2pnet.rounds.community.orchestrator.pending_round import PendingRound, Phase
 from p2pnet.rounds.orchestrator.round_ledger import RoundLedger
@@ -35,7 +34,7 @@ class RoundChain:
         newest: the published weights that the next round starts from, if there are any.
     """
 
-    def __init__(self, rules: TrainingRules) -> None:
+    def __init__(self) -> None:
         self.aggregator = ""
         self.rounds: list[PendingRound] = []
         self.deferred: list[PendingRound] = []
@@ -43,12 +42,11 @@ class RoundChain:
         self.last_begun: PendingRound | None = None
         self.committed = RoundStart()
         self.newest: RoundStart | None = None
-        self._rules = rules
         self._starts: dict[bytes, RoundStart] = {}  # by digest
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert len(self.rounds) <= (UNCOMMITTED_MAX if self._rules.publishes_weights else 1)
+        assert len(self.rounds) <= UNCOMMITTED_MAX
         assert self.newest is None or self.newest.base in self._starts
         for earlier, later in pairwise(self.rounds):
             assert later.start.base == earlier.result_digest
@@ -64,8 +62,6 @@ class RoundChain:
         Args:
             may_commit: False during a commit or a validation, and before the job is fed.
         """
-        if not self._rules.publishes_weights:
-            return self.committed if may_commit and not self.rounds else None
         if self.newest is None or self.newest.step >= job.last_step:
             return None
         if self.last_begun is None and not may_commit:
@@ -102,7 +98,7 @@ class RoundChain:
         Args:
             awaited_step: of the next validation, or of the job's end.
         """
-        if not (self._rules.defers_commits and self.rounds and self.awaits_copies(self.rounds[0])):
+        if not (self.rounds and self.awaits_copies(self.rounds[0])):
             return False
         first = self.rounds[0]
         age_s = now - (self.deferred or self.rounds)[0].clock.began
@@ -148,14 +144,14 @@ class RoundChain:
     @property
     def lacks_start(self) -> bool:
         """Whether the aggregator must publish the last commit's weights for the next round."""
-        return self._rules.publishes_weights and self.newest is None and not self.rounds
+        return self.newest is None and not self.rounds
 
     def continue_from(self, start: RoundStart | None) -> None:
         """Has the next round start from these weights, or with None from the last commit."""
-        self.newest = start if self._rules.publishes_weights else None
-        if self.newest is not None:
-            self._starts.pop(self.newest.base, None)  # so that it is listed last
-            self._starts[self.newest.base] = self.newest
+        self.newest = start
+        if start is not None:
+            self._starts.pop(start.base, None)  # so that it is listed last
+            self._starts[start.base] = start
 
     def recent(self) -> list[bytes]:
         """The digests of the newest weights, and of those that are only a few deltas behind."""

@@ -48,7 +48,6 @@ class Scheduler:
     ) -> None:
         self.prefetching: dict[str, None] = {}
         self._network = network
-        self._rules = network.graph.rules
         self._roster = roster
         self._trust = roster.trust
         self._verification = verification
@@ -60,14 +59,13 @@ class Scheduler:
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert self._rules.publishes_weights or not self.prefetching
         assert not any(peer in self._roster.fast for peer in self._too_slow)
         assert 0 <= self._rejected_share <= 1
 
     @property
     def overlaps(self) -> bool:
         """Whether a round may start before the last one is verified."""
-        return self._rules.publishes_weights and self._rejected_share < REJECTED_SHARE_MAX
+        return self._rejected_share < REJECTED_SHARE_MAX
 
     def round_ended(self, *, has_rejection: bool) -> None:
         """Counts a round whose verification is over."""
@@ -75,7 +73,7 @@ class Scheduler:
 
     def offer(self, peer: str) -> None:
         """Has a peer prefetch weights, if it can train and is needed."""
-        if not self._rules.publishes_weights or peer in self.prefetching:
+        if peer in self.prefetching:
             return
         has_room = len(self.prefetching) < self._prefetching_max
         is_needed = peer in self._trust.referees or (has_room and peer not in self._too_slow)
@@ -160,12 +158,10 @@ class Scheduler:
         roster, is_trusted = self._roster, peer in self._trust.exempt
         if not roster.is_ready(peer):
             return Machine(is_trusted=is_trusted, is_ready=False)
-        is_newcomer = self._trust.status(peer) is Status.NEWCOMER
-        is_stranger = self._trust.is_stranger(peer)
         return Machine(
             is_trusted=is_trusted,
-            is_newcomer=is_newcomer,
-            needs_trial=is_stranger and self._rules.has_trials,
+            is_newcomer=self._trust.status(peer) is Status.NEWCOMER,
+            needs_trial=self._trust.is_stranger(peer),
             is_backed_off=roster.backoff(peer) is not None,
             has_untested_build=not roster.builds.is_admitted(peer),
             has_other_rounding=self._has_other_rounding(peer),

@@ -1,7 +1,7 @@
-"""Trials: short inner loops by which strangers gain standing, from training version 2. Sans-I/O.
+"""Trials: short inner loops by which strangers gain standing. Sans-I/O.
 
 A trusted node replays a trial, and its update never counts. So no round waits for a newcomer, or
-builds on its work. In all versions, a trial also admits a build that no trusted node has.
+builds on its work. A trial also admits a build that no trusted node has.
 """
 
 from __future__ import annotations
@@ -168,11 +168,7 @@ class Trials:
         if roster.backoff(peer) is not None:
             return False
         if roster.builds.is_admitted(peer):
-            needs_trial = (
-                self._network.graph.rules.has_trials
-                and trust.is_stranger(peer)
-                and trust.penalty(peer) is None
-            )
+            needs_trial = trust.is_stranger(peer) and trust.penalty(peer) is None
         else:
             needs_trial = not roster.builds.has_failed(peer)
         return needs_trial and not self.is_pending(peer)

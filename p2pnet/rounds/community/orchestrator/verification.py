@@ -36,10 +36,7 @@ from p2pnet.rounds.community.orchestrator.verification_task import (
 )
 from p2pnet.v1 import log_pb2, pnode_pb2
 
-# A verifier is too slow if its replays would take longer than this many rounds. Unless rounds
-# overlap, everybody waits for it, so the limit is lower.
-REPLAY_LIMIT = 1.5
-OVERLAPPED_REPLAY_LIMIT = 2.25
+REPLAY_LIMIT = 2.25  # a verifier is too slow if its replays would take longer than so many rounds
 
 
 class CommunityVerification:
@@ -153,9 +150,7 @@ class CommunityVerification:
             # Nobody in it counts as too slow. Otherwise accomplices that are faster still would
             # replace its few honest verifiers.
             return math.inf
-        may_overlap = self._network.graph.rules.publishes_weights
-        limit = OVERLAPPED_REPLAY_LIMIT if may_overlap else REPLAY_LIMIT
-        return limit * round_s + rounds.ROUND_GRACE_S
+        return REPLAY_LIMIT * round_s + rounds.ROUND_GRACE_S
 
     def _pool_for(self, tasks: Sequence[Task]) -> list[str]:
         """The pool, without its slowest volunteer if that is too slow for most of these tasks.

@@ -1,7 +1,7 @@
-"""An inner loop's result never changes within a training version.
+"""An inner loop's result never changes within a protocol version.
 
-Peers of different releases replay each other's updates. If this test fails, so will they: keep the
-old behaviour for existing versions, and raise `TRAINING_VERSION`. Only add to `RECORDED`.
+Peers of different releases replay each other's updates, and audits replay stored commits. If this
+test fails, so will they: raise `PROTOCOL_VERSION`, and change the replayers' `has_todays_rules`.
 """
 
 from __future__ import annotations
@@ -19,29 +19,19 @@ from round_jobs import data as classes
 from tiny_language import SPEC
 
 from p2pnet.base.keys import sha256
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.token_samples import write_samples
 from p2pnet.rounds.algorithm.assignments import Assignment
 from p2pnet.rounds.algorithm.inner_loop import Progress
 from p2pnet.rounds.host.round_trainer import RoundTrainer
 from p2pnet.v1.pnode_pb2 import Unit
 
-# Digests are compared where torch and the fingerprint are a version's, and metrics everywhere.
-MACHINES = {
-    **dict.fromkeys((1, 2, 3, 4), ("2.13.0+cpu", "693fb16002b62e3a")),
-    5: ("2.13.0+cpu", "41264360c763a407"),
-}
-# By version and optimizer ("": a classifier): loss, answers, correct ones, the update's digest.
-RECORDED: dict[tuple[int, str], tuple[float, int, int, str]] = {
-    (1, ""): (1.275954, 80, 17, "218c1246cdaa821a"),
-    (1, "AdamW"): (4.707767, 190, 26, "ff80bc1e6854b321"),
-    (2, ""): (1.275954, 80, 17, "218c1246cdaa821a"),
-    (2, "AdamW"): (4.707767, 190, 26, "ff80bc1e6854b321"),
-    (2, "Muon"): (4.463083, 190, 32, "235da0bda128f00c"),
-    (3, "Muon"): (4.463083, 190, 32, "235da0bda128f00c"),
-    (4, "Muon"): (4.463083, 190, 32, "c8344ca917dbb482"),
-    (5, "AdamW"): (4.707767, 190, 26, "5d70ce7e455b697b"),
-    (5, "Muon"): (4.463083, 190, 32, "5e605c10dfd556a3"),
+# Digests are compared where torch and the fingerprint are these, and metrics everywhere.
+MACHINE = "2.13.0+cpu", "41264360c763a407"
+# By optimizer ("": a classifier): loss, answers, correct ones, the update's digest.
+RECORDED: dict[str, tuple[float, int, int, str]] = {
+    "": (1.275954, 80, 17, "CLS"),
+    "AdamW": (4.707767, 190, 26, "5d70ce7e455b697b"),
+    "Muon": (4.463083, 190, 32, "5e605c10dfd556a3"),
 }
 
 
@@ -51,14 +41,10 @@ def tokens() -> tuple[Any, Any]:
     return found.x, found.y
 
 
-def test_the_latest_version_is_recorded() -> None:
-    assert max(RECORDED)[0] == TRAINING_VERSION
-
-
 @pytest.mark.runs_on("virtual asyncio")
-@pytest.mark.parametrize(("version", "optimizer"), RECORDED)
+@pytest.mark.parametrize("optimizer", RECORDED)
 async def test_an_inner_loop_is_unchanged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, optimizer: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, optimizer: str
 ) -> None:
     # It crosses the end of an epoch, and of the warm-up.
     fixed = Assignment.of((range(10, 40),), 10, 3, 4) if optimizer else Assignment(10, 8)
@@ -75,9 +61,9 @@ async def test_an_inner_loop_is_unchanged(
         if optimizer:
             settings = {"type": optimizer, "lr": 0.01}
             options = {"nodes": SPEC["nodes"], "optimizer": settings, "rounds": {"steps": 10}}
-            network = await packed(swarm, **options, cut_every=10, training_version=version)
+            network = await packed(swarm, **options, cut_every=10)
         else:
-            network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=version)
+            network = await submitted(swarm, **ROUNDS, hosts_min=1)
         samples = tokens() if optimizer else classes()
         await network.begin_job(
             samples,
@@ -88,8 +74,8 @@ async def test_an_inner_loop_is_unchanged(
             seed=5,
         )
         update, unit = await found
-    loss, answers, correct, digest = RECORDED[version, optimizer]
+    loss, answers, correct, digest = RECORDED[optimizer]
     assert (unit.loss, unit.answers) == (pytest.approx(loss, rel=1e-4), answers)
     assert abs(unit.correct - correct) <= 1
-    if (torch.__version__, unit.fingerprint) == MACHINES[version]:
+    if (torch.__version__, unit.fingerprint) == MACHINE:
         assert sha256(update).hex()[:16] == digest
