@@ -23,8 +23,6 @@ def generate() -> None:
     sources = sorted((ROOT / "proto").rglob("*.proto"))
     package = ROOT / "p2pnet" / "v1"
     package.mkdir(exist_ok=True)
-    for stale in package.glob("*_pb2_grpc.py"):  # left by a build of version 0.3.0 or earlier
-        stale.unlink()
     well_known = Path(grpc_tools.__file__).parent / "_proto"
     code = protoc.main(
         ["protoc", f"-I{ROOT / 'proto'}", f"-I{well_known}", f"--python_out={ROOT}",

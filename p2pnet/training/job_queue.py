@@ -14,7 +14,6 @@ from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
-from p2pnet.client.training_version import named_peers
 from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.log.jobs import BY_PROGRAM, FAILED, JOB_ENDS, begun, queue_digest
 from p2pnet.v1.log_pb2 import EarlierJob, JobBegin
@@ -29,7 +28,7 @@ async def job_to_wait_for(network: NetworkHandle, name: str) -> EarlierJob | Non
     """The job of the network `name`, for a new job's terms; None if it has ended already.
 
     Raises:
-        UsageError: there is no such job, or some nodes could not read a queued job.
+        UsageError: there is no such job.
     """
     session = network.session
     earlier = await session.find(name)
@@ -44,13 +43,6 @@ async def job_to_wait_for(network: NetworkHandle, name: str) -> EarlierJob | Non
     if (state := status.job.end.state) in JOB_ENDS:
         logger.warning("the job of %s has ended (%s), so this one starts now", earlier.name, state)
         return None
-    # Both abilities came with version 0.4.0. Earlier nodes refuse a log with a queued job.
-    nodes = [each for each in await session.present_member_records() if each.grpc_targets]
-    if outdated := [each.peer_id for each in nodes if not each.capabilities.inherits_jobs]:
-        raise UsageError(
-            f"--after needs p2pnet 0.4.0 on every node: update {named_peers(outdated)}, or start "
-            f"this job when that of {earlier.name} has ended"
-        )
     return EarlierJob(
         network_id=earlier.network_id,
         name=earlier.name,

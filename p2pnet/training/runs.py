@@ -25,7 +25,6 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.log_reading import read_log
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import Session
-from p2pnet.client.training_version import named_peers
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -258,8 +257,6 @@ async def begin_or_resume_job(
     epochs_done = 0
     if done and _resumes_at_commit(graph, terms):
         terms.done = done
-        if status.job.scores or terms.keep_last:
-            await _warn_of_lost_results(network, notify)
         notify(f"{network.name} resumes an interrupted run after step {done}")
     elif epochs_done := done // in_epoch:
         if schedule_of(terms).changes:
@@ -318,17 +315,6 @@ def _resumes_at_commit(graph: CompiledGraph, terms: log_pb2.JobBegin) -> bool:
     Other jobs repeat their epoch, because the earliest releases cannot read `JobBegin.done`.
     """
     return mode_of(graph).resumes_mid_epoch or bool(terms.validation or terms.keep_last)
-
-
-async def _warn_of_lost_results(network: NetworkHandle, notify: Callable[[str], object]) -> None:
-    """Names the peers whose version makes a resumed job forget the results so far."""
-    policy = await network.session.policy()
-    members = filter(policy.may_store, await network.session.hosting_member_records())
-    if outdated := [each.peer_id for each in members if not each.capabilities.inherits_jobs]:
-        notify(
-            f"{network.name} may lose its earlier scores and the weights of --keep, since some "
-            f"nodes run a version before 0.4.0: update p2pnet on {named_peers(outdated)}"
-        )
 
 
 def how_to_resume(graph: CompiledGraph, job: log_pb2.JobBegin | None, *, resume: bool) -> str:

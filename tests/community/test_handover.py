@@ -104,17 +104,11 @@ async def test_a_loss_must_be_accepted(tmp_path: Path, caplog: pytest.LogCapture
         assert await club.founder.migrate() == []
 
 
-async def test_an_outdated_node_hands_over_after_its_update_and_only_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_former_node_hands_over_only_once(tmp_path: Path) -> None:
     async with founded(tmp_path, "a") as club:
         old = club.swarm["a"]
         await ban(club.swarm, BANNED)
-        version, old.training_version = old.training_version, 3
         await club.replace("x", "a")
-        assert "handed over only with p2pnet 0.5" in caplog.text
-        old.training_version = version
-        await club.founder.migrate()
         old.seats.table.decide(Ban(machine=BANNED, version=2**60, lifted=True))
         await club.founder.migrate()
         for request in (InvitationsRequest(copy_from=old.peer_id), InvitationsRequest(moved_to=1)):

@@ -49,13 +49,9 @@ async def test_train_follows_its_job_and_the_best_weights_outlast_two_moves(
         assert row["changes"]["release"]["would_be"]["score"]["loss"] == job["best"]["loss"]
 
 
-@pytest.mark.parametrize("is_outdated", [False, True])
-async def test_a_dpo_job_takes_its_reference_along_or_says_why_not(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, is_outdated: bool
-) -> None:
+async def test_a_dpo_job_takes_its_reference_along(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path / "swarm", "az") as swarm:
         club = Club(swarm, "a")
-        swarm["z"].inherits_jobs = not is_outdated
         base = await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
         adapter = await base.adapter(2, lr=0.02, rounds=2, name="tuned")
         await adapter.begin_job(
@@ -67,28 +63,12 @@ async def test_a_dpo_job_takes_its_reference_along_or_says_why_not(
         )
         await committed(adapter, 6)
         reference = await adapter.weights(0)
-        assert (await club.replace(add="z", remove="a"))["tuned"]["resumed"] != is_outdated
-        assert ("dpo compares with could not be moved" in caplog.text) == is_outdated
-        if not is_outdated:
-            await club.kill("a")
-            moved = await club.founder.network("tuned")
-            assert (await ended(moved))["state"] == DONE
-            for name, values in (await moved.weights(0)).items():
-                assert (values == reference[name]).all()
-
-
-async def test_an_outdated_volunteer_can_still_read_the_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    script_validation(monkeypatch, {})
-    async with founded(tmp_path, "a") as club:
-        await club.network.train(data(), epochs=3, **VALIDATED)
-        club.swarm["y"].inherits_jobs = False
-        moved = await club.replace(add="x")
-        log = await club.swarm.log_of(moved["small"]["network_id"])
-        assert not log.genesis.inherited.HasField("job")
-        assert "must update p2pnet" in caplog.text
-        assert "small moves without the weights that its job kept of step 5" in caplog.text
+        assert (await club.replace(add="z", remove="a"))["tuned"]["resumed"]
+        await club.kill("a")
+        moved = await club.founder.network("tuned")
+        assert (await ended(moved))["state"] == DONE
+        for name, values in (await moved.weights(0)).items():
+            assert (values == reference[name]).all()
 
 
 async def test_lost_best_weights_do_not_hold_up_a_move(

@@ -71,15 +71,12 @@ async def test_the_queue_moves_with_a_community_and_occupies_no_member(
 
 async def test_what_cannot_be_queued_is_refused(tmp_path: Path, outcome: list[str]) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
-        swarm["b"].inherits_jobs = False
         first, second = await submitted(swarm), await submitted(swarm, name="second")
         with pytest.raises(UsageError, match="small has no job to wait for"):
             await second.begin_job(data(), after="small")
         await first.begin_job(data())
         with pytest.raises(UsageError, match="must name another network"):
             await first.begin_job(data(), after="small")
-        with pytest.raises(UsageError, match="on every node: update"):
-            await second.begin_job(data(), after="small")
 
 
 def test_after_needs_detach() -> None:

@@ -21,7 +21,7 @@ from job_swarm import FedSwarm
 from patchable_model import model  # noqa: F401
 from released_models import large_models  # noqa: F401
 from scale import SCALE
-from weekly_community import FOUNDER, HEIR, MEMBERS, OUTDATED, SLEEPER, STEADY, WeeklyCommunity
+from weekly_community import FOUNDER, HEIR, MEMBERS, SLEEPER, STEADY, UNPATCHED, WeeklyCommunity
 
 from p2pnet.community.releases import release_deltas
 from p2pnet.errors import P2PNetError, ResourceError
@@ -110,7 +110,7 @@ async def full_disk(club: WeeklyCommunity) -> None:
         await member.run(member.blobs.store(bytes(member.store.bytes_max), "a job", (), ""))
     member.store.bytes_max = member.store.used_bytes()
     await club.release()
-    await club.check_followed(club.running(SLEEPER + OUTDATED))
+    await club.check_followed(club.running(SLEEPER + UNPATCHED))
     await club.check_alone()  # the restart brings its room back
     await club.check_followed(STEADY)
 
@@ -120,7 +120,7 @@ async def killed_while_merging(club: WeeklyCommunity) -> None:
     member = club.swarm[STEADY]
     member.store._cache = lambda *_: club.swarm.kill(member.peer_id)
     await club.release()
-    await club.check_followed(club.running(SLEEPER + OUTDATED))
+    await club.check_followed(club.running(SLEEPER + UNPATCHED))
     assert member.dead
     await club.check_alone()
     await club.switch_on(STEADY)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 from community_club import Club, founded
@@ -15,9 +14,7 @@ from small_network import SMALL
 
 from p2pnet import AsyncNetwork
 from p2pnet.bootstrap.link import parse_link
-from p2pnet.community.charters import outdated_members
 from p2pnet.demo.faults import Faults
-from p2pnet.errors import UsageError
 from p2pnet.log.jobs import DONE
 from p2pnet.rounds.community.orchestrator import screens, trust
 
@@ -95,16 +92,3 @@ async def test_one_of_two_governors_cannot_allow_sampling(tmp_path: Path) -> Non
         assert not (await club.founder.charter())["sample_registered"]
         await club.bob.sign(first["proposal"])
         assert (await club.founder.charter())["sample_registered"]
-
-
-async def test_only_an_outdated_trusted_node_prevents_sampling(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with founded(tmp_path, "a") as club:
-        outdated = AsyncMock(side_effect=[club.ids("a"), club.ids("x")])
-        monkeypatch.setattr(outdated_members, "outdated_members", outdated)
-        with pytest.raises(UsageError, match="on all trusted nodes"):
-            await club.founder.invite(machines=1, registered=True)
-        assert await club.founder.invitations() == []
-        await club.founder.invite(machines=1, registered=True)
-        assert "must update p2pnet" in caplog.text

@@ -25,12 +25,12 @@ from p2pnet.records.member_keys import fingerprint
 from p2pnet.storage.volunteer_cache import VolunteerCache
 from p2pnet.vnode.inference.release_follower import FOLLOW_RETRY_MAX_S, RELEASE_EVERY_S
 
-FOUNDER, HEIR, STEADY, SLEEPER, OUTDATED = "a", "n", "x", "y", "o"
-MEMBERS = STEADY + SLEEPER + OUTDATED
+FOUNDER, HEIR, STEADY, SLEEPER, UNPATCHED = "a", "n", "x", "y", "o"
+MEMBERS = STEADY + SLEEPER + UNPATCHED
 
 
 class WeeklyCommunity(Club):
-    """Every node has memory for one model. OUTDATED cannot merge, like version 0.5.
+    """Every node has memory for one model. UNPATCHED cannot merge patches.
 
     Attributes:
         received: the bytes of blobs that each peer has downloaded.
@@ -64,7 +64,7 @@ class WeeklyCommunity(Club):
             role = SimpleNamespace(replica=node.log_replica, store=node.store)
             ReleaseDeltaRole(context, SimpleNamespace(find=lambda _: role)).start()
 
-        if node.name == OUTDATED:
+        if node.name == UNPATCHED:
             node.store.apply = None
         node.loop.enter(start)
 

@@ -21,10 +21,6 @@ from p2pnet.client.signed_lists import find, find_all, pinned, publish
 from p2pnet.community.charters import charter_actions, open_proposals
 from p2pnet.community.charters.charter_actions import SHORT, Governed, Stage
 from p2pnet.community.charters.community_proposals import check_fingerprints
-from p2pnet.community.charters.outdated_members import (
-    check_before_sampling,
-    warn_before_move,
-)
 from p2pnet.community.membership.present_members import seat_present_members
 from p2pnet.community.migration.handover import warn_before_handover
 from p2pnet.errors import NotFoundError, UsageError
@@ -320,8 +316,6 @@ async def propose(
     if mix_changes:
         mix = open_proposals.changed_mix(charters.mix_of(state.terms), mix_changes)
         changes = replace(changes, datasets=tuple(mix), weights=mix)
-    if changes.sample_registered and state.community is not None:
-        await check_before_sampling(session, state.community.trusted)
     signed = state.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
     return await _publish_signature(session, governor, state, signed)
 
@@ -336,8 +330,6 @@ async def _publish_signature(
         await warn_before_handover(session, governor.peer_id, before, after)
         if after.is_private and not before.is_private:
             await seat_present_members(session, governor, before, after)
-    if row.get("migrates"):
-        await warn_before_move(session)
     _warn_of_displaced(state, proposal)
     await publish(session, signed)
     return row

@@ -13,7 +13,6 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import peer_id_of
 from p2pnet.client.session import Session
 from p2pnet.client.training_version import named_peers
-from p2pnet.community.charters.outdated_members import unable_to_hand_over
 from p2pnet.community.membership.seat_table import ask_trusted, tell_trusted
 from p2pnet.errors import RemoteError
 from p2pnet.records.community import Community
@@ -28,10 +27,6 @@ async def warn_before_handover(
     session: Session, signer: str, before: Community, after: Community
 ) -> None:
     """Tells a signer what becomes of seats and bans, and keeps a resigned governor's in force."""
-    nodes = {*before.trusted, *after.trusted}
-    changes_hands = after.resigned or before.trusted != after.trusted
-    if changes_hands and (outdated := await unable_to_hand_over(session, nodes)):
-        _warn_of_outdated(outdated)
     removed = {*before.governors} - {*after.governors}
     if signer not in before.governors or not (removed or before.resigned):
         return
@@ -50,13 +45,6 @@ async def warn_before_handover(
         logger.warning("the removed governor's invitation %s %s", entry.invitation.name, fate)
 
 
-def _warn_of_outdated(nodes: Sequence[str]) -> None:
-    logger.warning(
-        "seats, bans and members' datasets are handed over only with p2pnet 0.5: update it on %s, "
-        "and after the decision run `p2pnet charter migrate`", named_peers(list(nodes)),
-    )  # fmt: skip
-
-
 class Handover:
     """One attempt of a governor. `online` are the live nodes that are or were trusted."""
 
@@ -70,16 +58,15 @@ class Handover:
         self._session, self._community, self._history = session, community, history
         self._online = online
         self._trusted = [peer for peer in online if peer in community.trusted]
-        self._awaits_update = False
 
     async def copy(self, reached: int) -> list[str]:
         """Copies from each generation since the last finished move; describes what is missing.
 
         Args:
-            reached: an earlier generation to which networks have moved. Older nodes may be offline,
-                since versions before 0.5 did not record the end of a move.
+            reached: an earlier generation to which networks have moved. Nodes of those before it
+                may be offline, since a stored table of seats may lack the end of a move.
         """
-        if not self._community.generation or await self._has_outdated(self._trusted):
+        if not self._community.generation:
             return []
         missing = []
         try:
@@ -100,24 +87,17 @@ class Handover:
 
     async def finish(self) -> None:
         """Ends the move, and with it the former nodes' access to a private community."""
-        if self._community.generation and not self._awaits_update:
+        if self._community.generation:
             moved = InvitationsRequest(moved_to=self._community.generation)
             await tell_trusted(self._session, self._community, moved)
 
     async def _ask(self, request: InvitationsRequest) -> Seats:
         return (await ask_trusted(self._session, self._community, request)).seats
 
-    async def _has_outdated(self, nodes: Sequence[str]) -> bool:
-        if outdated := await unable_to_hand_over(self._session, nodes):
-            self._awaits_update = True
-            _warn_of_outdated(outdated)
-        return bool(outdated)
-
     async def _copy_seats(self, nodes: Sequence[str]) -> Seats:
         """A removed node could have changed its table since, so it counts only if none remains."""
         for peer in [peer for peer in nodes if peer in self._trusted] or nodes:
-            if not await self._has_outdated([peer]):
-                await self._ask(InvitationsRequest(copy_from=peer))
+            await self._ask(InvitationsRequest(copy_from=peer))
         return await self._ask(InvitationsRequest())
 
     async def _copy_datasets(self, nodes: Sequence[str]) -> list[str]:

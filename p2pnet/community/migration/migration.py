@@ -23,7 +23,6 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.datasets import ask_to_copy, held_by
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.state_upload import LazyState, held_state
-from p2pnet.community.charters.outdated_members import outdated_members
 from p2pnet.community.membership import communities
 from p2pnet.community.migration import succession
 from p2pnet.community.migration.community_logs import ever_trusted, history_of, read_logs
@@ -294,8 +293,7 @@ class _Migration:
         """Like `succession.job_to_move`, without the commits that no online node has."""
         if ended.job is None:
             return None
-        outdated = await outdated_members(self._session)
-        job = succession.job_to_move(ended, step, outdated, self._community.trusted)
+        job = succession.job_to_move(ended, step)
         moved = {step}
         if job is not None:
             for commit in list(job.commits):

@@ -7,7 +7,7 @@ for that, because each entry carries the proof that it was decided.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 
 from p2pnet.graph.compiled import CompiledGraph
@@ -185,25 +185,13 @@ def inheritance(
     )
 
 
-def job_to_move(
-    ended: History, step: int, outdated: Collection[str], trusted: Collection[str]
-) -> log_pb2.InheritedJob | None:
-    """The job that a successor inherits if it starts from a step; None if it inherits none.
-
-    Args:
-        outdated: the members that could not read the successor's log with it. Volunteers among
-            them are left behind only for a job that cannot go on otherwise.
-    """
+def job_to_move(ended: History, step: int) -> log_pb2.InheritedJob | None:
+    """The job that a successor inherits if it starts from a step; None if it inherits none."""
     job = ended.job
     if job is None or step not in ended.restorable or step <= job.begin.after_step:
         return None
     is_done = job.end is not None and job.end.state == DONE
     if is_done and not (job.all_scores or job.kept):
-        return None
-    if any(peer in trusted for peer in outdated):
-        return None
-    needs_reference = job.is_unfinished and job.reference is not None
-    if outdated and not needs_reference:
         return None
     return inherited_job(job, ended.restorable[step])
 

@@ -231,7 +231,7 @@ def _check_community(community: Community, released: NetworkInfo, proposed: Rele
 
 
 def _content(release: NetworkInfo) -> bytes:
-    """Returns `Release.content`; empty outside a community, which older nodes may follow."""
+    """Returns `Release.content`; empty outside a community, where releases never move."""
     if release.manifest is None or not community_of(release.manifest):
         return b""
     return content_of(open_manifest(release.manifest))

@@ -46,7 +46,7 @@ def read_stored_files(path: Path) -> dict[str, str]:
         found[CONFIG] = json.dumps(part, indent=2)
     paths = sorted((path / _TEMPLATES).glob("*.jinja"))
     others = {file.stem: text for file in paths if (text := read_text(file)) is not None}
-    if others:  # older peers know only the format with all templates in one file
+    if others:  # a network stores only `FILES`, so all templates go into one
         settings = parse_object(_TOKENIZER_CONFIG, found.get(_TOKENIZER_CONFIG, "{}"))
         templates = {"default": found.pop(TEMPLATE, ""), **others}
         settings["chat_template"] = [

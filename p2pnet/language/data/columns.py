@@ -50,7 +50,7 @@ class Columns(NamedTuple):
         return _text(cells, self.reply)
 
     def record(self, cells: Cells) -> dict[str, str]:
-        """A record that every objective and every earlier release can read."""
+        """A record that every objective can read."""
         return {"question": self.prompt(cells), "answer": self.answer(cells)}
 
     def missing_in(self, present: Sequence[str]) -> list[str]:

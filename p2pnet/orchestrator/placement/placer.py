@@ -64,7 +64,7 @@ def place(
     """Assigns every VNode of a network to a host.
 
     If possible, newly used hosts keep `headroom_bytes` free. They also get room for the longest
-    text or pack if they can, which hosts before version 0.6.0 insist on.
+    text or pack if they can.
 
     Args:
         batch_size: the samples per step to optimize for; 0 means `usual_batch`.
