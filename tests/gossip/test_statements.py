@@ -143,6 +143,15 @@ def test_changed_record_or_one_signed_for_another_domain_is_forged() -> None:
             open_member_record(bad)
 
 
+def test_a_stored_record_with_unused_capabilities_opens() -> None:
+    """Protobuf moves unknown fields to the end, so removing one would break the canonical form."""
+    # Fields 12, 19, 26, 31, 35, 36, 40, 45 and 47, then `disk_bytes`, as version 0.6.0 signed them.
+    stored = bytes.fromhex("6001 980101 d00101 f80101 980201 a00205 c00201 e80202 f80203 800307")
+    record = plain(capabilities=gossip_pb2.Capabilities.FromString(stored))
+    assert stored in signed(record).payload
+    assert open_member_record(signed(record)).capabilities.disk_bytes == 7
+
+
 def test_non_canonical_statement_is_malformed() -> None:
     payload = plain().SerializeToString(deterministic=True)
     twice = ALICE.sign(keys.MEMBER_RECORD, payload + plain().SerializeToString(deterministic=True))
