@@ -1,7 +1,7 @@
 """Numbers a charter's releases in the order in which governors first decided on them. Sans-I/O.
 
-The numbers follow from the charter's hash chain, so they need no field of their own, which earlier
-versions would reject. A rollback decides on an earlier release again, and adds no number.
+The numbers follow from the charter's hash chain, so they need no field of their own. A rollback
+decides on an earlier release again, and adds no number.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Shrinks a community's superseded releases on a trusted node's disk to their adapters.
 
 A merge has the same bits everywhere, so a merged layer can be rebuilt from its base and its
-adapter. Usually it has arrived as that delta. If it came whole, as from an earlier version, the
-delta is recorded here, while the trained network still keeps the commit.
+adapter. Usually it has arrived as that delta. If it came whole, the delta is recorded here, while
+the trained network still keeps the commit.
 """
 
 from __future__ import annotations

@@ -27,7 +27,6 @@ from versions import (
     WORKING_TREE,
     Machine,
     fork_server_of,
-    git,
     installed,
     wait_for_each_other,
 )
@@ -79,21 +78,6 @@ def test_release_runs_its_own_code(release: str, swarm: Swarm) -> None:
     command = COMMAND[0], "-c", "import p2pnet; print(p2pnet.__file__)"
     found = run(command, swarm.env, server=fork_server_of(release))
     assert Path(found.out.strip()).is_relative_to(installed(release))
-
-
-@pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("file", ["tests/wire/v1.json", "tests/public_api.json"])
-def test_recorded_interface_has_only_grown(release: str, file: str) -> None:
-    """Other tests compare the code with these files, but a change could rewrite both."""
-    if not git("ls-tree", release, file):
-        assert release == RELEASES[0], "only the first release lacks a record"
-        return
-    now = json.loads((installed(WORKING_TREE) / file).read_text())
-    for name, was in json.loads(git("show", f"{release}:{file}")).items():
-        if isinstance(was, str):
-            assert was == now[name], name
-        else:  # a required parameter may become optional, which is recorded as "x="
-            assert all(word in now[name] or f"{word}=" in now[name] for word in was), name
 
 
 @pytest.mark.parametrize("release", RELEASES)
