@@ -384,7 +384,7 @@ def _no_column(column: str, names: Iterable[str]) -> _NotTextError:
 def _csv_texts(
     name: Path, raw: IO[bytes], file: str, column: str
 ) -> Iterator[tuple[str, int, Any]]:
-    def names_column(header: list[str], _: list[str]) -> bool:
+    def names_column(header: list[str], _: object) -> bool:
         return column.lower() in header
 
     if (header := csv_header(name, raw, names_column)) is None:

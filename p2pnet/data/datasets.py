@@ -25,7 +25,7 @@ from p2pnet.data.arrays import ARRAY_SUFFIXES, BY_ROWS, Array, Samples, read_sam
 from p2pnet.data.column_selection import Selection
 from p2pnet.data.downloads import DIGEST_MARK, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
-from p2pnet.data.record_files import plain_suffix
+from p2pnet.data.record_files import JSON_SUFFIXES, plain_suffix
 from p2pnet.data.references import Reference, files_of, is_pattern, parse_reference, rows_of
 from p2pnet.data.split_files import with_files
 from p2pnet.errors import UsageError
@@ -33,7 +33,6 @@ from p2pnet.net.object_store import path_of
 
 DIGITS_TRAIN = "digits:train"
 DIGITS_TEST = "digits:test"
-JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")  # of records, for language models
 READ_BYTES = 256 << 10  # the buffer size for ranged reads
 _DIGITS_TRAINED = 1437
 

@@ -8,10 +8,10 @@ import io
 import json
 import re
 import zlib
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import chain, islice, tee
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TextIO, cast
 
@@ -21,12 +21,17 @@ from p2pnet.errors import MalformedError, UsageError
 Numbered = tuple[str, int, str]
 """A record's unit (LINE, or ROW in a file without lines), its number, and its JSON text."""
 
+IsHeader = Callable[[list[str], list[list[str]]], bool]
+"""Whether some lowercase cells are the columns' names, given one or more rows below them."""
+
+JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")  # of records, for language models
 COMPRESSED = (".gz", ".zst", ".zstd")
 LINE, ROW = "line", "row"
 RECORD_CHARS_MAX = 64 << 20
 _BUFFER_CHARS = 1 << 18
 _PARQUET_ROWS = 64
-_TITLE_LINES_MAX = 10
+_TITLE_ROWS_MAX = 10
+_ROWS_COMPARED = 20  # with a possible header
 _HEADER_CHARS = 1 << 16
 _BETWEEN = re.compile(r"[\s,]*")
 _UNDECODED = re.compile("[\udc80-\udcff]")
@@ -117,6 +122,8 @@ def invalid_at(text: str) -> int | None:
 def _check_utf8(text: str, line: int) -> str:
     """Returns a text that starts in `line`. Raises MalformedError."""
     if (at := invalid_at(text)) is not None:
+        if "\0" in text:
+            raise MalformedError("it is not text, or is damaged")
         raise not_utf8(line + text.count("\n", 0, at))
     return text
 
@@ -231,7 +238,7 @@ class _JsonValues:
 
 
 class Header(NamedTuple):
-    """The line with a CSV file's column names. Unless `is_spaced`, a space in a cell is text."""
+    """A table's column names, which end in `line`. Unless `is_spaced`, a cell's spaces are text."""
 
     line: int
     separator: str
@@ -244,20 +251,40 @@ class Header(NamedTuple):
             raise UsageError(f"{file} has two columns of one name: rename one")
 
 
-def csv_header(
-    path: Path, raw: IO[bytes], is_header: Callable[[list[str], list[str]], bool]
+def first_header(
+    candidates: Iterable[tuple[Header, Iterable[list[str]]]], is_header: IsHeader
 ) -> Header | None:
-    """Finds the header, below any title. `is_header` gets lowercase names, and the row below."""
-    with open_decoded(path, raw) as file:
-        lines = file.read(_HEADER_CHARS).split("\n")[: _TITLE_LINES_MAX + 1]
-    for number, line in enumerate(lines, start=1):
-        separator = _separator_of(line)
-        with suppress(csv.Error):
-            rows = csv.reader(chain([line.lstrip("# ")], lines[number:]), delimiter=separator)
-            names = [cell.strip() for cell in next(rows, [])]
-            if is_header([name.lower() for name in names], next(rows, [])):
-                return Header(number, separator, names, f"{separator} " in line)
+    """Finds the header, below any title, among a table's first rows and the rows below each."""
+    for header, rows in islice(candidates, _TITLE_ROWS_MAX + 1):
+        below = list(islice(rows, _ROWS_COMPARED)) or [[]]
+        if is_header([name.lower() for name in header.names], below):
+            return header
     return None
+
+
+def csv_header(path: Path, raw: IO[bytes], is_header: IsHeader) -> Header | None:
+    """`first_header` of a CSV file. Raises MalformedError."""
+    with open_decoded(path, raw) as file:
+        start = file.read(_HEADER_CHARS) + file.readline(RECORD_CHARS_MAX)
+    return first_header(_csv_candidates(start.split("\n")), is_header)
+
+
+def _csv_candidates(lines: list[str]) -> Iterator[tuple[Header, Iterator[list[str]]]]:
+    declared = ""
+    for at, line in enumerate(lines):
+        if re.fullmatch("sep=.", line.strip(), re.IGNORECASE):  # as Excel writes it
+            declared = line.strip()[-1]
+            continue
+        separator = declared or _separator_of(line)
+        rest = (line.lstrip("# "), *lines[at + 1 :])  # numpy.savetxt writes "# " in front
+        rows = _csv_reader((f"{each}\n" for each in rest), delimiter=separator)
+        names = [cell.strip() for cell in next(rows)]  # which may span several lines
+        yield Header(at + rows.line_num, separator, names, f"{separator} " in line), rows
+
+
+def _csv_reader(lines: Iterable[str], **dialect: Any) -> Any:
+    csv.field_size_limit(max(csv.field_size_limit(), _HEADER_CHARS + RECORD_CHARS_MAX + 1))
+    return csv.reader(lines, **dialect)
 
 
 def _separator_of(header: str) -> str:
@@ -267,28 +294,45 @@ def _separator_of(header: str) -> str:
     return max(",;\t|", key=header.count)
 
 
+def csv_rows(
+    path: Path, raw: IO[bytes], name: str, header: Header
+) -> Iterator[tuple[int, list[str]]]:
+    """Yields the rows below the header that are not empty, with their lines.
+
+    Raises:
+        UsageError, MalformedError: the file is not CSV.
+    """
+    above, separator, _, is_spaced = header
+    lines: list[str] = []  # of the current row
+
+    def read(file: TextIO) -> Iterator[str]:
+        for number, text in lines_of(file):
+            check_line(text, number)
+            if number > above:
+                lines.append(text)
+                yield text
+
+    with open_decoded(path, raw) as file:
+        rows = _csv_reader(read(file), delimiter=separator, skipinitialspace=is_spaced, strict=True)
+        line = above + 1
+        try:
+            for parsed in rows:
+                for at, cells in enumerate(_unquoted_rows(lines, header) or [parsed], start=line):
+                    if any(map(str.strip, cells)):
+                        yield at, cells
+                line += len(lines)
+                lines.clear()
+        except csv.Error as error:
+            raise UsageError(f"{name}, line {line}, is not CSV: {error}") from None
+
+
 def csv_records(
     path: Path, raw: IO[bytes], name: str, header: Header
 ) -> Iterator[tuple[int, dict[str, str]]]:
-    """Yields the rows below the header, with their lines. Raises UsageError or MalformedError."""
-    csv.field_size_limit(max(csv.field_size_limit(), RECORD_CHARS_MAX))
-    above, separator, names, is_spaced = header
+    """Like `csv_rows`, with the cells by column."""
     header.check_unique(name)
-    with open_decoded(path, raw) as file:
-        below = islice((check_line(text, at) for at, text in lines_of(file)), above, None)
-        to_parse, copies = tee(below)
-        reader = csv.reader(to_parse, delimiter=separator, skipinitialspace=is_spaced, strict=True)
-        line = above + 1
-        try:
-            for parsed in reader:
-                end = above + reader.line_num + 1
-                lines = list(islice(copies, end - line))
-                for at, cells in enumerate(_unquoted_rows(lines, header) or [parsed], start=line):
-                    if any(cell.strip() for cell in cells):
-                        yield at, _csv_row(f"{name}, line {at}", names, cells, separator)
-                line = end
-        except csv.Error as error:
-            raise UsageError(f"{name}, line {line}, is not CSV: {error}") from None
+    for line, cells in csv_rows(path, raw, name, header):
+        yield line, _csv_row(f"{name}, line {line}", header.names, cells, header.separator)
 
 
 def _unquoted_rows(lines: list[str], header: Header) -> list[list[str]]:

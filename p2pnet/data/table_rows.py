@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from p2pnet.data.datasets import JSON_SUFFIXES
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import normalize_name
 from p2pnet.data.record_files import (
+    JSON_SUFFIXES,
     LINE,
     ROW,
     Header,
+    IsHeader,
     check_line,
     csv_header,
     csv_records,
+    csv_rows,
+    first_header,
     json_records,
+    open_decoded,
     parquet_records,
     plain_suffix,
 )
@@ -30,10 +34,7 @@ from p2pnet.errors import UsageError
 CSV, PARQUET = (".csv", ".tsv"), ".parquet"
 TABLE_ROW_SUFFIXES = (*JSON_SUFFIXES, *CSV, PARQUET, *SHEETS)
 FIRST_ROWS = 100  # which show what a table has
-_TITLE_LINES_MAX = 10
-
-IsHeader = Callable[[list[str], list[str]], bool]
-"""Whether some lowercase cells are the columns' names, given the row below them."""
+_START_CHARS = 4096
 
 
 class TableRow(NamedTuple):
@@ -53,20 +54,29 @@ class Table:
     Args:
         name: the file's, for messages.
         wanted: some columns, by which the header is found below a title.
+        is_header: recognizes the header instead, if more is known about the rows. Then `wanted`
+            only chooses among a workbook's sheets.
 
     Attributes:
         columns: their names; of JSON, the keys of the first rows.
+        header: of a CSV file or a workbook.
         share_read: how far `rows` has come, from 0 to 1.
     """
 
-    def __init__(self, path: Path, name: str = "", wanted: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        path: Path,
+        name: str = "",
+        wanted: Sequence[str] = (),
+        is_header: IsHeader | None = None,
+    ) -> None:
         self._path, self.name, self._suffix = path, name or str(path), plain_suffix(path)
         self._sheet: list[list[str]] = []
         self.share_read, self.separator = 0.0, ","
         if self._suffix in (*CSV, *SHEETS):
-            self._header = self._find_header(wanted)
-            self.columns = [column for column in self._header.names if column]
-            self.separator = self._header.separator
+            self.header = self._find_header(wanted, is_header)
+            self.columns = [column for column in self.header.names if column]
+            self.separator = self.header.separator
         elif self._suffix in TABLE_ROW_SUFFIXES:
             first = islice(self.rows(), FIRST_ROWS)
             self.columns = list(dict.fromkeys(key for row in first for key in row.cells))
@@ -76,7 +86,7 @@ class Table:
     def rows(self) -> Iterator[TableRow]:
         """Yields the rows that are not empty."""
         if self._suffix in SHEETS:
-            for row in sheet_records(self._sheet, self.name, self._header):
+            for row in sheet_records(self._sheet, self.name, self.header):
                 self.share_read = row.number / len(self._sheet)
                 yield row
             return
@@ -86,9 +96,20 @@ class Table:
                 self.share_read = min(1.0, raw.tell() / size)
                 yield row
 
+    def cell_lists(self) -> Iterator[tuple[int, list[str]]]:
+        """Like `rows` of a CSV file or a workbook, for columns whose names may be absent or equal.
+
+        Yields each row's number, and however many cells it has.
+        """
+        if self._suffix in SHEETS:
+            yield from _sheet_cells(self._sheet, self.header)
+            return
+        with read_errors(Path(self.name)), self._path.open("rb") as raw:
+            yield from csv_rows(self._path, raw, self.name, self.header)
+
     def _rows_in(self, raw: IO[bytes]) -> Iterator[TableRow]:
         if self._suffix in CSV:
-            for line, cells in csv_records(self._path, raw, self.name, self._header):
+            for line, cells in csv_records(self._path, raw, self.name, self.header):
                 yield TableRow(LINE, line, cells)
         elif self._suffix == PARQUET:
             yield from _parquet_rows(raw, self.name)
@@ -97,21 +118,28 @@ class Table:
                 where = f"{self.name}, {unit} {number}"
                 yield TableRow(unit, number, _json_object(where, check_line(text, number)))
 
-    def _find_header(self, wanted: Sequence[str]) -> Header:
+    def _find_header(self, wanted: Sequence[str], is_header: IsHeader | None) -> Header:
         keys = {column_key(name) for name in wanted if name}
-        tests: list[IsHeader] = [
-            lambda names, _: bool(keys) and keys <= set(map(column_key, names)),
-            lambda names, below: sum(map(bool, names)) > 1 and 0 < _width(below) <= _width(names),
-            lambda names, _: any(names),
-        ]
+
+        def has_wanted(names: list[str], _: object) -> bool:
+            return bool(keys) and keys <= set(map(column_key, names))
+
+        def fits_next_row(names: list[str], below: list[list[str]]) -> bool:
+            return sum(map(bool, names)) > 1 and 0 < row_width(below[0]) <= row_width(names)
+
+        usual: list[IsHeader] = [has_wanted, fits_next_row, lambda names, _: any(names)]
+        tests = [is_header] if is_header else usual
         with read_errors(Path(self.name)), self._path.open("rb") as raw:
             if self._suffix in SHEETS:
-                self._sheet = sheet_rows(self._path, lambda rows: sheet_header(rows, tests[0]))
+                self._sheet = sheet_rows(self._path, lambda rows: sheet_header(rows, has_wanted))
                 found = (sheet_header(self._sheet, test) for test in tests)
             else:
                 found = (csv_header(self._path, raw, test) for test in tests)
             if header := next(filter(None, found), None):
                 return header
+            if self._suffix in CSV:  # a wrong encoding is the likelier cause
+                with open_decoded(self._path, raw) as file:
+                    check_line(file.read(_START_CHARS), 1)
         raise UsageError(f"{self.name} needs a first line with the columns' names")
 
 
@@ -129,7 +157,8 @@ def cell_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _width(cells: Sequence[str]) -> int:
+def row_width(cells: Sequence[str]) -> int:
+    """The number of cells up to the last one that is not empty."""
     return max((at for at, cell in enumerate(cells, start=1) if cell.strip()), default=0)
 
 
@@ -148,19 +177,24 @@ def _json_object(where: str, text: str) -> dict[str, Any]:
 
 
 def sheet_header(rows: Sequence[list[str]], is_header: IsHeader) -> Header | None:
-    """Like `csv_header`, for the result of `sheet_rows`."""
-    filled = (number for number, row in enumerate(rows, start=1) if any(row))
-    for number in islice(filled, _TITLE_LINES_MAX + 1):
-        names = [cell.strip() for cell in rows[number - 1]]
-        if is_header([name.lower() for name in names], rows[number] if number < len(rows) else []):
-            return Header(number, ",", names, is_spaced=False)
-    return None
+    """`first_header` of the result of `sheet_rows`."""
+    candidates = (
+        (Header(number, ",", [cell.strip() for cell in row], False), islice(rows, number, None))
+        for number, row in enumerate(rows, start=1)
+        if any(row)
+    )
+    return first_header(candidates, is_header)
+
+
+def _sheet_cells(rows: Sequence[list[str]], header: Header) -> Iterator[tuple[int, list[str]]]:
+    below = enumerate(rows[header.line :], start=header.line + 1)
+    return ((number, row) for number, row in below if row_width(row))
 
 
 def sheet_records(rows: Sequence[list[str]], name: str, header: Header) -> Iterator[TableRow]:
     """Like `csv_records`, for the result of `sheet_rows`."""
     header.check_unique(name)
-    for number, row in enumerate(rows[header.line :], start=header.line + 1):
+    for number, row in _sheet_cells(rows, header):
         cells = {column: cell for column, cell in zip(header.names, row, strict=True) if column}
         if list(cells) == list(cells.values()):
             raise UsageError(f"{name}, row {number}, repeats the columns' names: leave it out")

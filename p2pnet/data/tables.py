@@ -1,4 +1,4 @@
-"""Reads tables: .csv, .tsv, .xlsx, .ods and .parquet.
+"""Reads tables of numbers: .csv, .tsv, .xlsx, .ods and .parquet.
 
 The header names the columns, one of which has the labels. The reader tolerates what spreadsheets
 and their users produce: empty rows and columns, semicolons and decimal commas, and a title above
@@ -7,14 +7,12 @@ the header.
 
 from __future__ import annotations
 
-import csv
-import io
 import logging
 import re
 import unicodedata
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -30,17 +28,16 @@ from p2pnet.data.column_selection import (
     unique_names,
 )
 from p2pnet.data.columns import Array, Column
-from p2pnet.data.files import read_text
 from p2pnet.data.labels import finite, normalize_name
-from p2pnet.data.sheets import SHEETS, sheet_rows
+from p2pnet.data.sheets import SHEETS
+from p2pnet.data.table_rows import Table, column_key, row_width
 from p2pnet.errors import UsageError
 
-Rows = list[tuple[int, list[str]]]
+Rows = list[tuple[int, tuple[str, ...]]]
 """Each row's line number and cells."""
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".parquet", *SHEETS)
 TEXT_BYTES_MAX = 1 << 30
-_TITLE_LINES_MAX = 10
 _BETWEEN_THOUSANDS = re.compile(r"(?<=\d)[\s'’](?=\d{3}(\D|$))")
 _TOTALS = ("total", "sum", "grand total", "totals", "summe", "gesamt", "gesamtsumme")
 _NUMBERING = ("id", "index", "row", "no", "nr", "number")
@@ -64,10 +61,11 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
         return _parquet(path, file, choice)
     if path.stat().st_size > TEXT_BYTES_MAX:
         raise UsageError(f"{path} has over {TEXT_BYTES_MAX >> 30} GiB: save it as .npz")
-    is_sheet = path.suffix.lower() in SHEETS
-    text = _sheet(path, choice) if is_sheet else read_text(path, TEXT_BYTES_MAX)
-    names, rows, marks = _cells(path, text, choice)
-    names = unique_names(names)
+    table = Table(path, "", (*choice.columns, choice.label), partial(_is_header, choice))
+    header = table.header.names
+    names = unique_names([normalize_name(name) for name in header[: row_width(header)]])
+    rows = _rows(table, len(names))
+    marks = _decimal_marks(path, rows, table.separator)
     taken, label_at = chosen_columns(path, names, choice)
 
     def numbers(at: int) -> Array:
@@ -116,73 +114,36 @@ def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]
     return found | {"y": Column.of(np.array([label(line, row[label_at]) for line, row in rows]))}
 
 
-def _sheet(path: Path, choice: Selection) -> str:
-    """Converts a workbook to CSV with one line for each row."""
-    wanted = {normalize_name(name).lower() for name in (*choice.columns, choice.label) if name}
+def _is_header(choice: Selection, names: list[str], below: list[list[str]]) -> bool:
+    """Whether a row is the header of a table of numbers.
 
-    def has_wanted(rows: list[list[str]]) -> bool:
-        first = islice(filter(None, rows), _TITLE_LINES_MAX)
-        return any(wanted <= {normalize_name(cell).lower() for cell in row} for row in first)
+    It has a selected column or one named like `LABELS`, or it has only words and is as wide as the
+    rows below it.
+    """
+    wanted, width = [name for name in (choice.label, *choice.columns) if name], row_width(names)
+    if width > 1 and {*map(column_key, names)} & {*map(column_key, wanted or LABELS)}:
+        return True
+    is_words = any(names) and all(re.match(r"[^\W\d]", column_key(name)) for name in names if name)
+    is_widest = width >= max(map(row_width, below))
+    return is_words and is_widest and (width > 1 or not choice.needs_labels)
 
-    text = io.StringIO()
-    rows = ([" ".join(cell.split()) for cell in row] for row in sheet_rows(path, has_wanted) if row)
-    csv.writer(text, lineterminator="\n").writerows(rows)
-    return text.getvalue()
 
-
-def _cells(path: Path, text: str, choice: Selection) -> tuple[list[str], Rows, list[str]]:
-    """Returns the column names, the data rows, and each column's decimal mark."""
-    names, separator, begin = _find_header(path, text, choice)
-    below = csv.reader((f"{line}\n" for line in text.split("\n")[begin:]), delimiter=separator)
-    rows = [(begin + below.line_num, _filled(row, len(names))) for row in below]
-    rows = [(line, cells) for line, cells in rows if any(cells)]
-    if not rows:
-        raise UsageError(f"{path} has no rows below the columns' names")
-    for line, row in rows:
-        if len(row) != len(names):
+def _rows(table: Table, width: int) -> Rows:
+    """Reads the rows, which must have `width` cells, and strips those."""
+    rows: Rows = []
+    for line, cells in table.cell_lists():
+        if len(cells) < width or (len(cells) > width and row_width(cells) > width):
+            count = len(cells) if len(cells) < width else row_width(cells)
             raise UsageError(
-                f"{path}, line {line}, has {len(row)} columns, not {len(names)} as their names"
+                f"{table.name}, line {line}, has {count} columns, not {width} as their names"
             )
+        rows.append((line, tuple(map(str.strip, cells[:width]))))
+    if not rows:
+        raise UsageError(f"{table.name} has no rows below the columns' names")
     line, last = rows[-1]
     if any(cell.lower().rstrip(":") in _TOTALS for cell in last) and len(rows) > 1:
-        raise UsageError(f"{path}, line {line}, is a total of the others: leave it out")
-    return names, rows, _decimal_marks(path, rows, separator)
-
-
-def _find_header(path: Path, text: str, choice: Selection) -> tuple[list[str], str, int]:
-    """Finds the header. Returns the column names, the separator, and its last line's number.
-
-    The header is the first line with a selected column or one named like `LABELS`, or that has only
-    words and is as wide as the rows below it.
-    """
-    wanted = [column.lower() for column in (choice.label, *choice.columns) if column]
-    declared, lines = "", text.split("\n")[: 3 * _TITLE_LINES_MAX]
-    for at, line in enumerate(lines[:_TITLE_LINES_MAX]):
-        if re.fullmatch("sep=.", line.strip(), re.IGNORECASE):  # as Excel writes it
-            declared = line.strip()[-1]
-            continue
-        separator = declared or max(",;\t|", key=line.count)
-        # numpy.savetxt writes "# " in front.
-        rest = (f"{following}\n" for following in (line.lstrip("# "), *lines[at + 1 :]))
-        reader = csv.reader(rest, delimiter=separator)  # a name may span several lines
-        names = [normalize_name(cell) for cell in _filled(next(reader, []), 0)]
-        lower = [name.lower() for name in names]
-        end = at + reader.line_num
-        if len(names) > 1 and any(column in lower for column in wanted or LABELS):
-            return names, separator, end
-        is_words = any(names) and all(re.match(r"[^\W\d]", name) for name in names if name)
-        widest = max((len(_filled(row, 0)) for row in reader), default=0)
-        if is_words and len(names) >= widest and (len(names) > 1 or not choice.needs_labels):
-            return names, separator, end
-    raise UsageError(f"{path} needs a first line with the columns' names")
-
-
-def _filled(row: list[str], columns: int) -> list[str]:
-    """Strips a row's cells, and drops empty ones beyond the last column."""
-    cells = [cell.strip() for cell in row]
-    while len(cells) > columns and not cells[-1]:
-        cells.pop()
-    return cells
+        raise UsageError(f"{table.name}, line {line}, is a total of the others: leave it out")
+    return rows
 
 
 def _is_text(rows: Rows, at: int, decimal: str) -> bool:
@@ -215,7 +176,7 @@ def _decimal_marks(path: Path, rows: Rows, separator: str) -> list[str]:
         UsageError: it remains ambiguous.
     """
     width = len(rows[0][1])
-    if separator == "," and not any("," in cell for _, row in rows for cell in row):
+    if separator == "," and not any("," in "".join(row) for _, row in rows):
         return ["."] * width  # the common case
     marked = [
         [

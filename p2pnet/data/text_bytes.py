@@ -10,9 +10,8 @@ import numpy as np
 from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.corpora import TEXT_BYTES_MAX, TEXT_PREFIX, open_text
 from p2pnet.data.corpus_files import Corpus
-from p2pnet.data.datasets import JSON_SUFFIXES
 from p2pnet.data.downloads import URLS, downloaded, name_in
-from p2pnet.data.record_files import plain_suffix
+from p2pnet.data.record_files import JSON_SUFFIXES, plain_suffix
 from p2pnet.errors import UsageError
 
 log = logging.getLogger(__name__)

@@ -221,6 +221,16 @@ def test_tables_that_cannot_be_read(tmp_path: Path, text: str, message: str) -> 
         open_data(str(tmp_path / "t.csv"))
 
 
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [("Übung,Note\n1,2\n".encode("cp1252"), "UTF-8"), (b"PK\3\4\0\xff\n", "it is not text")],
+)
+def test_tables_that_are_not_unicode(tmp_path: Path, content: bytes, message: str) -> None:
+    (tmp_path / "t.csv").write_bytes(content)
+    with pytest.raises(UsageError, match=message):
+        open_data(str(tmp_path / "t.csv"))
+
+
 @pytest.mark.parametrize("suffix", [".npz", "+.npz", ".safetensors", ".parquet", ".csv"])
 @pytest.mark.parametrize("words", [False, True])
 def test_row_selection_matches_the_whole_file(tmp_path: Path, suffix: str, words: bool) -> None:

@@ -11,10 +11,10 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from p2pnet.data.datasets import JSON_SUFFIXES
 from p2pnet.data.files import read_errors
 from p2pnet.data.labels import finite
 from p2pnet.data.record_files import (
+    JSON_SUFFIXES,
     LINE,
     ROW,
     Numbered,
@@ -182,10 +182,11 @@ def _may_have_decimal_commas(cells: list[str], separator: str) -> bool:
     return separator == ";" and not has_decimal_points
 
 
-def _is_record_header(names: list[str], below: list[str]) -> bool:
+def _is_record_header(names: list[str], rows: list[list[str]]) -> bool:
     """Whether these are the keys of records, unless the table may as well be one of numbers."""
     if form_of(names) == TEXT and not {*names} <= {*TEXT, "id", ""}:
         return False
+    below = rows[0]
     is_title = sum(map(bool, names)) == 1 and form_of([cell.strip().lower() for cell in below])
     numeric = [name for name, cell in zip(names, below, strict=False) if _is_number(cell)]
     return not is_title and are_record_columns(names, numeric)

@@ -15,12 +15,12 @@ from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL_COLUMNS, ColumnsError
 from p2pnet.data.corpora import TEXT_PREFIX, is_text
 from p2pnet.data.corpus_files import Corpus, corpus_of, names_text_column, open_corpus
-from p2pnet.data.datasets import JSON_SUFFIXES, is_local, read_reference
+from p2pnet.data.datasets import is_local, read_reference
 from p2pnet.data.downloads import URLS
 from p2pnet.data.images import ImageFolder, has_images
 from p2pnet.data.labels import NAMELESS, Names, joined_tables, labels_as_text, read_labels
 from p2pnet.data.mixtures import split_weight
-from p2pnet.data.record_files import plain_suffix
+from p2pnet.data.record_files import JSON_SUFFIXES, plain_suffix
 from p2pnet.data.references import Reference, parse_reference, rows_of, share_of, with_choice
 from p2pnet.data.split_files import with_files
 from p2pnet.data.stored_documents import StoredDocuments
