@@ -373,7 +373,7 @@ class Session(Transfers):
             try:
                 return await self.ask(network, request, timeout_s=SNAPSHOT_TIMEOUT_S)
             except RefusedError as error:
-                if STILL_STORING not in str(error):
+                if error.code != STILL_STORING:
                     raise
                 await patience.wait(error)
 

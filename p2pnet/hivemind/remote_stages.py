@@ -19,6 +19,7 @@ from p2pnet.base.backoff import Backoff
 from p2pnet.errors import MalformedError, RefusedError, ResourceError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage
+from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.hops.tensors import LOSSY, Array, through
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.extensions import Gateways, RemoteLayers
@@ -91,13 +92,13 @@ class RemoteStages(RemoteLayers):
         node = stage.nodes[0]
         if parts[0].session:
             why = f"{node} is a remote expert, which does not support sequences in parts"
-            return [Failure(why, bad_input=True)] * len(parts)
+            return [Failure(why, BAD_REQUEST)] * len(parts)
         given = [part.tensors[0] for part in parts]
         try:
             output = await self._forward(stage, await self._compute.run(do_join, given), "")
         except MalformedError as error:
             if len(parts) == 1:
-                return [Failure(str(error), bad_input=True)]
+                return [Failure(str(error), BAD_REQUEST)]
             return [(await self.infer(stage, (part,)))[0] for part in parts]
         ends = np.cumsum([part.samples for part in parts])
         return [{node: one} for one in np.split(output, ends[:-1])]

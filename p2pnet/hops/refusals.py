@@ -11,7 +11,6 @@ from p2pnet.errors import P2PNetError, RefusedError, reraised
 from p2pnet.v1 import common_pb2
 
 REASON_CHARS_MAX = 200
-STILL_STORING = "its hosts are still loading or storing its weights"  # clients match this text
 
 STALE_TERM = common_pb2.REFUSAL_CODE_STALE_EPOCH
 UNKNOWN_TERM = common_pb2.REFUSAL_CODE_UNKNOWN_EPOCH
@@ -29,6 +28,9 @@ DRAINING = common_pb2.REFUSAL_CODE_DRAINING
 STATE_LOST = common_pb2.REFUSAL_CODE_STATE_LOST
 TOO_LARGE = common_pb2.REFUSAL_CODE_TOO_LARGE
 NO_ACCESS = common_pb2.REFUSAL_CODE_NO_ACCESS
+STILL_STORING = common_pb2.REFUSAL_CODE_STILL_STORING
+TEXT_TOO_LONG = common_pb2.REFUSAL_CODE_TEXT_TOO_LONG
+SESSION_EVICTED = common_pb2.REFUSAL_CODE_SESSION_EVICTED
 
 
 class Meaning(Enum):
@@ -41,11 +43,12 @@ class Meaning(Enum):
 
 
 _MEANINGS: dict[int, Meaning] = {
-    BUSY: Meaning.AGAIN,
+    **dict.fromkeys((BUSY, STILL_STORING), Meaning.AGAIN),
     **dict.fromkeys((STALE_TERM, UNKNOWN_TERM, NOT_HOSTED, LEASE_EXPIRED), Meaning.ELSEWHERE),
     **dict.fromkeys((UNKNOWN_NETWORK, NOT_IN_SERVICE, DRAINING), Meaning.ELSEWHERE),
     **dict.fromkeys((BAD_REQUEST, NOT_GRANTED, CLOSED, TOO_LARGE, NO_ACCESS), Meaning.NEVER),
-    **dict.fromkeys((FAILED, NO_MEMORY, STATE_LOST), Meaning.FAILED),
+    TEXT_TOO_LONG: Meaning.NEVER,
+    **dict.fromkeys((FAILED, NO_MEMORY, STATE_LOST, SESSION_EVICTED), Meaning.FAILED),
     common_pb2.REFUSAL_CODE_UNSPECIFIED: Meaning.FAILED,
 }
 

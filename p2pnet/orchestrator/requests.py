@@ -70,8 +70,11 @@ class PendingRequests:
         is_working = is_storing or network.state in ("placing", "recovering")
         for request in self._all(m.SnapshotRequested):
             if network.now >= self._snapshots_until[request.ask]:
-                detail = network.detail or (STILL_STORING if is_working else "")
-                self._answer(request, BUSY, f"{network.graph.name} is {network.state}: {detail}")
+                code, detail = BUSY, network.detail
+                if is_working and not detail:
+                    code = STILL_STORING
+                    detail = "its hosts are still loading or storing its weights"
+                self._answer(request, code, f"{network.graph.name} is {network.state}: {detail}")
 
     def serve_snapshots(self, training: TrainingStrategy) -> None:
         """Starts requested snapshots, or confirms committed ones. The network is ready."""

@@ -242,7 +242,8 @@ def test_a_commit_that_times_out_in_a_recovery_may_be_asked_for_again() -> None:
     one.now += SNAPSHOT_S
     one.feed(Tick())
     [answer] = one.effects_of(m.Answer)
-    assert answer.refusal.detail == f"{GRAPH.name} is recovering: {STILL_STORING}"
+    assert answer.refusal.code == STILL_STORING
+    assert answer.refusal.detail.startswith(f"{GRAPH.name} is recovering: its hosts are still")
 
 
 def new_claim_of(

@@ -42,12 +42,11 @@ from p2pnet.errors import (
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.otlp import begin_tracing
-from p2pnet.hops.refusals import Meaning, meaning
+from p2pnet.hops.refusals import SESSION_EVICTED, TEXT_TOO_LONG, Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
 from p2pnet.hops.timings import hop_timeout_s
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.inference.sessions import EVICTED, LACKS_MEMORY
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 REDIRECTS_MAX = 4
@@ -74,6 +73,10 @@ class TransientError(Exception):
         super().__init__(reason)
         self.vnode = vnode
         self.host = host
+
+
+class EvictedError(TransientError):
+    """A host has dropped the session's KV cache, so all tokens must be sent again."""
 
 
 def output_timeout_s(graph: CompiledGraph) -> float:
@@ -130,9 +133,11 @@ async def send_to_vnode(
             place = new_place
             moved(place)
         elif means is Meaning.NEVER:
-            if LACKS_MEMORY in refusal.detail:
+            if refusal.code == TEXT_TOO_LONG:
                 raise TooLongError(refusal.detail)
             raise RefusedError(refusal.detail, code=refusal.code, host=host)
+        elif refusal.code == SESSION_EVICTED:
+            raise EvictedError(refusal.detail, vnode, host)
         else:
             raise TransientError(refusal.detail, vnode, host)
     raise TransientError(why, vnode)
@@ -297,7 +302,7 @@ class InferenceRouter:
             async with self._long.setdefault(host, asyncio.Semaphore(LONG_AT_ONCE)):
                 return await self._send(inputs, part, route, prefills_s)
         except (TransientError, MalformedError, TooLongError) as error:
-            if EVICTED not in str(error):  # as after any long pause in a chat
+            if not isinstance(error, EvictedError):  # as after any long pause in a chat
                 self._sessions.failed(host)
             raise
 

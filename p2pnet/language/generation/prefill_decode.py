@@ -20,6 +20,7 @@ from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.batched import NO_ACCESS
 from p2pnet.client.inference.routing import (
     REQUEST_ID_BYTES,
+    EvictedError,
     InferenceRouter,
     TokenChunk,
     TransientError,
@@ -29,7 +30,6 @@ from p2pnet.hops.tensors import Array
 from p2pnet.language.generation.speculative_decoding import Draft, Speculator
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.inference.sampling import Sampler
-from p2pnet.vnode.inference.sessions import EVICTED
 from p2pnet.vnode.inference.top_logits import TopLogits, log_softmax
 
 TOKEN_GIVE_UP_S = 60.0  # per token
@@ -312,7 +312,7 @@ class TextSession:
         except TransientError as error:
             if not known:  # otherwise retry at once, with a new session
                 await self._router.wait_to_retry(patience, error)
-            elif self._is_running and EVICTED in str(error):
+            elif self._is_running and isinstance(error, EvictedError):
                 await self._back_off(error)
             return None
         self._is_running = True

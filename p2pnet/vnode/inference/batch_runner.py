@@ -16,16 +16,18 @@ import numpy as np
 
 from p2pnet.errors import MalformedError
 from p2pnet.graph.stages import Stage
+from p2pnet.hops.refusals import BAD_REQUEST, FAILED
 from p2pnet.hops.tensors import Array
+from p2pnet.v1.common_pb2 import RefusalCode
 from p2pnet.vnode.inference.batching import BatchItem
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Why a request failed. With `bad_input`, a retry would fail too."""
+    """Why a request failed. Its caller gets a refusal with this `code`."""
 
     reason: str
-    bad_input: bool = False
+    code: RefusalCode = FAILED
 
 
 Result = dict[str, Array] | Failure  # outputs by node
@@ -60,7 +62,7 @@ def run_concatenated(
     except MalformedError as error:
         if len(parts) > 1:
             raise
-        return [Failure(str(error), bad_input=True)]
+        return [Failure(str(error), BAD_REQUEST)]
     bounds = pairwise(accumulate((part.samples for part in parts), initial=0))
     outputs = dict(zip(wanted, found, strict=True))
     return [{node: out[start:end] for node, out in outputs.items()} for start, end in bounds]

@@ -16,15 +16,15 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
-from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
+from p2pnet.errors import P2PNetError, RefusedError, ResourceError, UsageError
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.graph.training_mode import whole_steps
 from p2pnet.hops import tensors
-from p2pnet.hops.refusals import BAD_REQUEST, clip, refusal, refused_as
+from p2pnet.hops.refusals import BAD_REQUEST, FAILED, TEXT_TOO_LONG, clip, refusal, refused_as
 from p2pnet.hops.spans import Fields, SpanContext, Tracing, named
 from p2pnet.hops.tensors import Array, Buffer, codec_of
 from p2pnet.hops.timings import REPLY_S
@@ -54,7 +54,6 @@ from p2pnet.vnode.inference.request_validation import (
 )
 from p2pnet.vnode.inference.session_chunks import HostGeneration, SessionChunk, evicted
 from p2pnet.vnode.inference.sessions import (
-    LACKS_MEMORY,
     SESSION_NETWORKS_MAX,
     SESSIONS_MAX,
     Sessions,
@@ -179,11 +178,12 @@ class Inference:
         try:
             patience_s = max(0.0, timeout_s - REPLY_S)
             output = await self._outputs.wait((net.network_id, request_id), patience_s, group)
-        except MalformedError as error:
-            return vnode_pb2.HopReply(refusal=refusal(BAD_REQUEST, str(error))), None
+        except RefusedError as error:
+            code = cast("common_pb2.RefusalCode", error.code)
+            return vnode_pb2.HopReply(refusal=refusal(code, str(error))), None
         except (TimeoutError, ResourceError) as error:
             detail = str(error) or "the output was not ready in time"
-            return vnode_pb2.HopReply(refusal=refusal(common_pb2.REFUSAL_CODE_FAILED, detail)), None
+            return vnode_pb2.HopReply(refusal=refusal(FAILED, detail)), None
         codec = tensors.AUTO_CODEC if net.graph.context else tensors.RAW
         head, payload = tensors.encode(output, codec)
         return vnode_pb2.HopReply(tensor=head), payload
@@ -199,8 +199,8 @@ class Inference:
         if request.failed:
             if request.vnode == net.graph.output:
                 key = (net.network_id, request.request_id)
-                kind = MalformedError if request.bad_input else ResourceError
-                self._outputs.fail(key, kind(clip(request.failed)), request.ip_group)
+                error = RefusedError(clip(request.failed), code=request.failure_code or FAILED)
+                self._outputs.fail(key, error, request.ip_group)
             return
         head = validate_request(net.graph, self._stages(net, loaded, request.replica), request)
         tensor = tensors.decode(request.tensor, payload, bytes_max=head.bytes_max)
@@ -334,10 +334,10 @@ class Inference:
                 results[part.request] = evicted(here.stage, position)
             elif not self._sessions.grow(owner, here.loaded.session_excess(tokens_max)):
                 results[part.request] = Failure(
-                    f"a host of {here.net.graph.name} {LACKS_MEMORY} of {end} tokens: shorten "
-                    "it, or raise that host's --memory",
+                    f"a host of {here.net.graph.name} lacks the memory for a text of {end} tokens: "
+                    "shorten it, or raise that host's --memory",
                     # A reply's caller would start over for ever. A validation may wait for room.
-                    bad_input=not here.common.targets,
+                    FAILED if here.common.targets else TEXT_TOO_LONG,
                 )
             else:
                 session.id, session.owner, session.group = part.session, owner, here.common.ip_group
@@ -416,7 +416,7 @@ class Inference:
             request_id=done.common.request_id,
             vnode=graph.output,
             failed=clip(failure.reason),
-            bad_input=failure.bad_input,
+            failure_code=failure.code,
             replica=done.common.replica,
             ip_group=done.common.ip_group,
         )

@@ -6,10 +6,11 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 from p2pnet.graph.stages import Stage
+from p2pnet.hops.refusals import SESSION_EVICTED
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.batch_runner import Failure
 from p2pnet.vnode.inference.batching import BatchItem
-from p2pnet.vnode.inference.sessions import EVICTED, Session
+from p2pnet.vnode.inference.sessions import Session
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 
@@ -48,4 +49,5 @@ class SessionChunk:
 
 def evicted(stage: Stage, position: int) -> Failure:
     """The failure that makes a client resend all tokens of a session."""
-    return Failure(f"{stage.nodes[0]}: {EVICTED} before token {position}: resend all tokens")
+    why = f"the session was evicted before token {position}: resend all tokens"
+    return Failure(f"{stage.nodes[0]}: {why}", SESSION_EVICTED)

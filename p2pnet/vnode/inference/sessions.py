@@ -25,8 +25,6 @@ SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond a whole context of each 
 SESSION_IDLE_S = 120.0
 IN_USE_S = 30.0  # less than clients wait for a host that has no room
 ACTIVE_S = 5.0  # after a chunk, for which its text counts as being in progress
-LACKS_MEMORY = "lacks the memory for a text"  # clients match this text
-EVICTED = "the session was evicted"  # clients match this text
 
 
 @dataclass(slots=True)

@@ -9,6 +9,7 @@ import pytest
 from one_stage import host_all, part
 from small_network import plain_output, small_graph
 
+from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.batch_runner import Failure, run_batch
 from p2pnet.vnode.inference.top_logits import top_k_indices
@@ -49,7 +50,7 @@ def test_invalid_input_fails_only_its_own_request() -> None:
         hosted.do_infer, stage, ("out",), [part(stage, x) for x in (rows(1), bad, rows(3))]
     )
     assert isinstance(refused, Failure)
-    assert refused.bad_input
+    assert refused.code == BAD_REQUEST
     assert "fc1" in refused.reason  # the first VNode that outputs NaN
     for x, result in ((rows(1), good), (rows(3), other)):
         assert not isinstance(result, Failure)
