@@ -28,14 +28,13 @@ from p2pnet.hops.tensors import Array
 from p2pnet.inspection.dataset_listing import list_rows, row_of
 from p2pnet.inspection.describe import member_json
 from p2pnet.net import identity
+from p2pnet.platforms.paths import is_checkpoint
 from p2pnet.records.dataset_sources import check_license
 from p2pnet.records.manifest import Terms
 from p2pnet.training import jobs as training_jobs
-from p2pnet.training.data.chosen_columns import with_columns
 from p2pnet.training.data.community_data import mix_references
-from p2pnet.training.data.data_sources import Data, opened
 from p2pnet.training.data.dataset_contents import read_samples
-from p2pnet.training.data.language_data import is_checkpoint
+from p2pnet.training.data.intake import Data, recognize, whole_dataset
 
 if TYPE_CHECKING:
     from torch import nn
@@ -326,8 +325,8 @@ class AsyncClient(Governance, ModelImporter):
         check_license(license)
         owner = self.owner()
         graph = await (await self.network(model)).graph() if model else None
-        data = await with_columns(data, columns, label)
-        dataset = await (await opened(data)).register(self.session, owner, name, graph, license)
+        source = whole_dataset(await recognize(data, columns=columns, label=label), "register_data")
+        dataset = await source.register(self.session, owner, name, graph, license)
         return await row_of(self.session, dataset, await datasets.keepers(self.session, dataset))
 
     async def preview_data(
@@ -384,7 +383,7 @@ class AsyncClient(Governance, ModelImporter):
 
     async def samples(self, data: Data) -> tuple[Array, Array]:
         """Returns samples and targets as numpy arrays. `data` is as for `register_data`."""
-        return await (await opened(data)).samples(self.session)
+        return await whole_dataset(await recognize(data), "samples").samples(self.session)
 
     async def drop_data(self, name: str) -> dict[str, Any]:
         """Deletes a dataset that you registered, by name or id, and the copies that jobs made.

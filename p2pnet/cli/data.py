@@ -17,6 +17,7 @@ from p2pnet.base.units import format_size
 from p2pnet.cli.input_options import apply_table_options, table_options
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
 from p2pnet.cli.output import Styled
+from p2pnet.platforms.paths import is_checkpoint
 
 if TYPE_CHECKING:
     from p2pnet.api.blocking import Client
@@ -293,7 +294,6 @@ def _client_if_needed(
     from p2pnet.data.mixtures import split_weight
     from p2pnet.data.references import rows_of, share_of
     from p2pnet.errors import UsageError
-    from p2pnet.training.data.language_data import is_checkpoint
 
     places = [share_of(split_weight(ref)[0])[0] for ref in refs]
     names = [rows_of(place)[0] for place in places if not (is_text(place) or is_local(place))]
@@ -314,7 +314,6 @@ def _replaced_replies(
     import asyncio
 
     from p2pnet.training.data.community_data import mix_references
-    from p2pnet.training.data.language_data import is_checkpoint
     from p2pnet.training.data.preview import replaced_replies
 
     find = replaced_replies

@@ -34,3 +34,8 @@ def file_name(path: str) -> str:
 def has_separator(name: str) -> bool:
     """Whether a name is a path or a hub id, and so cannot be a network's."""
     return "/" in name or (sys.platform == "win32" and "\\" in name)
+
+
+def is_checkpoint(model: str) -> bool:
+    """Whether a model is named by a path or a hub id, rather than by its network."""
+    return has_separator(model) or model.endswith(".gguf") or Path(model, "config.json").exists()

@@ -16,7 +16,7 @@ from p2pnet.data.downloads import name_in
 from p2pnet.data.shards import DiskDataset
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import path_of
-from p2pnet.training.data.language_data import is_checkpoint
+from p2pnet.platforms.paths import is_checkpoint
 
 
 def test_references_take_drives_spaces_and_any_letters(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from p2pnet.log.jobs import begun
 from p2pnet.training import recipe, small_jobs
 from p2pnet.training.adapter_plan import plan_adapter
 from p2pnet.training.audit import audit
-from p2pnet.training.data.data_sources import opened
+from p2pnet.training.data.intake import recognize
 from p2pnet.training.fine_tuning import FineTuning
 from p2pnet.training.quality import own_conversations, rehearsal_data
 from p2pnet.training.quality.chat_format import ChatFormat
@@ -93,7 +93,7 @@ async def test_an_open_swarm_uses_rounds_to_rehearse_or_says_why_not(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with imported(tmp_path) as (swarm, base):
-        session, data = Owner(swarm).session, await opened(conversations(4))
+        session, data = Owner(swarm).session, await recognize(conversations(4))
         planned = await plan_adapter(session, "tiny", FineTuning(Adaptation()), data=data)
         assert planned["small_job"].items() >= {"epochs": 60, "rehearsal": 4}.items()
 
@@ -114,7 +114,7 @@ async def test_the_newest_reply_wins_in_data_that_was_read_before_the_adapter_ha
 ) -> None:
     files = [written(tmp_path / f"{age}.jsonl", *conversations(1, age)) for age in ("old", "new")]
     async with imported(tmp_path) as (_, base):
-        data = await opened(list(map(str, files)))
+        data = await recognize(list(map(str, files)))
         adapter = await base.fine_tune(data, epochs=1)
         chat = ChatFormat.of(await adapter.tokenizer())
         examples = chat.examples(samples_of(*await adapter.samples(data, lazy=True)))

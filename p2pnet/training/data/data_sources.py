@@ -43,12 +43,12 @@ from p2pnet.graph.adapters import can_rehearse
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.language.data.row_dates import with_earlier_dates
-from p2pnet.language.data.sources import RecordSource, program_rows
+from p2pnet.language.data.sources import RecordSource
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.training.data.opened_data import MEM_SCHEME, Mixture, OpenedData
 from p2pnet.v1.records_pb2 import Dataset
 
-__all__ = ["MEM_SCHEME", "Data", "TokenizedPart", "TrainingData", "opened"]
+__all__ = ["MEM_SCHEME", "TokenizedPart", "TrainingData"]
 
 log = logging.getLogger(__name__)
 
@@ -478,21 +478,6 @@ async def _with_newest_replies(
         return loaded
     newest = await with_newest_replies(session, graph, list(parts.values()), max_length)
     return loaded | {data: (each.x, each.y) for data, each in zip(parts, newest, strict=True)}
-
-
-Data = str | TrainingData | tuple[Any, Any] | list[Any]
-"""Training data: one or several references as for `--data`, `(x, y)`, or a list of records."""
-
-
-async def opened(data: Data) -> TrainingData:
-    """Opens training data; see `TrainingData`."""
-    if isinstance(data, TrainingData):
-        return data
-    if isinstance(data[0], str):
-        return await cancellable(TrainingData, data)
-    if isinstance(data[0], dict):
-        return TrainingData("the data", program_rows(data))
-    return TrainingData.of_arrays(data[0], data[1])
 
 
 def _network_needed_error(ref: str) -> UsageError:

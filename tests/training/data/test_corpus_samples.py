@@ -21,7 +21,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.spec import load_spec
 from p2pnet.language.text.documents import DocumentEncoder
 from p2pnet.rounds.host.round_samples import AssignedSamples, part_sizes
-from p2pnet.training.data.data_sources import TrainingData, opened
+from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.v1.records_pb2 import Dataset, Tokens
 
 
@@ -87,7 +87,7 @@ def test_stored_tokens_are_refused_where_they_mean_something_else(session):
         with pytest.raises(UsageError, match=why):
             asyncio.run(TrainingData(ref, **options).upload(session, OWNER, graph))
     with pytest.raises(UsageError, match="stored for a model"):
-        asyncio.run(asyncio.run(opened((x, y))).register(session, OWNER, "other"))
+        asyncio.run(TrainingData.of_arrays(x, y).register(session, OWNER, "other"))
 
 
 def test_a_stored_text_is_tokenized_like_its_file(session):
