@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.base.safetensors_header import parse_header
 from p2pnet.base.tasks import all_of, for_each
 from p2pnet.base.units import format_size
 from p2pnet.data import token_shards
@@ -175,8 +176,7 @@ async def _assemble_tokens(
 
 def _names_in(part: bytes) -> Names:
     """Reads the names in a shard's metadata. Raises ValueError if they are malformed."""
-    header = json.loads(part[8 : 8 + int.from_bytes(part[:8], "little")])
-    about = json.loads(header.get("__metadata__", {}).get("names", "{}"))
+    about = json.loads(parse_header(part).metadata.get("names", "{}"))
     found: list[Any] = [
         about.get(key, []) if isinstance(about, dict) else None for key in ("classes", "columns")
     ]
