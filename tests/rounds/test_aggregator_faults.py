@@ -86,18 +86,16 @@ async def test_a_full_disk_is_not_the_authors_fault(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blamed: list[str]
 ) -> None:
     async with community(tmp_path, "a", "xy") as swarm:
-        keep = swarm["a"].blobs._keep
+        keep = swarm["a"].blobs.local.keep
 
-        async def no_room_for_downloads(
-            network_id: str, data: Any, *rest: Any, **named: Any
-        ) -> None:
+        async def no_room_for_downloads(data: Any, *rest: Any, **named: Any) -> None:
             if not isinstance(data, bytes):
                 raise NoRoomError("no space for a state")
-            await keep(network_id, data, *rest, **named)
+            await keep(data, *rest, **named)
 
         network = await start(swarm, 1)
         await swarm.until(lambda: swarm.emitted("round_begun"))
-        monkeypatch.setattr(swarm["a"].blobs, "_keep", no_room_for_downloads)
+        monkeypatch.setattr(swarm["a"].blobs.local, "keep", no_room_for_downloads)
         await succeeds(network)
         assert blamed == []
         assert "disk or its quota is full" in swarm.emitted("left_out")[0]["reason"]
@@ -113,7 +111,9 @@ async def test_committed_updates_are_deleted(
         await swarm.until(lambda: len(swarm.emitted("round_over")) >= 2)
         assert len(units) > 1
         for signed in units:
-            assert not await swarm["a"].blobs._has(Unit.FromString(signed.payload).update.digest)
+            assert not await swarm["a"].blobs.local.has(
+                Unit.FromString(signed.payload).update.digest
+            )
 
 
 @pytest.mark.parametrize(

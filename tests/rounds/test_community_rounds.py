@@ -94,7 +94,7 @@ async def test_volunteers_keep_no_states_or_updates_after_a_job(tmp_path: Path) 
         await swarm["x"].host._worker.close()  # type: ignore[union-attr]
         await asyncio.sleep(POLL_LEASE_S + 1)
         for name in "xy":
-            kept = swarm[name].blobs._needs._blobs.values()
+            kept = swarm[name].blobs.local.retention._blobs.values()
             assert not [blob for blob in kept if network.info.network_id in blob.networks]
 
 

@@ -113,7 +113,7 @@ async def test_other_data_counts_against_the_disk_and_its_own_does_not(tmp_path:
         await network.register_data(data())
         filler = bytes(node.disk_bytes - node.store.used_bytes() - 100)
         ref = await node.run(node.blobs.store(filler, other, (), ""))
-        await node.run(node.blobs.keep_all(other, [ref.digest], ()))
+        await node.run(node.blobs.shards.keep_all(other, [ref.digest], ()))
         with pytest.raises(UsageError, match="make room with `p2pnet cancel`"):
             await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH)
         await node.run(node.blobs.adopt(ref, network.info.network_id))
