@@ -86,28 +86,9 @@ class _AdvancedOption(click.Option):
         return super().get_help_record(ctx) if shows_all(ctx) else None
 
 
-def option(*names: str, advanced: bool = False, alias: str = "", **attrs: Any) -> Callable[[F], F]:
-    """Like `click.option`, with two additions.
-
-    Args:
-        names: as for click.
-        advanced: list the option only in --help-all, which a `Command` then has.
-        alias: an older spelling that still works, but is not listed or completed.
-        attrs: as for click.
-    """
-
-    def decorate(command: F) -> F:
-        click.option(*names, cls=_AdvancedOption if advanced else None, **attrs)(command)
-        params = vars(command)["__click_params__"]  # in reverse order
-        if alias:
-            # The parser stores both spellings under one name, where the listed option reads it.
-            old = copy.copy(params[-1])
-            old.opts, old.secondary_opts, old.hidden = [alias], [], True
-            old.expose_value, old.required, old.callback = False, False, None
-            params.insert(-1, old)
-        return command
-
-    return decorate
+def option(*names: str, advanced: bool = False, **attrs: Any) -> Callable[[F], F]:
+    """Like `click.option`. Only --help-all lists an `advanced` one; a `Command` then has that."""
+    return click.option(*names, cls=_AdvancedOption if advanced else None, **attrs)
 
 
 class Command(click.Command):

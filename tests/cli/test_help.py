@@ -1,4 +1,4 @@
-"""--help, --help-all, and hidden aliases of options."""
+"""--help and --help-all."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ def group() -> None:
 
 
 @group.command()
-@option("--draft-model", alias="--guesser", required=True, help="A name.")
-@option("--replicas", alias="--copies", advanced=True, type=Integer(1), default=2, help="A count.")
-@option("--faulty", alias="--liar", advanced=True, is_flag=True, help="A flag.")
+@option("--draft-model", required=True, help="A name.")
+@option("--replicas", advanced=True, type=Integer(1), default=2, help="A count.")
+@option("--faulty", advanced=True, is_flag=True, help="A flag.")
 def run(draft_model: str, replicas: int, faulty: bool) -> None:
     """Print the options."""
     click.echo(f"{draft_model} {replicas} {faulty}")
@@ -37,38 +37,14 @@ def invoke(line: str) -> Result:
         ("--help-all", ["--draft-model", "--replicas", "--faulty", "--help-all", "--help"]),
     ],
 )
-def test_only_help_all_lists_advanced_options_and_neither_lists_aliases(
-    flag: str, listed: list[str]
-) -> None:
+def test_only_help_all_lists_advanced_options(flag: str, listed: list[str]) -> None:
     result = invoke(flag)
     assert result.exit_code == 0
     assert [word for word in result.output.split() if word.startswith("--")] == listed
 
 
-@pytest.mark.parametrize(
-    ("line", "printed"),
-    [
-        ("--draft-model a --replicas 3 --faulty", "a 3 True"),
-        ("--guesser a --copies 3 --liar", "a 3 True"),
-        ("--guesser a", "a 2 False"),
-    ],
-)
-def test_both_spellings_set_the_same_parameter(line: str, printed: str) -> None:
-    assert invoke(line).output == f"{printed}\n"
-
-
-@pytest.mark.parametrize(
-    ("line", "message"),
-    [
-        ("--draft-model a --guesser b", "--draft-model takes one value, but is given 2 times"),
-        ("--guesser a --copies 0", "Invalid value for '--copies'"),
-        ("--copies 1", "Missing option '--draft-model'"),
-    ],
-)
-def test_usage_errors_with_aliases(line: str, message: str) -> None:
-    result = invoke(line)
-    assert result.exit_code == 2
-    assert message in result.stderr
+def test_advanced_options_are_parsed() -> None:
+    assert invoke("--draft-model a --replicas 3 --faulty").output == "a 3 True\n"
 
 
 def listed_commands(flag: str) -> tuple[list[str], list[str]]:

@@ -105,12 +105,12 @@ _IMPORT_SECTIONS = {
     help="A Jinja chat template that replaces the model's own.",
 )  # fmt: skip
 @option(
-    "--draft-model", alias="--guesser", default="", metavar="NETWORK",
+    "--draft-model", default="", metavar="NETWORK",
     help="A small model with the same tokenizer, for speculative decoding: it saves round "
     "trips, and does not change the output.",
 )  # fmt: skip
 @option(
-    "--base-model", alias="--adapts", default="", metavar="NETWORK",
+    "--base-model", default="", metavar="NETWORK",
     help="PATH is a LoRA adapter for this network, written by `p2pnet export` or PEFT.",
 )  # fmt: skip
 @option(
