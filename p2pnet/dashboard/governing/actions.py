@@ -15,6 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import BaseModel, ConfigDict, Field, NonNegativeInt, field_validator
 
 from p2pnet.api.async_client import AsyncClient
+from p2pnet.base.tasks import cancellable
 from p2pnet.base.units import format_size
 from p2pnet.dashboard import community_view
 from p2pnet.dashboard.governing.comparison_view import comparison_of
@@ -22,7 +23,7 @@ from p2pnet.dashboard.governing.files import Files
 from p2pnet.dashboard.local_view import pick
 from p2pnet.data.dataset_json import descriptor_json
 from p2pnet.data.references import with_choice
-from p2pnet.training.data.data_sources import opened
+from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.fine_tuning import USUAL_ADAPTER
 
 # These patterns exclude paths and URLs, which the commands would read, and flags.
@@ -185,7 +186,7 @@ class Contribute(FileAction):
 
     async def run(self, client: AsyncClient) -> Result:
         chosen = with_choice(str(self.path()), self.reply, self.inputs)
-        data = await opened(chosen)
+        data = await cancellable(TrainingData, chosen)
         dataset = await data.register(
             client.session, client.owner(), self._name(), is_from_page=True
         )
