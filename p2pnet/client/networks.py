@@ -13,9 +13,9 @@ from p2pnet.client.replicated_logs import ReplicatedLog
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import access_in
-from p2pnet.log.frozen import pin_of
 from p2pnet.log.history import History
 from p2pnet.records.access import ANYONE, Access
+from p2pnet.records.manifest import pin_of
 from p2pnet.records.policy import Policy
 from p2pnet.v1 import common_pb2, orchestrator_pb2, records_pb2
 

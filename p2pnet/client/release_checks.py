@@ -17,11 +17,12 @@ from p2pnet.errors import ForgedError, NotFoundError, RefusedError, ResourceErro
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.refusals import NO_ACCESS
-from p2pnet.log.frozen import Pin, States, frozen_states, pin_of, with_frozen
-from p2pnet.records.manifest import open_manifest
+from p2pnet.log.frozen import States, frozen_states, with_frozen
+from p2pnet.records.manifest import open_manifest, pin_of
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.transfers import LARGE_BYTES
 from p2pnet.v1.common_pb2 import BlobRef
+from p2pnet.v1.records_pb2 import Pin
 from p2pnet.vnode.stored_weights import hash_states, in_order_of_names
 
 logger = logging.getLogger(__name__)

@@ -4,8 +4,7 @@ Imported models and releases are frozen. States are addressed by SHA-256, so any
 the first log entry can verify them, regardless of what an orchestrator commits later.
 
 The first claim is itself written by an orchestrator. A release's manifest therefore also *pins* the
-states and their model digest, which makes them part of the network id that governors sign. The pin
-is stored in the manifest's nonce, because earlier versions reject manifests with unknown fields.
+states and their model digest, which makes them part of the network id that governors sign.
 
 Sans-I/O.
 """
@@ -13,34 +12,13 @@ Sans-I/O.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
 
 from p2pnet.base.keys import sha256
 from p2pnet.log.entries import peek
+from p2pnet.records.manifest import pin_of
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 States = Mapping[str, common_pb2.BlobRef]
-
-_DIGEST_BYTES = 32
-
-
-class Pin(NamedTuple):
-    """The `states_digest` and the `model_digest` of a release."""
-
-    states_digest: bytes
-    model_digest: str
-
-    @property
-    def nonce(self) -> bytes:
-        """The pin encoded as a manifest's nonce; ordinary nonces are shorter."""
-        return self.states_digest + bytes.fromhex(self.model_digest)
-
-
-def pin_of(manifest: records_pb2.Manifest) -> Pin | None:
-    """The pin in a manifest; None unless it is a release from a version that writes pins."""
-    if len(manifest.nonce) != 2 * _DIGEST_BYTES:
-        return None
-    return Pin(manifest.nonce[:_DIGEST_BYTES], manifest.nonce[_DIGEST_BYTES:].hex())
 
 
 def is_community_release(manifest: records_pb2.Manifest) -> bool:

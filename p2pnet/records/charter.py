@@ -21,7 +21,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import peer_id_of
 from p2pnet.errors import MalformedError, SpecError, reraised
 from p2pnet.records.access import ANYONE, Access
-from p2pnet.records.manifest import TRUSTED_MAX, check_name, check_network_id, network_id_of
+from p2pnet.records.manifest import TRUSTED_MAX, check_name, check_network_id, network_id_of, pin_of
 from p2pnet.v1.common_pb2 import Signed
 from p2pnet.v1.log_pb2 import JobScore
 from p2pnet.v1.records_pb2 import (
@@ -172,7 +172,9 @@ def access_of(charter: Charter) -> Access:
 
 def content_of(manifest: Manifest) -> bytes:
     """Identifies a release's layers and pinned weights, whichever nodes it runs on."""
-    return keys.sha256(manifest.spec_digest + manifest.nonce)
+    pin = pin_of(manifest)
+    weights = manifest.nonce if pin is None else pin.states_digest + bytes.fromhex(pin.model_digest)
+    return keys.sha256(manifest.spec_digest + weights)
 
 
 def is_release(release: Release, signed: Signed) -> bool:

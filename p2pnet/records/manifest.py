@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from p2pnet.base import keys
 from p2pnet.base.keys import parse_canonical
 from p2pnet.errors import ForgedError, MalformedError, UsageError
+from p2pnet.records import earlier_formats
 from p2pnet.records.keyspace import by_distance, name_key
 from p2pnet.v1 import common_pb2, records_pb2
 
@@ -23,6 +24,7 @@ STATE_SCHEMES = ("file://", "s3://")
 _WALL_MS_MAX = 2**53
 _NONCE_BYTES_MAX = 64
 _NETWORK_ID = re.compile(r"[0-9a-f]{32}")
+_MODEL_DIGEST = re.compile(r"[0-9a-f]{64}")
 #: Why an orchestrator ends a network that is no longer current.
 MOVING = "the governors are moving it to a new network, which continues from its last commit"
 
@@ -36,6 +38,11 @@ def community_of(signed_manifest: common_pb2.Signed | None) -> str:
     """The id of the community that a network belongs to; "" if none."""
     payload = b"" if signed_manifest is None else signed_manifest.payload
     return records_pb2.Manifest.FromString(payload).community
+
+
+def pin_of(manifest: records_pb2.Manifest) -> records_pb2.Pin | None:
+    """The weights that a release must have; None for other networks, and the earliest releases."""
+    return manifest.pin if manifest.HasField("pin") else earlier_formats.pin_in_nonce(manifest)
 
 
 def is_network_id(text: str) -> bool:
@@ -65,6 +72,10 @@ def open_manifest(signed: common_pb2.Signed) -> records_pb2.Manifest:
         raise MalformedError("a manifest's spec digest is not a SHA-256")
     if len(manifest.nonce) > _NONCE_BYTES_MAX:
         raise MalformedError("a manifest's nonce is too long")
+    if manifest.HasField("pin") and not (
+        len(manifest.pin.states_digest) == 32 and _MODEL_DIGEST.fullmatch(manifest.pin.model_digest)
+    ):
+        raise MalformedError("a manifest's pin does not have two SHA-256 digests")
     if len(manifest.orchestrators) > ORCHESTRATORS_MAX:
         raise MalformedError(f"a manifest names more than {ORCHESTRATORS_MAX} orchestrators")
     for peer_id in manifest.orchestrators:
@@ -147,7 +158,7 @@ class Terms:
     claims_max: int = 0
     expires_in_s: float = 0.0
     hosts_min: int = 0
-    pin: bytes = b""
+    pin: records_pb2.Pin | None = None
     community: str = ""
     generation: int = 0
     predecessors: tuple[str, ...] = ()

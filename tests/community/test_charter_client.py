@@ -28,11 +28,10 @@ from p2pnet.community.charters import charters
 from p2pnet.community.releases import releases
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.hops.refusals import NO_ACCESS
-from p2pnet.log.frozen import Pin
 from p2pnet.records import service
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import Terms, open_manifest
-from p2pnet.v1.records_pb2 import Release, SignedService
+from p2pnet.v1.records_pb2 import Pin, Release, SignedService
 from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -130,7 +129,7 @@ async def test_release_with_unsigned_weights_cannot_be_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str
 ) -> None:
     if version == "earlier":
-        monkeypatch.setattr(Pin, "nonce", b"")
+        monkeypatch.setattr(releases, "Terms", lambda allow, pin: Terms(allow))
     async with founded(tmp_path, threshold=1) as club:
         await club.train()
         ann, x = club.ann, batch(1)[0]
@@ -159,7 +158,7 @@ async def test_a_first_orchestrator_cannot_swap_the_pinned_states(tmp_path: Path
     async with founded(tmp_path) as club:
         session, states = club.ann.session, await club.ann.session.snapshot(club.network.info)
         graph = releases.frozen(await club.network.graph(), "release")
-        terms = Terms(pin=Pin(bytes(32), "0" * 64).nonce)
+        terms = Terms(pin=Pin(states_digest=bytes(32), model_digest="0" * 64))
         with pytest.raises(UsageError, match="does not name the states that its manifest pins"):
             await submission.submit(session, graph, club.ann.owner(), {}, terms=terms, kept=states)
 

@@ -21,7 +21,7 @@ def test_an_imported_model_is_listed_before_adapters_and_unsigned_releases() -> 
     async def use() -> None:
         async with server() as (swarm, url), aiohttp.ClientSession() as http:
             writer = swarm._networks["lm"].writer
-            pinned = Signed(payload=Manifest(nonce=bytes(64)).SerializeToString())
+            pinned = Signed(payload=Manifest(pin={"model_digest": "0" * 64}).SerializeToString())
             swarm._networks = {
                 "docs": stub_network(writer, trainable=True),
                 "docs-60": stub_network(writer, manifest=pinned),

@@ -13,10 +13,12 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.community.releases.stored_comparisons import comparison_json
 from p2pnet.errors import MalformedError
+from p2pnet.records.charter import content_of
 from p2pnet.records.dataset_sources import has_source
 from p2pnet.records.datasets import OpenDataset, open_dataset, sign_dataset
+from p2pnet.records.manifest import open_manifest, pin_of
 from p2pnet.v1.common_pb2 import Signed
-from p2pnet.v1.records_pb2 import Column, Dataset
+from p2pnet.v1.records_pb2 import Column, Dataset, Manifest, Pin
 
 OWNER = KeyPair.from_seed(bytes(32))
 ID = "ab" * 16
@@ -178,3 +180,22 @@ def test_conversion_never_fails(start: str, rest: str, shapes: tuple[list[int], 
 def test_invalid_typed_facts_are_refused(fields: dict[str, object]) -> None:
     with pytest.raises(MalformedError):
         sign_dataset(OWNER, descriptor(**fields))
+
+
+def manifest(**fields: object) -> Manifest:
+    payload = Manifest(owner=OWNER.public_key, name="a", spec_digest=b"g" * 32, **fields)
+    return open_manifest(OWNER.sign(keys.MANIFEST, payload.SerializeToString()))
+
+
+def test_release_with_its_pin_in_the_nonce_is_the_same_release_after_a_handover() -> None:
+    stored = manifest(nonce=b"s" * 32 + b"\xab" * 32)
+    assert pin_of(stored) == Pin(states_digest=b"s" * 32, model_digest="ab" * 32)
+    signed_by_governors = keys.sha256(stored.spec_digest + stored.nonce)
+    assert content_of(stored) == content_of(manifest(pin=pin_of(stored))) == signed_by_governors
+    assert pin_of(manifest(nonce=bytes(16))) is None
+
+
+@pytest.mark.parametrize(("states_bytes", "digest"), [(31, "ab" * 32), (32, "AB" * 32), (32, "")])
+def test_invalid_pin_is_refused(states_bytes: int, digest: str) -> None:
+    with pytest.raises(MalformedError, match="pin"):
+        manifest(pin=Pin(states_digest=bytes(states_bytes), model_digest=digest))

@@ -21,7 +21,7 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.log.frozen import Pin, states_digest
+from p2pnet.log.frozen import states_digest
 from p2pnet.records import credentials
 from p2pnet.records.charter import content_of
 from p2pnet.records.manifest import Terms, open_manifest
@@ -29,7 +29,7 @@ from p2pnet.records.policy import OPEN_SWARM, Policy
 from p2pnet.records.proposals import open_list_or_proposal, ranks_by_key
 from p2pnet.records.record import SERVICE, OwnRecords
 from p2pnet.records.service import REVOKED, make_payload, sign
-from p2pnet.v1.records_pb2 import Release, SignedService
+from p2pnet.v1.records_pb2 import Pin, Release, SignedService
 from p2pnet.vnode.state import PARAM, encode_state, model_digest
 
 OWNER = keypair_of("owner")
@@ -66,7 +66,9 @@ class Club:
             for layer, weight in weights.items()
         }
         pinned = states_digest({layer: sha256(state) for layer, state in states.items()})
-        terms = Terms(hosts_min=hosts, pin=Pin(pinned, digest).nonce if digest else b"")
+        terms = Terms(
+            hosts_min=hosts, pin=Pin(states_digest=pinned, model_digest=digest) if digest else None
+        )
         return await submission.submit(self.governor, graph_of(name), OWNER, states, terms=terms)
 
     async def release(self, step: int, digest: str = "") -> NetworkInfo:

@@ -20,9 +20,8 @@ from p2pnet.community.charters import charters
 from p2pnet.community.charters.charter_actions import Governed
 from p2pnet.community.releases import release_keys, release_pruning
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.log.frozen import pin_of
 from p2pnet.records.charter import is_release, release_shown
-from p2pnet.records.manifest import is_network_id, open_manifest
+from p2pnet.records.manifest import is_network_id, open_manifest, pin_of
 from p2pnet.records.release_numbers import NumberedRelease, number_in, number_of, select
 from p2pnet.v1.records_pb2 import Release
 

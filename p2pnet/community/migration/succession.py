@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.credits import credits
 from p2pnet.log.entries import peek
-from p2pnet.log.frozen import States, is_frozen, pin_of
+from p2pnet.log.frozen import States, is_frozen
 from p2pnet.log.history import History
 from p2pnet.log.jobs import DONE, begun, datasets_of, queue_digest
 from p2pnet.log.moved_jobs import inherited_job
@@ -24,7 +24,7 @@ from p2pnet.log.verdicts import unexpired
 from p2pnet.records.charter import is_release
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
-from p2pnet.records.manifest import PREDECESSORS_MAX, Terms
+from p2pnet.records.manifest import PREDECESSORS_MAX, Terms, pin_of
 from p2pnet.v1 import log_pb2, records_pb2
 
 
@@ -162,13 +162,13 @@ def starting_points(ended: History) -> list[tuple[int, States]]:
 def terms_of_successor(ended: History, hosts: int, now_ms: int) -> Terms:
     """The ended network's terms, for a community with this many live trusted nodes."""
     manifest = manifest_of(ended)
-    limits, pin = manifest.limits, pin_of(manifest)
+    limits = manifest.limits
     return Terms(
         hosts_min=min(limits.hosts_min, hosts),
         hosts_max=limits.hosts_max,
         claims_max=limits.claims_max,
         expires_in_s=max(1, limits.expires_at_ms - now_ms) / 1000 if limits.expires_at_ms else 0,
-        pin=b"" if pin is None else pin.nonce,
+        pin=pin_of(manifest),
         predecessors=ended.lineage[:PREDECESSORS_MAX],
     )
 

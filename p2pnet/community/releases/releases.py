@@ -32,7 +32,7 @@ from p2pnet.language.export.frozen_network import Merge, frozen, merged_graph
 from p2pnet.language.export.released_adapter import ReleasedAdapter, prepare_adapter
 from p2pnet.language.import_export import files_of
 from p2pnet.language.models.config_json import CONFIG
-from p2pnet.log.frozen import Pin, pin_of, states_digest
+from p2pnet.log.frozen import states_digest
 from p2pnet.log.jobs import best_of
 from p2pnet.log.scores import comparable_scores, score_of
 from p2pnet.log.unverified_updates import caught_text, unverified_of
@@ -40,10 +40,10 @@ from p2pnet.log.verdicts import quarantine_ends
 from p2pnet.records.access import Access
 from p2pnet.records.charter import content_of
 from p2pnet.records.community import Community
-from p2pnet.records.manifest import Terms, community_of, open_manifest
+from p2pnet.records.manifest import Terms, community_of, open_manifest, pin_of
 from p2pnet.training.evaluation import accuracy_of
 from p2pnet.v1.log_pb2 import JobScore
-from p2pnet.v1.records_pb2 import Release
+from p2pnet.v1.records_pb2 import Pin, Release
 
 logger = logging.getLogger(__name__)
 
@@ -103,10 +103,13 @@ async def release(
         new, kept = await frozen_states(session, network, graph, states, guarded=guarded)
         digests = {vnode: states[vnode].digest for vnode in (*new, *kept)}
         digests |= {vnode: sha256(data) for vnode, data in new.items() if isinstance(data, bytes)}
-        pin = Pin(states_digest(digests), await digest_of(session, network, states))
+        pin = Pin(
+            states_digest=states_digest(digests),
+            model_digest=await digest_of(session, network, states),
+        )
         known = await submission.submit(
             session, with_access(frozen(graph, name), access), owner, new,
-            terms=Terms(tuple(allow), pin=pin.nonce), kept=kept, kept_in=network.state_url,
+            terms=Terms(tuple(allow), pin=pin), kept=kept, kept_in=network.state_url,
             state_url=network.state_url or None,
         )  # fmt: skip
     made.model_digest = pin.model_digest
@@ -127,7 +130,7 @@ async def _submit_merged(
     files = files if adapter is None else adapter.added_to(files)
     uploads = [] if upload is None else [asyncio.ensure_future(upload())]
     try:
-        terms = Terms(tuple(allow), pin=(await merge.pin()).nonce)
+        terms = Terms(tuple(allow), pin=await merge.pin())
         return await merge.submit(owner, name, access, terms, files=files, uploads=uploads)
     finally:
         await cancel_all(uploads)

@@ -31,9 +31,10 @@ from p2pnet.language.export.lora_merge import (
 )
 from p2pnet.language.export.weight_stream import WeightStream
 from p2pnet.language.import_export import files_of, prepare_files
-from p2pnet.log.frozen import Pin, States, states_digest
+from p2pnet.log.frozen import States, states_digest
 from p2pnet.records.manifest import Terms, community_of
 from p2pnet.v1.common_pb2 import BlobRef
+from p2pnet.v1.records_pb2 import Pin
 
 _CACHED_ADAPTERS_BYTES_MAX = 256 << 20
 _KEPT = (  # the settings that a frozen network keeps; the others only concern training
@@ -123,7 +124,7 @@ class Merge:
             return data
 
         model_digest = await WeightStream(self._vnodes(), hashed).digest()
-        self._pin = Pin(states_digest(digests), model_digest)
+        self._pin = Pin(states_digest=states_digest(digests), model_digest=model_digest)
         return self._pin
 
     async def files(self, name: str) -> dict[str, str]:

@@ -11,11 +11,12 @@ from p2pnet.base.units import format_size
 from p2pnet.errors import ResourceError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import bad_request
-from p2pnet.log.frozen import States, frozen_states, is_community_release, pin_of
+from p2pnet.log.frozen import States, frozen_states, is_community_release
 from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.log.stored_networks import has_adapters
 from p2pnet.records.keyspace import name_key
+from p2pnet.records.manifest import pin_of
 from p2pnet.records.policy import Policy
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.garbage_collector import all_logs
