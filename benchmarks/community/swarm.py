@@ -319,7 +319,6 @@ class Swarm:
         store, scaled_room = node.store, node.store.room_bytes
         store.room_bytes = lambda without: setup.scale * scaled_room(without)  # type: ignore[method-assign]
         samples_per_s = computer.speedup * min(1.0, setup.cores) / setup.costs.sample_s
-        features = "hosting", "copies", "guards", "packs", "exempts", "trims_logs", "inherits_jobs"
         capabilities = Capabilities(
             cpus=1.0,
             memory_bytes=_PLENTY_BYTES,
@@ -327,7 +326,7 @@ class Swarm:
             matmul_gflops=self._step_flops / setup.batch * samples_per_s / 1e9,
             up_bytes_per_s=up,
             down_bytes_per_s=down,
-            **dict.fromkeys(features, True),
+            hosting=True,
             fingerprint=FINGERPRINT,
             community=self.community.community_id,
             charter_version=1,

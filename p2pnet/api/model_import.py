@@ -179,15 +179,12 @@ class ModelImporter(Connected):
             checkpoint = await asyncio.to_thread(open_checkpoint, found)
             provenance = await asyncio.to_thread(Provenance.of_checkpoint, found)
         graph, plan = compiled(checkpoint, warns=True)
-        is_open = taken is None and max_length is None and not (from_scratch or settings)
-        if is_open and await submission.needs_windows(session, graph):
-            graph, plan = compiled(checkpoint, max_length=0)
-        elif not (weights or from_scratch):
+        if not (weights or from_scratch):
             choice = await import_fit.format_for(session, graph)
             import_fit.report_choice(graph, choice)
             graph, plan = compiled(checkpoint, weights=choice.weights)
         if train:
-            graph = await import_export.with_usual_training(session, graph, theirs)
+            graph = import_export.with_usual_training(graph, theirs)
         if is_preset:
             graph = presets.with_planned_steps(graph, theirs)
         states = import_export.States(graph, checkpoint, plan)

@@ -22,13 +22,11 @@ from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.ownership import reclaim
 from p2pnet.client.session import Session
 from p2pnet.client.state_upload import LazyState, StateUpload
-from p2pnet.client.training_version import named_peers
 from p2pnet.client.unloading import unload_idle
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph import community_presets as presets
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import MATRICES
 from p2pnet.hops.refusals import is_not_orchestrator
 from p2pnet.log.new_entries import first_access
 from p2pnet.log.replication.quorum import first_log_replicas, majority
@@ -131,7 +129,8 @@ async def submit(
     if (taken := await session.look_up(graph.name)) is not None:
         raise name_taken(taken)
     members = await members_for(session, policy, graph)
-    alive = _new_enough(graph, [m for m in members if m.capabilities.hosting] or members)
+    hosting = [member for member in members if member.capabilities.hosting]
+    alive = [member.peer_id for member in hosting or members]
     relayed = [member.peer_id for member in members if member.capabilities.relays]
     candidates = await _candidates(session, graph.name, alive, orchestrator, terms)
     chosen, url = await _describe_first(session, candidates, orchestrator)
@@ -222,7 +221,7 @@ async def members_for(
     """The live members that may orchestrate a new network, and hold its log and states.
 
     Raises:
-        UsageError: too few trusted nodes are online, or one is too old.
+        UsageError: too few trusted nodes are online.
     """
     alive = await session.live_member_records()
     members = [record for record in alive if record.grpc_targets and policy.may_store(record)]
@@ -233,7 +232,6 @@ async def members_for(
                 f"{policy.name} needs {majority(trusted)} of its {len(trusted)} trusted nodes "
                 f"online, but has {len(members)}: start {', '.join(map(short, away))}"
             )
-        _check_layers(graph, members)
     elif not members and await session.hosting():
         raise UsageError(
             "all hosting peers work only for their community: join it with its link, or start "
@@ -253,46 +251,6 @@ def _upload_untrusted(
     held = {vnode: ref for vnode, ref in refs.items() if ref.holders}
     more = {v: partial(session.fetch, ref, "") for v, ref in kept.items() if v not in held}
     return {**more, **states}, held
-
-
-async def needs_windows(session: Session, graph: CompiledGraph) -> bool:
-    """Whether a network is packed, but all hosting peers are too old for that. If so, it warns.
-
-    A caller that did not ask for a `max_length` then does without one, as earlier versions did.
-    """
-    members = await session.hosting_member_records() if graph.is_packed else ()
-    if not members or any(member.capabilities.packs for member in members):
-        return False
-    logger.warning(
-        "all hosting peers run version 0.1.0, so %s will train on windows of %d tokens, which "
-        "cut long conversations apart: for whole samples, update p2pnet on them and start anew",
-        graph.name,
-        graph.part_tokens,
-    )
-    return True
-
-
-def _new_enough(graph: CompiledGraph, members: Sequence[gossip_pb2.Advert]) -> list[str]:
-    """The members whose version can orchestrate a network. Raises UsageError if all are too old."""
-    able = [each.peer_id for each in members if graph.is_known_to(each.capabilities)]
-    if members and not able:
-        _check_layers(graph, members)
-        missing = "use decay: matrices" if graph.decay == MATRICES else "train on whole samples"
-        raise UsageError(
-            f"{graph.name} cannot be placed: all {len(members)} hosting peer(s) run a version "
-            f"before {graph.version_needed}, which cannot {missing}: update p2pnet on them"
-        )
-    return able
-
-
-def _check_layers(graph: CompiledGraph, members: Sequence[gossip_pb2.Advert]) -> None:
-    """Raises UsageError unless these members have all layer types of a network."""
-    old = [each.peer_id for each in members if not graph.layers_are_known_to(each.capabilities)]
-    if old:
-        raise UsageError(
-            f"{graph.name} has layers that need p2pnet 0.4.0 or later: update p2pnet on "
-            f"{named_peers(old)}"
-        )
 
 
 async def check_fit(
@@ -410,12 +368,7 @@ async def _store_states(
         return {}
     # If this machine cannot reach the store, upload to peers, which hosts fall back on.
     store = state_url and store_exists(state_url) and open_state(state_url, BLOBS_BYTES_MAX)
-    willing = [record.peer_id for record in hosting if record.capabilities.guards or not guarded]
-    if not willing:
-        raise UsageError(
-            "all members run an early build of 0.1.0, which cannot restrict weights: update "
-            "them, or submit it without access: export"
-        )
+    willing = [record.peer_id for record in hosting]
     refs: dict[str, common_pb2.BlobRef] = {}
     upload = StateUpload(session, manifest, guarded=guarded)
     for vnode in sorted(states):

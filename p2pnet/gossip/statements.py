@@ -49,27 +49,20 @@ class Capabilities:
         threads: torch threads per operation; 0 if unknown.
         matmul_gflops: measured in fp32 with that device and thread count; 0.0 until known.
         neighbours: the other networks that its gateway reaches.
-        copies: whether it shares steps with other replicas of its VNodes; old versions do not.
         serving: the ids of the networks for which it answers whole inference requests.
         fingerprint: identifies its floating-point rounding behaviour; "" until it computes.
         credentials: see `p2pnet.records.credentials`.
         reach, relays: see `p2pnet.node.nat.reachability`.
         meets: whether it is relayed but can hole-punch; see `p2pnet.net.nat.hole_punching`.
-        guards: whether it enforces owners' access rules for states; old versions do not.
         paused: whether its owner currently needs the machine.
         resumes: how often it has resumed hosting after a pause.
         relayed_bytes_per_s: its relays' bandwidth; 0 if unknown.
         up_bytes_per_s, down_bytes_per_s: its bandwidth to other sites; 0 if not measured.
         near_bytes_per_s: its bandwidth within its own site; 0 if not measured.
-        packs: whether it supports packed networks; old versions do not.
         community: the id of the community that it claims to have joined; "" if none.
         charter_version: the newest version of that community's charter that it claims to know.
         user: shows its user's key; see `p2pnet.records.member_keys`.
-        workers: its compute workers; 0 from old versions, which have one.
-        exempts: whether it can exempt parameters from weight decay; old versions cannot.
-        trims_logs: whether it accepts trimmed checkpoints; see `p2pnet.log.compaction`.
-        inherits_jobs: whether it keeps a job's scores and commits when that is resumed or moved.
-        catalogue_version: of the layer types that it supports; 0 stands for 1.
+        workers: its compute workers; 0 if it does not host.
         disk_bytes: its room for weights and data when it started, used or not; 0 if unknown.
         training_version: the latest that it supports; 0 in old versions, which support version 1.
         name: the machine's name, which is only its own claim.
@@ -86,33 +79,25 @@ class Capabilities:
     device: str = ""
     threads: int = 0
     neighbours: tuple[str, ...] = ()
-    copies: bool = False
     serving: tuple[str, ...] = ()
     fingerprint: str = ""
     credentials: tuple[bytes, ...] = ()
     reach: str = ""
     relays: tuple[str, ...] = ()
     meets: bool = False
-    guards: bool = False
     paused: bool = False
     resumes: int = 0
     relayed_bytes_per_s: int = 0
     up_bytes_per_s: int = 0
     down_bytes_per_s: int = 0
     near_bytes_per_s: int = 0
-    # The simulator's traces hash the repr.
-    packs: bool = field(default=False, repr=False)
-    community: str = field(default="", repr=False)
-    charter_version: int = field(default=0, repr=False)
-    user: bytes = field(default=b"", repr=False)
-    workers: int = field(default=0, repr=False)
-    exempts: bool = field(default=False, repr=False)
-    trims_logs: bool = field(default=False, repr=False)
-    inherits_jobs: bool = field(default=False, repr=False)
-    training_version: int = field(default=0, repr=False)
-    catalogue_version: int = field(default=0, repr=False)
-    disk_bytes: int = field(default=0, repr=False)
-    name: str = field(default="", repr=False)
+    community: str = ""
+    charter_version: int = 0
+    user: bytes = b""
+    workers: int = 0
+    training_version: int = 0
+    disk_bytes: int = 0
+    name: str = ""
 
 
 # The fields that the protobuf message has under the same names.

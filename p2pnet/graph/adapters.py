@@ -165,7 +165,7 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         raise SpecError(f"{graph.name} has no linear layer that could be adapted")
     settings = {key.name: getattr(graph, key.name) for key in dataclasses.fields(Settings)}
     settings["trainable"] = True
-    settings["decay"] = EVERYTHING  # adapters are only matrices, and older peers know only this
+    settings["decay"] = EVERYTHING  # adapters are only matrices
     settings["max_length"] = _max_length(graph, adaptation)
     if settings["max_length"]:
         settings["micro_batches"] = graph.lanes

@@ -26,7 +26,6 @@ from p2pnet.graph.catalogue.components import (
 )
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
-from p2pnet.graph.catalogue.sequences import YARN_LLAMA4
 from p2pnet.graph.catalogue.shapes import Shape
 from p2pnet.graph.draft import (
     CHAIN,
@@ -38,7 +37,6 @@ from p2pnet.graph.draft import (
     USUAL_BATCH,
     Settings,
     TensorSpec,
-    Version,
 )
 
 T = TypeVar("T")
@@ -267,22 +265,6 @@ class CompiledGraph(Settings):
         trained = (node for node in self.nodes if node.param_shapes and not node.tied)
         types = {node.type for node in trained if not self.is_frozen(node.id)}
         return self.context > 0 and (not self.trainable or types == {ADAPTER})
-
-    @cached_property
-    def catalogue_version(self) -> int:
-        """The first version of the catalogue that has all of its layers; 2 is p2pnet 0.4.0's."""
-        for node in self.nodes:
-            if node.type == "ShortConv" or node.config.get("rope") == YARN_LLAMA4:
-                return 2
-        return 1
-
-    def layers_are_known_to(self, peer: Version) -> bool:
-        """Whether a peer's version has all the layer types that the network uses."""
-        return self.catalogue_version <= max(1, peer.catalogue_version)
-
-    def is_known_to(self, peer: Version) -> bool:
-        """Whether a peer's version supports the network. Otherwise it refuses it."""
-        return Settings.is_known_to(self, peer) and self.layers_are_known_to(peer)
 
     def to_json(self) -> bytes:
         """The canonical form: sorted keys, no spaces, ASCII."""

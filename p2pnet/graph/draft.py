@@ -9,7 +9,6 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
-from typing import Protocol
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
@@ -87,22 +86,6 @@ class Draft:
     tied: str = ""  # the Embedding whose weight it shares
     codec: str = ""  # for its output on the wire; "": the network's
     frozen: bool = False  # its weights never change
-
-
-class Version(Protocol):
-    """The later settings that a peer supports, as its member record states."""
-
-    @property
-    def packs(self) -> bool:
-        """It supports `max_length`."""
-
-    @property
-    def exempts(self) -> bool:
-        """It supports `decay`."""
-
-    @property
-    def catalogue_version(self) -> int:
-        """The latest `CompiledGraph.catalogue_version` that it supports; 0 stands for 1."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -231,17 +214,6 @@ class Settings:
         if self.learning == LOCAL:
             return min(LOCAL_WINDOW, self.cut_every)  # hosts keep two snapshots
         return CHAIN_WINDOW + self.staleness
-
-    def is_known_to(self, peer: Version) -> bool:
-        """Whether a peer's version supports these settings. Otherwise it refuses the network."""
-        return (peer.packs or not self.is_packed) and (peer.exempts or self.decay == EVERYTHING)
-
-    @property
-    def version_needed(self) -> str:
-        """The first version of p2pnet for which `is_known_to` holds."""
-        if self.decay != EVERYTHING:
-            return "0.3.0"
-        return "0.2.0" if self.is_packed else "0.1.0"
 
     def why_frozen(self, name: str) -> str:
         """Why network `name` cannot be trained; "" if it can."""

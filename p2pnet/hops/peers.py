@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import IO, Any, Protocol
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.versions import CATALOGUE_VERSION, TRAINING_VERSION
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import MalformedError
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.hops.frames import Buffer, Request
@@ -42,22 +42,15 @@ class MemberView:
     coordinate: Coordinate | None = None
     suspect: bool = False  # alive, but suspected of having failed
     neighbours: tuple[str, ...] = ()  # external systems that it has gateways to, e.g. hivemind
-    copies: bool = True  # its version supports data-parallel replicas
-    guards: bool = True  # its version enforces access control on states
     fingerprint: str = ""  # of its floating-point behaviour; "": unknown
     authorities: tuple[str, ...] = ()  # that have issued it a credential
     up_bytes_per_s: int = 0  # measured bandwidth to other sites; 0: not measured yet
     down_bytes_per_s: int = 0
     near_bytes_per_s: int = 0  # to peers at its own site
-    packs: bool = field(default=True, repr=False)  # its version supports packed networks
-    exempts: bool = field(default=True, repr=False)  # its version supports `Settings.decay`
-    trims_logs: bool = field(default=True, repr=False)  # its version accepts trimmed checkpoints
-    inherits_jobs: bool = field(default=True, repr=False)  # see `p2pnet.log.jobs.Inherited`
     training_version: int = field(default=TRAINING_VERSION, repr=False)  # the latest that it knows
-    catalogue_version: int = field(default=CATALOGUE_VERSION, repr=False)  # of its layer types
     credentials: tuple[bytes, ...] = field(default=(), repr=False)  # for `Policy.may_compute`
-    community: str = field(default="", repr=False)  # that it claims to have joined; only a hint
-    workers: int = field(default=1, repr=False)  # compute workers, each with `gflops`
+    community: str = ""  # that it claims to have joined; only a hint
+    workers: int = 1  # compute workers, each with `gflops`
 
     @property
     def memory_free_bytes(self) -> int:

@@ -105,9 +105,6 @@ async def adapt(
         return with_access(made, lists)
 
     wanted = adapted(adaptation)
-    is_open = known is None and adaptation.max_length is None
-    if is_open and await submission.needs_windows(session, wanted):
-        wanted = adapted(replace(adaptation, max_length=0))
     if theirs and theirs.max_length != wanted.max_length and adaptation.max_length is None:
         with suppress(SpecError):  # it belongs to another model
             wanted = adapted(replace(adaptation, max_length=theirs.max_length))

@@ -170,30 +170,14 @@ def network_of(
     return load_spec({"name": name, "weights": kept, **spec, **settings}), plan
 
 
-async def with_usual_training(
-    session: Session, graph: CompiledGraph, existing: CompiledGraph | None
-) -> CompiledGraph:
+def with_usual_training(graph: CompiledGraph, existing: CompiledGraph | None) -> CompiledGraph:
     """Clips gradients and exempts norms and biases from weight decay, as transformers' Trainer.
 
-    A network that exists keeps its settings. Older peers refuse a graph with the exemption, so it
-    is left out if it changes nothing, or if the swarm has such peers.
+    A network that exists keeps its settings.
     """
     if existing is not None:
         return replace(graph, clip_norm=existing.clip_norm, decay=existing.decay)
-    graph = replace(graph, clip_norm=USUAL_CLIP_NORM)
-    trained = (graph.node(vnode) for vnode in graph.vnodes() if not graph.is_frozen(vnode))
-    has_vectors = any(len(shape) < 2 for node in trained for shape in node.param_shapes.values())
-    if not (has_vectors and graph.optimizer.config["weight_decay"]):
-        return graph
-    members = await session.hosting_member_records()
-    if outdated := sum(not member.capabilities.exempts for member in members):
-        logger.warning(
-            "%d hosting peer(s) run a version before 0.3.0, so %s will apply weight decay to "
-            "norms and biases too: to exempt them, update p2pnet on those peers and start anew",
-            outdated, graph.name,
-        )  # fmt: skip
-        return graph
-    return replace(graph, decay=MATRICES)
+    return replace(graph, clip_norm=USUAL_CLIP_NORM, decay=MATRICES)
 
 
 async def has_states(

@@ -36,9 +36,6 @@ def report_choice(graph: CompiledGraph, choice: Choice) -> None:
 
 async def check_room(session: Session, graph: CompiledGraph) -> None:
     """Raises UsageError if a network does not fit. Other obstacles are left to its submission."""
-    hosts = await session.hosting_member_records()
-    if hosts and not any(graph.is_known_to(host.capabilities) for host in hosts):
-        return
     await submission.members_for(session, await session.policy(), graph)
     async with suggesting_format(session):
         await submission.check_fit(session, graph, {})

@@ -44,7 +44,7 @@ async def choose_format(session: Session, graph: CompiledGraph) -> Choice:
     kernels, or else that can be placed at all: beside the other networks if possible.
     """
     plans = {graph.weights: await auto_settings.plan(session, graph, graph.batch_max)}
-    free = [free_bytes(host) for host in await hosts_of(session, graph, plans[graph.weights])]
+    free = [free_bytes(host) for host in await hosts_of(session, plans[graph.weights])]
 
     async def is_placed(model: CompiledGraph) -> bool:
         if model.weights not in plans:
@@ -77,13 +77,13 @@ async def suggesting_format(session: Session) -> AsyncIterator[None]:
         raise FitsWithError({"weights": choice.weights}, str(error)) from None
 
 
-async def hosts_of(session: Session, graph: CompiledGraph, plan: Mapping[str, Any]) -> list[Advert]:
+async def hosts_of(session: Session, plan: Mapping[str, Any]) -> list[Advert]:
     """The members that a network's plan could use."""
     rejected = {row["peer_id"] for row in plan["rejected"] if row["vnode"] is None}
     return [
         record
         for record in await session.hosting_member_records()
-        if record.peer_id not in rejected and graph.is_known_to(record.capabilities)
+        if record.peer_id not in rejected
     ]
 
 

@@ -24,7 +24,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
 from p2pnet.orchestrator.controller_state import ControllerState, by_host
-from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_for, unplanned
+from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_among, unplanned
 from p2pnet.orchestrator.placement.replicas import NO_LIMITS
 from p2pnet.orchestrator.placement.sharing import with_shared_weights
 from p2pnet.records.keyspace import name_key, network_key, vnode_key
@@ -74,8 +74,7 @@ class PlannerShell:
         barred = {*request.exclude, *absent}
         policy, now_ms = self._swarm.policy(), wall_ms()
         eligible = [member for member in members if policy.may_host(member, now_ms)]
-        hosts, note = hosts_for(self._graph, eligible)
-        note += policy.hosts_note
+        hosts = hosts_among(eligible)
         usable = [host for host in hosts if host.peer_id not in barred]
         states = states or {}
         likely = {peer for ref in states.values() for peer in ref.holders}
@@ -106,7 +105,7 @@ class PlannerShell:
         try:
             planned = await asyncio.to_thread(self._planning.plan, request, usable, now)
         except UsageError as error:
-            planned = unplanned(request.purpose, error, len(hosts), len(usable), note)
+            planned = unplanned(request.purpose, error, len(hosts), len(usable), policy.hosts_note)
         return replace(planned, members=tuple(members), absent=absent)
 
     async def _describe(self, peer_id: str) -> pnode_pb2.DescribeReply | None:

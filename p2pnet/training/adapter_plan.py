@@ -137,7 +137,7 @@ async def _refusal_with_import(
     session: Session, model: CompiledGraph, adapted: CompiledGraph, plan: Mapping[str, Any]
 ) -> str:
     """Advises memory for both a model and its adapter; a node names only the first that fails."""
-    hosts, needed = await hosts_of(session, adapted, plan), bytes_to_train(model, adapted)
+    hosts, needed = await hosts_of(session, plan), bytes_to_train(model, adapted)
     needs = f"importing it in {model.weights} and training it needs {format_size(needed)}"
     if not hosts:
         return f"{join_advice('the model', '', needed)} Now no peer here can host it, and {needs}"

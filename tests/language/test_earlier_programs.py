@@ -12,8 +12,6 @@ from model_families import saved
 from tokenizer_files import KINDS, files
 
 from p2pnet.errors import UsageError
-from p2pnet.training.data.data_sources import TrainingData
-from p2pnet.training.epochs import all_samples
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -52,24 +50,3 @@ async def test_samples_are_arrays_that_the_network_takes(model: Path, tmp_path: 
         assert await adapter.train_step(x[:2], y[:2]) == pytest.approx(loss, abs=1e-4)
         with pytest.raises(UsageError, match="the context of lm-adapter is 160"):
             await adapter(np.ones((1, CONTEXT + 1), np.int64))
-
-
-async def test_a_swarm_of_earlier_versions_trains_on_windows(
-    model: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with MemorySwarm(tmp_path, "a") as swarm, InMemory(swarm, tmp_path) as client:
-        swarm["a"].packs = False
-        base = await client.import_model(model, name="lm")
-        assert "update p2pnet" not in caplog.text
-        for network in (
-            await base.adapter(2),
-            await client.import_model(model, name="tuned", train=["norm"]),
-        ):
-            assert not (await network.graph()).max_length
-            assert f"{network.name} will train on windows of 128 tokens" in caplog.text
-        adapter, text = await base.adapter(2), f"text:{model.parent / 'notes.txt'}"
-        # Validation data is part of the digest by which an interrupted run is recognized.
-        held_out, _ = await all_samples(adapter._data, TrainingData(text, held_out=True))
-        assert np.array_equal(held_out, (await adapter.samples(text))[0])
-        with pytest.raises(UsageError, match="update p2pnet on them"):
-            await base.adapter(2, name="whole", max_length=CONTEXT)

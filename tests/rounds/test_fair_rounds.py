@@ -1,4 +1,4 @@
-"""Honest machines are not penalized for being slow, paused, different or outdated."""
+"""Honest machines are not penalized for being slow, paused, different or on another build."""
 
 from __future__ import annotations
 

@@ -98,20 +98,6 @@ async def test_last_stage_holds_one_pack_and_positions_are_sent_once(tmp_path: P
 
 
 @virtual
-async def test_peers_of_an_earlier_version_are_left_out(tmp_path: Path) -> None:
-    async with MemorySwarm(tmp_path, "abc") as swarm:
-        session, me = MemorySession(swarm), swarm["a"].peer_id
-        swarm["c"].packs = False
-        with pytest.raises(UsageError, match=r"update p2pnet on the 1 peer\(s\) too old"):
-            await submit(session, me, 3, name="wide")
-        status = await session.status(await submit(session, me, 2))
-        assert {location.host for location in status.locations} == {me, swarm["b"].peer_id}
-        swarm["a"].packs = swarm["b"].packs = False
-        with pytest.raises(UsageError, match=r"3 hosting peer\(s\) run a version before 0\.2"):
-            await submit(session, me, 1, name="other")
-
-
-@virtual
 async def test_logits_over_the_payload_limit_end_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

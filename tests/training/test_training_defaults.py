@@ -9,17 +9,15 @@ import pytest
 import torch
 from memory_client import InMemory
 from memory_swarm import MemorySwarm
-from model_families import LLAMA, MODELS, saved
+from model_families import saved
 from scripted_model import tokenizer_files
 from small_network import SMALL
 
-from p2pnet.errors import SpecError, UsageError
+from p2pnet.errors import SpecError
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.language import adapters, import_export
 from p2pnet.language.export.frozen_network import frozen
-from p2pnet.language.models.families import design
-from p2pnet.orchestrator.placement.planner import hosts_for
 from p2pnet.vnode.training.component_factory import make_component
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -50,7 +48,7 @@ def test_decay_equals_torchs_parameter_groups(kind: str, decay: str) -> None:
     assert all(map(torch.equal, component.params.values(), (weight, bias)))
 
 
-def test_the_exemption_is_a_key_that_older_nodes_refuse() -> None:
+def test_the_exemption_leaves_stored_graphs_unchanged() -> None:
     assert "decay" not in json.loads(load_spec(SMALL).to_json())
     data = load_spec({**SMALL, "decay": "matrices"}).to_json()
     assert json.loads(data)["decay"] == from_json(data).decay == "matrices"
@@ -62,7 +60,7 @@ async def test_new_networks_clip_and_exempt(model: Path, tmp_path: Path) -> None
         for network, decay in (
             (new, "matrices"),
             (await client.import_model(model, name="a", train=["norm"]), "matrices"),
-            (await client.import_model(model, name="b", train=["lm_head"]), "all"),
+            (await client.import_model(model, name="b", train=["lm_head"]), "matrices"),
             (await new.adapter(2), "all"),
         ):
             graph = await network.graph()
@@ -85,38 +83,6 @@ async def test_existing_networks_are_found_with_their_settings(
             before = await graphs()
         assert not any(b"clip_norm" in graph or b'"decay"' in graph for graph in before)
         assert await graphs() == before
-
-
-async def test_older_peers_get_no_network_that_they_would_refuse(
-    model: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with MemorySwarm(tmp_path, "ab") as swarm, InMemory(swarm, tmp_path) as client:
-        swarm["b"].exempts = False
-        tuned = await client.import_model(model, name="lm", train=["norm"])
-        assert (await tuned.graph()).decay == "all"
-        assert "1 hosting peer(s) run a version before 0.3.0, so lm will apply" in caplog.text
-
-        spec = {**SMALL, "decay": "matrices"}
-        hosts, _ = hosts_for(load_spec(spec), [swarm[name].view(alive=True) for name in "ab"])
-        assert [host.peer_id for host in hosts] == [swarm["a"].peer_id]
-        swarm["a"].exempts = False
-        with pytest.raises(UsageError, match="cannot use decay: matrices: update p2pnet"):
-            await client.submit(spec)
-
-
-async def test_older_peers_get_no_layers_that_they_lack(tmp_path: Path) -> None:
-    def spec(name: str, context: int = 0) -> dict[str, object]:
-        family, settings = MODELS[name]
-        return {"name": "lm", **design({"model_type": family, **LLAMA, **settings}, context).spec}
-
-    async with MemorySwarm(tmp_path, "ab") as swarm, InMemory(swarm, tmp_path) as client:
-        swarm["b"].catalogue_version = 0
-        views = [swarm[name].view(alive=True) for name in "ab"]
-        specs = spec("granite 4"), spec("ministral3"), spec("ministral3", 256), spec("lfm2")
-        assert [len(hosts_for(load_spec(each), views)[0]) for each in specs] == [2, 2, 1, 1]
-        swarm["a"].catalogue_version = 0
-        with pytest.raises(UsageError, match=r"has layers that need p2pnet 0\.4\.0"):
-            await client.submit(spec("lfm2"))
 
 
 async def test_only_pretraining_defaults_to_muon(model: Path, tmp_path: Path) -> None:

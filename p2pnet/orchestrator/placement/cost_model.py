@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from p2pnet.gossip.vivaldi import Coordinate
@@ -73,7 +73,6 @@ class HostView:
     coordinate: Coordinate | None = None
     suspect: bool = False  # suspected by the failure detector
     neighbours: tuple[str, ...] = ()  # other systems that its gateways reach
-    copies: bool = True  # it supports replicated VNodes
     fingerprint: str = ""  # identifies how it rounds; "" if unknown
     up_bytes_per_s: int = 0
     down_bytes_per_s: int = 0
@@ -81,7 +80,7 @@ class HostView:
     memory_bytes: int = 0  # its memory limit
     machine: str = ""  # hosts on one machine share its CPUs; "" if unknown
     shared: frozenset[str] = frozenset()  # VNodes whose frozen weights it has for another network
-    workers: int = field(default=1, repr=False)  # micro-batches at a time, each at `gflops`
+    workers: int = 1  # micro-batches at a time, each at `gflops`
 
 
 @dataclass(frozen=True, slots=True)

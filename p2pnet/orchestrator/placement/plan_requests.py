@@ -16,7 +16,7 @@ from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.hops.peers import MemberView, Peers
 from p2pnet.orchestrator.making_room import displaceable, ids_of, may_displace
 from p2pnet.orchestrator.placement.cost_model import USUAL_SAMPLES, Samples
-from p2pnet.orchestrator.placement.planner import hosts_for
+from p2pnet.orchestrator.placement.planner import hosts_among
 from p2pnet.orchestrator.placement.report import plan_json
 from p2pnet.orchestrator.placement.sharing import with_shared_weights
 from p2pnet.records.policy import Policy
@@ -33,7 +33,7 @@ async def answer_plan(
         raise MalformedError(f"a batch must have 1 to {BATCH_MAX} samples")
     if not 0 <= request.trained_share <= 1:
         raise MalformedError("the share of trained tokens must be from 0 to 1")
-    hosts, _ = hosts_for(graph, [each for each in members if policy.may_host(each, wall_ms())])
+    hosts = hosts_among([each for each in members if policy.may_host(each, wall_ms())])
     plan = partial(
         plan_json,
         batch_size=request.batch_size,

@@ -142,17 +142,13 @@ class PlacementPlanner:
         self, request: MakePlan, hosts: Sequence[HostView], placed: Mapping[str, str]
     ) -> Replicas:
         """Adds replicas to the placement of a network with one data-parallel shard."""
-        able = {host.peer_id: host for host in hosts if host.copies}
-        if not all(peer in able for peer in placed.values()):
-            # Older versions would not send other replicas what they need.
-            return {vnode: (host,) for vnode, host in placed.items()}
-        there, hosts_max = list(able.values()), self._limits.hosts_max
+        hosts_max = self._limits.hosts_max
         return add_replicas(
-            self._graph, there, placed, current=request.current, hosts_max=hosts_max
+            self._graph, hosts, placed, current=request.current, hosts_max=hosts_max
         )
 
     def _rows(self, request: MakePlan, hosts: Sequence[HostView]) -> Replicas:
-        able = self._freed(request, [host for host in hosts if host.copies])
+        able = self._freed(request, hosts)
         if self._graph.checked == OFF:
             return self._rows_on(request, able)
         # Prefer hosts with identical rounding, then hosts that at least keep replicas identical.
@@ -271,7 +267,7 @@ def _fewer_fingerprints(request: MakePlan, hosts: Sequence[HostView], replicas: 
 def unplanned(purpose: Purpose, error: UsageError, hosts: int, usable: int, note: str) -> Planned:
     """The result of a failed plan; `hosts` and `usable` count live and eligible hosts.
 
-    `note` is from `hosts_for`.
+    `note` is the policy's `hosts_note`.
     """
     reason = f"{error}{note}"
     if hosts and not usable:
@@ -282,16 +278,9 @@ def unplanned(purpose: Purpose, error: UsageError, hosts: int, usable: int, note
     return Planned(purpose, None, reason)
 
 
-def hosts_for(graph: CompiledGraph, members: Sequence[MemberView]) -> tuple[list[HostView], str]:
-    """The live members that can host a network, and a note on outdated ones to append to errors."""
-    willing = [member for member in members if member.alive and member.hosting]
-    hosts = [host_view(member) for member in willing if graph.is_known_to(member)]
-    if outdated := len(willing) - len(hosts):
-        return hosts, (
-            f"; or update p2pnet on the {outdated} peer(s) too old to host this network, which "
-            f"needs {graph.version_needed}"
-        )
-    return hosts, ""
+def hosts_among(members: Sequence[MemberView]) -> list[HostView]:
+    """The live members that host VNodes."""
+    return [host_view(member) for member in members if member.alive and member.hosting]
 
 
 def host_view(member: MemberView) -> HostView:

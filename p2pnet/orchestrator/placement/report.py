@@ -48,7 +48,7 @@ from p2pnet.orchestrator.placement.packed_report import (
 )
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 from p2pnet.orchestrator.placement.placer import kernel_warning, place, rejected
-from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_for
+from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_among
 from p2pnet.orchestrator.placement.replicas import (
     full_replicas,
     latencies_ns,
@@ -109,9 +109,8 @@ def plan_json(
         policy: in a community, the members beyond `hosts` train in rounds.
         job_samples: how many samples a job in rounds would train; 0: very many.
     """
-    able, note = hosts_for(graph, members)
+    able = hosts_among(members)
     hosts = able if hosts is None else hosts
-    note += policy.hosts_note
     hosting = {host.peer_id for host in hosts}
     others = [host for host in able if host.peer_id not in hosting]
     in_community = bool(policy.community_id)
@@ -130,7 +129,7 @@ def plan_json(
         hosts = hosts if base is None else after_import(base, graph, hosts)
         planned = planner.plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
     except SwarmTooSmallError as error:
-        problem = {"error": f"{error}{note}", **asdict(error.shortage)}
+        problem = {"error": f"{error}{policy.hosts_note}", **asdict(error.shortage)}
         return {"name": graph.name, **problem, "rejected": out}
     replicas = planned.replicas or {}
     placed = primaries(replicas)
@@ -252,11 +251,10 @@ def _with_replicas(
     graph: CompiledGraph, hosts: Sequence[HostView], size: int, batch_size: int, me: str
 ) -> Iterator[dict[str, Any]]:
     """The step time with 1, 2, 4, ... replicas, up to the number of shards and hosts."""
-    able = [host for host in hosts if host.copies]
-    for power in range(min(graph.lanes, len(able), REPLICAS_MAX).bit_length()):
+    for power in range(min(graph.lanes, len(hosts), REPLICAS_MAX).bit_length()):
         try:
-            found = predict_with_replicas(graph, able, 2**power, batch_size=size, me=me)
-        except SwarmTooSmallError:  # some hosts are too old to support replicas
+            found = predict_with_replicas(graph, hosts, 2**power, batch_size=size, me=me)
+        except SwarmTooSmallError:
             return
         if found.count < 2**power:
             return

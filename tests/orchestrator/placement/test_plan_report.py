@@ -148,20 +148,12 @@ def test_each_data_parallel_replica_has_its_own_hosts() -> None:
     from small_network import small_graph
 
     graph = small_graph(replicas=3, lanes=3)
-    members = [member(f"p{n}", copies=True) for n in range(3)]
+    members = [member(f"p{n}") for n in range(3)]
     found = plan_json(graph, members, batch_size=32)
     (first,) = {row["peer_id"] for row in found["placements"]}
     (others,) = {tuple(row["copies"]) for row in found["placements"]}
     assert {first, *others} == {"p0", "p1", "p2"}
     assert [row["copies"] for row in found["copies"]] == [1, 2]
-
-
-def test_hosts_of_an_older_version_get_no_replicas() -> None:
-    """The old host has most of the memory, so the others cannot hold the network."""
-    members = [member("old", copies=False), member("new", memory_bytes=1 << 20, copies=True)]
-    found = planned(members)
-    assert found["copies"] == []
-    assert {tuple(row["copies"]) for row in found["placements"]} == {()}
 
 
 def test_hosts_on_one_machine_are_limited_by_its_cpus() -> None:

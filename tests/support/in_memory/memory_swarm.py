@@ -23,7 +23,7 @@ from virtual_time import InlineCompute
 
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.versions import CATALOGUE_VERSION, TRAINING_VERSION
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import UnreachableError
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
@@ -66,9 +66,6 @@ class Node(SimulatedPNode):
         self.authorities: tuple[str, ...] = ()
         self.credentials: tuple[bytes, ...] = ()
         self.joined = swarm.community
-        self.packs = self.exempts = True  # false: it advertises an earlier version
-        self.inherits_jobs = True  # likewise
-        self.catalogue_version = CATALOGUE_VERSION
         self.training_version = TRAINING_VERSION
         self.disk_bytes = 0  # that it advertises
         self.directory = swarm.directory / name
@@ -132,13 +129,8 @@ class Node(SimulatedPNode):
                 hosting=self._hosting,
                 memory_bytes=self.advertised_bytes,
                 memory_used_bytes=self.host.usage.memory_bytes,
-                guards=True,
-                packs=self.packs,
                 disk_bytes=self.disk_bytes,
-                inherits_jobs=self.inherits_jobs,
-                exempts=self.packs and self.exempts,
-                catalogue_version=self.catalogue_version,
-                training_version=self.training_version * (self.packs and self.exempts),
+                training_version=self.training_version,
                 vnodes=self.host.usage.vnodes,
                 serving=self.host.serving,
                 credentials=self.credentials,
@@ -172,11 +164,7 @@ class Node(SimulatedPNode):
             or authorities_of(self.credentials, self.peer_id, wall_ms()),
             credentials=self.credentials,
             community=self.joined.community_id if self.joined else "",
-            packs=self.packs,
-            inherits_jobs=self.inherits_jobs,
-            exempts=self.packs and self.exempts,
-            catalogue_version=self.catalogue_version,
-            training_version=self.training_version * (self.packs and self.exempts),
+            training_version=self.training_version,
         )
 
     async def provide(self, key: bytes) -> None:

@@ -14,9 +14,7 @@ from p2pnet.rounds.community.orchestrator.compatibility import Compatibility
 from p2pnet.rounds.community.orchestrator.trust import Trust, TrustRecords
 from p2pnet.rounds.orchestrator.participants import Participant, Participants
 from p2pnet.rounds.planning.step_cost import StepCost
-from p2pnet.rounds.timings import IDLE_POLL_S
 
-OUTDATED = "its version of p2pnet cannot train this network: update it to take part"
 LOADING_S = 600.0  # how long a peer that is not ready can still be drawn as a verifier
 
 
@@ -78,7 +76,7 @@ class Roster(Participants):
 
     def follow_members(self, working: Container[str] = ()) -> None:
         """Adds the members that have joined, and forgets those that are gone or leaving."""
-        hosts, now = self._network.hosts, self._network.now
+        now = self._network.now
         candidates = dict.fromkeys(self._candidates())
         for peer in sorted(self.by_peer.keys() - candidates.keys()):
             if peer in working:
@@ -90,11 +88,6 @@ class Roster(Participants):
             worker = self.by_peer[peer]
             if worker.ready or peer not in self._ready_at:
                 self._ready_at[peer] = now
-            if peer in hosts.members and not self._network.graph.is_known_to(hosts.members[peer]):
-                # Its poll is postponed again and again, so it never fails and is never blamed.
-                worker.why = OUTDATED
-                worker.ready = False
-                worker.at = now + IDLE_POLL_S
         self._follow_builds()
 
     def present(self) -> dict[str, Participant]:
