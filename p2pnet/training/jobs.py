@@ -439,12 +439,11 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
 
 
 def progress_of(status: orchestrator_pb2.StatusReply) -> orchestrator_pb2.JobProgress:
-    """The progress of a network's last job, even if it has ended, or its orchestrator is 0.4.0."""
+    """The progress of a network's last job, even if it has ended."""
     if status.job.HasField("progress"):
         return status.job.progress
-    current = orchestrator_pb2.RoundStatus() if status.job.HasField("end") else status.round
-    done = steps_computed(begun(status.job.begin), status.step, current)
-    return orchestrator_pb2.JobProgress(steps_done=done, seconds_left=current.seconds_left)
+    done = steps_computed(begun(status.job.begin), status.step, orchestrator_pb2.RoundStatus())
+    return orchestrator_pb2.JobProgress(steps_done=done)
 
 
 def with_reward(row: dict[str, Any], begin: log_pb2.JobBegin) -> dict[str, Any]:
