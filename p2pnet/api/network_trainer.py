@@ -39,9 +39,9 @@ from p2pnet.training.batches import as_array
 from p2pnet.training.data.community_data import mix_references
 from p2pnet.training.data.data_sources import TrainingData
 from p2pnet.training.data.epoch_size import loaded_size, stored_size
-from p2pnet.training.data.intake import Data, recognize
+from p2pnet.training.data.intake import Data, job_data, recognize
 from p2pnet.training.data.overlap import overlap_message, overlap_warning
-from p2pnet.training.epochs import Batches, Epochs, Recognized, all_samples, epochs_of, job_data
+from p2pnet.training.epochs import Batches, Epochs, Recognized, all_samples, epochs_of
 from p2pnet.training.expected_time import state_recipe
 from p2pnet.training.feeder.step_queue import QueuedBatch
 from p2pnet.training.followed_jobs import follow

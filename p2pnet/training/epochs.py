@@ -147,23 +147,6 @@ async def all_samples(
     return joined(np.concatenate, xs), joined(np.concatenate, ys)
 
 
-async def job_data(
-    network: NetworkData, data: Recognized, *, held_out: bool = False
-) -> TrainingData:
-    """Returns the data as a whole dataset, so that peers can store it."""
-    match data:
-        case TrainingData():
-            return data
-        case SeveralInputs(x, y) | EpochBatches(samples=(x, y)):
-            return TrainingData.of_arrays(x, y)
-        case BatchFunction() | EpochBatches() if not held_out:
-            raise UsageError(
-                f"{network.network.name} is trained by a job, for which peers store the data: "
-                "pass all samples and targets, (x, y), and no function"
-            )
-    return TrainingData.of_arrays(*await all_samples(network, data, held_out=held_out))
-
-
 def _length(given: Any) -> int:
     try:
         return len(given)

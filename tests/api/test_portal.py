@@ -51,4 +51,5 @@ def test_blocking_train_leaves_stored_data_to_rounds_and_communities(
     with AsyncioThread() as thread:
         client = Mock(thread=thread, wait=asyncio.run)
         Network(client, twin).train(given)
-    assert twin.train.call_args.args == (given,)
+    (data,) = twin.train.call_args.args
+    assert (data and data.stored_name) == given

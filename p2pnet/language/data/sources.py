@@ -360,18 +360,15 @@ class ProgramRecords(RecordSource):
             yield place, with_class_names(dict(cells), classes)
 
 
-def program_records(records: Iterable[Any]) -> RecordSource | None:
-    """Opens a list, or a Hugging Face dataset unless it is a table of numbers."""
-    if not isinstance(records, list | tuple):
-        first = {name.lower(): value for name, value in next(iter(records), {}).items()}
-        numeric = [name for name, value in first.items() if isinstance(value, Number)]
-        if not are_record_columns(first.keys() - {"label"}, numeric):
-            return None
-    return program_rows(records)
+def dataset_records(dataset: Iterable[Any]) -> RecordSource | None:
+    """Opens a Hugging Face dataset, unless it is a table of numbers."""
+    first = {name.lower(): value for name, value in next(iter(dataset), {}).items()}
+    numeric = [name for name, value in first.items() if isinstance(value, Number)]
+    return program_rows(dataset) if are_record_columns(first.keys() - {"label"}, numeric) else None
 
 
 def program_rows(records: Iterable[Any]) -> RecordSource:
-    """Like `program_records`, whatever their columns."""
+    """Opens a list of records or a Hugging Face dataset, whatever their columns."""
     if not isinstance(records, Sized):
         raise UsageError("a streaming dataset may never end: pass list(dataset.take(N))")
     return ProgramRecords(cast("Collection[Any]", records))

@@ -28,8 +28,8 @@ from p2pnet.rounds.host.round_samples import SUBSET_BYTES_MAX, round_samples
 from p2pnet.training.audit.audited_run import Audit
 from p2pnet.training.audit.replayer import Commit, Replayer, difference
 from p2pnet.training.data.epoch_size import stored_size
+from p2pnet.training.data.intake import job_data
 from p2pnet.training.data.repeated_data import data_by_recipe
-from p2pnet.training.epochs import job_data
 from p2pnet.training.small_jobs import has_recipe, recipe_for
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 from p2pnet.vnode.training.objective import Objective

@@ -20,7 +20,7 @@ from p2pnet.data.column_selection import Selection
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.data.references import with_choice
 from p2pnet.errors import UsageError
-from p2pnet.language.data.sources import program_records, program_rows
+from p2pnet.language.data.sources import dataset_records, program_rows
 from p2pnet.language.data.table_records import TableRecords
 from p2pnet.training.batches import inputs_by_name
 from p2pnet.training.data.data_sources import TrainingData
@@ -28,9 +28,11 @@ from p2pnet.training.data.network_data import NetworkData
 from p2pnet.training.epochs import (
     BatchFunction,
     BatchIterable,
+    EpochBatches,
     Recognized,
     SeveralInputs,
     TorchDataset,
+    all_samples,
 )
 
 Data = str | Path | TrainingData | tuple[Any, Any] | list[Any]
@@ -99,6 +101,23 @@ def whole_dataset(data: Recognized, caller: str) -> TrainingData:
     )
 
 
+async def job_data(
+    network: NetworkData, data: Recognized, *, held_out: bool = False
+) -> TrainingData:
+    """Like `whole_dataset`, but collects batches, so that peers can store them."""
+    match data:
+        case TrainingData():
+            return data
+        case SeveralInputs(x, y) | EpochBatches(samples=(x, y)):
+            return TrainingData.of_arrays(x, y)
+        case BatchFunction() | EpochBatches() if not held_out:
+            raise UsageError(
+                f"{network.network.name} is trained by a job, for which peers store the data: "
+                "pass all samples and targets, (x, y), and no function"
+            )
+    return TrainingData.of_arrays(*await all_samples(network, data, held_out=held_out))
+
+
 def _references(given: object) -> list[str]:
     """The names or paths that `given` consists of; none if it is other data."""
     parts = given if isinstance(given, tuple | list) else [given]
@@ -154,7 +173,7 @@ async def _hugging_face(
     """Its rows are records, have the columns that a language model remembers, or are numbers."""
     graph = await network.network.graph() if network else None
     may_be_records = graph is None or reads_tokens(graph)
-    if may_be_records and (records := await asyncio.to_thread(program_records, dataset)):
+    if may_be_records and (records := await asyncio.to_thread(dataset_records, dataset)):
         return TrainingData("the data", records, max_length=max_length)
     if network and graph and graph.tokenizer and (known := await network.names()).reply:
         return await _table(dataset, Selection(known.reply, known.columns), max_length)
