@@ -2,8 +2,8 @@
 
 The rows of `x`, joined, are JSON lines, padded with newlines: `{"file", "unit"}` names an origin,
 and `[LINE, RECORD]` is a record from it. An origin's optional `date_ms` says when its records were
-first registered. Its optional `columns`, `{"inputs", "reply", "is_task"}`, names the columns of the
-table that they were made of.
+first registered, and `saved_ms` when they were saved in a chat. Its optional `columns`, `{"inputs",
+"reply", "is_task"}`, names the columns of the table that they were made of.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import re
 from contextlib import suppress
+from datetime import datetime
 
 from p2pnet.v1.records_pb2 import Comparison, Dataset, Manifest, PairedCounts, Pin, Source
 
@@ -36,6 +37,14 @@ def pin_in_nonce(manifest: Manifest) -> Pin | None:
     if len(nonce) != 2 * _DIGEST_BYTES:
         return None
     return Pin(states_digest=nonce[:_DIGEST_BYTES], model_digest=nonce[_DIGEST_BYTES:].hex())
+
+
+def time_saved(file: str) -> datetime | None:
+    """When a contributed example was saved, if its shard has that in place of a file's name."""
+    try:
+        return datetime.strptime(file, "saved %Y-%m-%dT%H%M%S%z")
+    except ValueError:
+        return None
 
 
 def convert_dataset(about: Dataset) -> None:

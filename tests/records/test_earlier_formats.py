@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import base64
 from copy import deepcopy
+from datetime import UTC, datetime
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
+from p2pnet.client.datasets import content_json
 from p2pnet.community.releases.stored_comparisons import comparison_json
+from p2pnet.data import token_shards
+from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import MalformedError
+from p2pnet.language.data.sources import ProgramRecords, StoredRecords
 from p2pnet.records.charter import content_of
 from p2pnet.records.dataset_sources import has_source
 from p2pnet.records.datasets import OpenDataset, open_dataset, sign_dataset
@@ -180,6 +186,23 @@ def test_conversion_never_fails(start: str, rest: str, shapes: tuple[list[int], 
 def test_invalid_typed_facts_are_refused(fields: dict[str, object]) -> None:
     with pytest.raises(MalformedError):
         sign_dataset(OWNER, descriptor(**fields))
+
+
+@pytest.mark.parametrize(
+    "origin", [b'"file": "saved 2026-01-02T030405+0000"', b'"file": "a", "saved_ms": 1767323045000']
+)
+def test_contributed_example_keeps_the_time_when_it_was_saved(origin: bytes) -> None:
+    shard = np.frombuffer(b'{%b, "unit": "line"}\n[1,{"text": "a"}]\n' % origin, np.uint8)
+    [row] = StoredRecords(earlier(f"records/1 count=1 {CHAT}", RECORDS), shard).rows()
+    assert row.saved == datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
+
+
+def test_equal_samples_have_the_digests_that_they_had_in_0_6() -> None:
+    """Charters and resumed runs recognize data by its shards, since each upload has a new id."""
+    tokens = token_shards.describe(write_samples([([1, 2, 3], None)], 4))
+    assert tokens.parts[0].hex().startswith("6cc8d21b46bf04c8")
+    records = content_json(*ProgramRecords([{"text": "a"}]).stored())
+    assert records["digest"].startswith("1b7cbc446fd09ae2")
 
 
 def manifest(**fields: object) -> Manifest:

@@ -41,11 +41,17 @@ _AMBIGUOUS = re.compile(r"\D*[1-9]\d{0,2}[.,]\d{3}\D*")
 
 
 class Row(NamedTuple):
-    """A record's JSON text, and where it is. It has a `date` if it is older than its dataset."""
+    """A record's JSON text, and where it is.
+
+    Attributes:
+        date: only if it is older than its dataset.
+        saved: only for a contributed example: when it was saved in a chat.
+    """
 
     place: Place
     text: str
     date: datetime | None = None
+    saved: datetime | None = None
 
 
 def read_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Row]:

@@ -60,6 +60,7 @@ from p2pnet.language.data.rows import (
 )
 from p2pnet.language.data.unread_keys import without_unread
 from p2pnet.net.object_store import path_of
+from p2pnet.records import earlier_formats
 from p2pnet.records.datasets import RECORD_ROW_BYTES, OpenDataset
 from p2pnet.v1.records_pb2 import Dataset, Records
 
@@ -124,8 +125,8 @@ class RecordSource(ABC):
         ):
             for row in self.rows():
                 _check(row)
-                if (row.place[:2], row.date) != origin:
-                    origin = row.place[:2], row.date
+                if (row.place[:2], row.date, row.saved) != origin:
+                    origin = row.place[:2], row.date, row.saved
                     _write(file, _origin_json(row) | table)
                 record, unread = without_unread(row.text)
                 _write(file, [row.place.number, record])
@@ -146,8 +147,9 @@ class RecordSource(ABC):
 
 
 def _origin_json(row: Row) -> dict[str, Any]:
-    date = {"date_ms": round(1000 * row.date.timestamp())} if row.date else {}
-    return {"file": public_name(row.place.file), "unit": row.place.unit, **date}
+    dates = {"date_ms": row.date, "saved_ms": row.saved}
+    given = {key: round(1000 * date.timestamp()) for key, date in dates.items() if date}
+    return {"file": public_name(row.place.file), "unit": row.place.unit, **given}
 
 
 def _date_of(milliseconds: Any) -> datetime | None:
@@ -396,7 +398,7 @@ class StoredRecords(RecordSource):
         return Columns(inputs, reply, is_task) if inputs and reply else None
 
     def _all_rows(self) -> Iterator[Row]:
-        file, unit, date = self.name, LINE, None
+        file, unit, date, saved = self.name, LINE, None, None
         try:
             for line in filter(None, self._lines()):
                 if line.startswith(b"{"):
@@ -404,9 +406,10 @@ class StoredRecords(RecordSource):
                     file = printable(str(origin["file"])[:255])
                     unit = ROW if origin["unit"] == ROW else LINE
                     date = _date_of(origin.get("date_ms"))
+                    saved = _date_of(origin.get("saved_ms")) or earlier_formats.time_saved(file)
                 else:
                     number, _, text = line[1:-1].partition(b",")
-                    yield Row(Place(file, unit, int(number)), text.decode(), date)
+                    yield Row(Place(file, unit, int(number)), text.decode(), date, saved)
         except (ValueError, KeyError, RecursionError):
             raise ForgedError(f"the dataset {self.name} is damaged") from None
 

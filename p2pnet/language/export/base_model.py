@@ -1,6 +1,6 @@
 """The name by which an exported adapter refers to its base model.
 
-It is kept in the network's config.json, since earlier versions refuse further files.
+It is kept in the network's config.json.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The published model that a network descends from, and that model's licence.
 
-An import records both in the network's config.json, since earlier versions refuse further files.
-Adapters, merged networks and releases inherit the record, also if an earlier version makes them.
+An import records both in the network's config.json. Adapters, merged networks and releases inherit
+the record.
 """
 
 from __future__ import annotations

@@ -24,7 +24,6 @@ from p2pnet.client.session import Session
 from p2pnet.data.stored_records import holds_chat_examples
 from p2pnet.errors import P2PNetError
 from p2pnet.inspection.dataset_listing import row_of
-from p2pnet.language.data.report import Place
 from p2pnet.language.data.rows import Row
 from p2pnet.language.data.sources import (
     ProgramRecords,
@@ -39,11 +38,9 @@ from p2pnet.records.readers import readers_of_new_dataset
 
 logger = logging.getLogger(__name__)
 
-_SAVED_FORMAT = "saved %Y-%m-%dT%H%M%S%z"
-
 
 class _ChatRecords(ProgramRecords):
-    """In place of a file's name, each record has the time when it was saved."""
+    """Each record has the time when it was saved. Messages show its day in place of a file."""
 
     name = "examples saved in chats"
 
@@ -52,23 +49,21 @@ class _ChatRecords(ProgramRecords):
         self._dates = [dates.get(name) for name in examples]
 
     def _all_rows(self) -> Iterator[Row]:
-        for (place, text, _), date in zip(super()._all_rows(), self._dates, strict=True):
-            yield Row(place._replace(file=date.strftime(_SAVED_FORMAT)) if date else place, text)
+        for row, date in zip(super()._all_rows(), self._dates, strict=True):
+            place = row.place._replace(file=f"saved {date:%Y-%m-%d}") if date else row.place
+            yield Row(place, row.text, saved=date)
 
 
-def saved_at(source: RecordSource, place: Place) -> datetime | None:
+def saved_at(source: RecordSource, row: Row) -> datetime | None:
     """When an example was saved, be it contributed or in its folder; None for any other record."""
-    if isinstance(source, RecordFiles):
-        return source.changed[place.file] if is_example_file(Path(place.file)) else None
-    try:
-        return datetime.strptime(place.file, _SAVED_FORMAT)
-    except ValueError:
-        return None
+    if isinstance(source, RecordFiles) and is_example_file(Path(row.place.file)):
+        return source.changed[row.place.file]
+    return row.saved
 
 
 def are_saved(source: RecordSource) -> bool:
     """Whether some records are saved examples. No dataset has both those and others."""
-    return saved_at(source, next(source.rows()).place) is not None
+    return saved_at(source, next(source.rows())) is not None
 
 
 async def who_reads(session: Session) -> str:

@@ -119,7 +119,7 @@ def _disputed_questions(sources: Sequence[RecordSource]) -> set[bytes]:
                 part, answer = first.setdefault(key.question, (number, key.answer))
                 if answer != key.answer:
                     differing.add(key.question)
-                if part != number or (answer != key.answer and saved_at(source, row.place)):
+                if part != number or (answer != key.answer and saved_at(source, row)):
                     repeated.add(key.question)
     return repeated & differing
 
@@ -131,7 +131,7 @@ def _records_asking(questions: set[bytes], number: int, part: Part, rules: Rules
         check_cancelled()
         conversation = conversation_in(row)
         if keys := [key for key in reply_keys(conversation) if key.question in questions]:
-            saved = saved_at(part.source, row.place)
+            saved = saved_at(part.source, row)
             date = min(saved or row.date or part.source.date, part.source.date)
             ids = [_sample_id(each.tokens, each.mask) for each in encoder.samples_of(conversation)]
             records.append(
