@@ -28,6 +28,20 @@ _STORY = (
 )
 
 
+class _Trainers(Trainers):
+    """Nodes that also score replies that are cut off, as the reward for TRL does.
+
+    Otherwise many groups would have no signal, and p2pnet would skip their training.
+    """
+
+    def command(self, number: int) -> list[str]:
+        program = (
+            "from p2pnet.language.objectives import rewards; rewards.PREFIX_TOKENS_MAX = 1 << 30; "
+            "from p2pnet.cli import main; main()"
+        )
+        return [sys.executable, "-c", program, "join", *self.options(number)]
+
+
 def measure_dpo(directory: Path, run: Run) -> Results:
     """Pairs whose prompts and answers have about 100 tokens each."""
 
@@ -63,8 +77,7 @@ def measure_grpo(directory: Path, run: Run) -> Results:
         "num_generations": _GROUP,
         "max_completion_length": length,
     }
-    same = "--reward", "version:2"  # which scores cut-off replies, as the reward for TRL does
-    jobs = [(*flags, *same, "--reward", reward) for reward in (f"pattern:{_COIN}", "number")]
+    jobs = [(*flags, "--reward", reward) for reward in (f"pattern:{_COIN}", "number")]
     rival = {"kind": "GRPO", "settings": settings, "pattern": _COIN}
     (coin, number), theirs, remark = _measure(directory, run, rows, jobs, rival)
     lines = [
@@ -93,7 +106,7 @@ def _measure(
     data = Data(directory / "data.jsonl", len(rows), len(rows))
     data.path.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
     with Processes(directory) as processes:
-        swarm = Trainers(processes, directory, 1, _MEMORY_GIB)
+        swarm = _Trainers(processes, directory, 1, _MEMORY_GIB)
         swarm.import_model(model)
         adapters = (f"r={RANK},lr={_LR},rounds=1,name=job{n}" for n in range(len(jobs)))
         ours = [

@@ -54,7 +54,6 @@ from p2pnet.training.runs import (
     earlier_recipe,
     how_to_resume,
     is_interrupted_run,
-    with_earlier_reward,
 )
 from p2pnet.training.small_jobs import (
     apply_recipe,
@@ -261,24 +260,15 @@ class NetworkTrainer(NetworkBase):
         validation: TrainingData | None,
         options: JobOptions,
     ) -> tuple[log_pb2.JobBegin, int]:
-        """Like `_upload`, but also returns the terms: a resumed run keeps its reward and recipe.
+        """Like `_upload`, but also returns the terms: a resumed run keeps its recipe.
 
-        Those decide which rows become samples, so the data is read before it is compared.
+        That decides which rows become samples, so the data is read before it is compared.
         """
         if recipe := await earlier_recipe(self._network, options):
             given = cast("JobOptions", {**options, **recipe})
             samples = await self._upload(same := jobs.terms_of(**given), data, validation, given)
             if await is_interrupted_run(self._network, same):
                 return same, samples
-        if earlier := await with_earlier_reward(self._network, terms, options.get("reward")):
-            samples = await self._upload(earlier, data, validation, options)
-            if await is_interrupted_run(self._network, earlier):
-                notify = self._steps.on_notice or logger.warning
-                notify(
-                    f"the interrupted run of {self.name} keeps its version of the rewards: for the "
-                    "latest one, start a new run with --again"
-                )
-                return earlier, samples
         return terms, await self._upload(terms, data, validation, options)
 
     async def _upload(

@@ -18,6 +18,7 @@ from p2pnet.errors import ForgedError, MalformedError, NewerError, SpecError, re
 from p2pnet.graph.lr_schedule import Schedule
 from p2pnet.log.loss_curve import LossCurve
 from p2pnet.records.datasets import open_dataset
+from p2pnet.records.earlier_formats import convert_objective
 from p2pnet.records.manifest import check_network_id
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
 
@@ -94,6 +95,8 @@ class Job:
             best=earlier.inherited.best or earlier.best,
             last=_last(commits, self.begin.keep_last),
         )
+        if self.begin.objective.has_earlier_rules != earlier.begin.objective.has_earlier_rules:
+            inherited = replace(inherited, scores=(), best=None)  # they are not comparable
         return replace(self, inherited=inherited, curve=earlier.curve)
 
     def scored(self, score: log_pb2.JobScore, commit: log_pb2.Commit | None) -> Job:
@@ -226,7 +229,10 @@ def begun(signed: common_pb2.Signed) -> log_pb2.JobBegin:
 
 
 def _begin_in(terms: log_pb2.JobTerms) -> log_pb2.JobBegin:
-    return terms.begin if terms.HasField("begin") else terms.run
+    """Also converts it in place, if an earlier release has signed it."""
+    begin = terms.begin if terms.HasField("begin") else terms.run
+    convert_objective(begin.objective)
+    return begin
 
 
 def add_rollouts(totals: pnode_pb2.RolloutTotals, part: pnode_pb2.RolloutTotals) -> None:

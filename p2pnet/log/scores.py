@@ -18,11 +18,10 @@ def known_entries(history: History) -> list[log_pb2.LogEntry]:
 
 def jobs_before(history: History, step: int) -> list[log_pb2.JobBegin]:
     """The jobs that began before a step, as far as the log still has them; the oldest first."""
-    statements = (
-        entry.job.terms.payload or entry.claim.genesis.inherited.job.begin.payload
+    jobs = (
+        begun(entry.job.terms if entry.HasField("job") else entry.claim.genesis.inherited.job.begin)
         for entry in known_entries(history)
     )
-    jobs = (terms.begin for terms in map(log_pb2.JobTerms.FromString, statements))
     return [job for job in jobs if job.dataset and job.after_step < step]
 
 

@@ -1,18 +1,20 @@
 """Converts the signed records of releases up to 0.6 to today's fields. Sans-I/O.
 
-Those releases put new facts into a dataset's free-text source and name, and into a manifest's
-nonce. A signed record cannot be rewritten, so only the parsed message is converted: ids and
-signatures are those of the stored bytes. Logs contain such records, so a conversion never fails.
-Text that does not have one of these forms stays text.
+Those releases put new facts into a dataset's free-text source and name, a manifest's nonce, and the
+first line of a job's reward. A signed record cannot be rewritten, so only the parsed message is
+converted: ids and signatures are those of the stored bytes. Logs contain such records, so a
+conversion never fails. Text that does not have one of these forms stays text.
 """
 
 from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
 
+from p2pnet.v1.log_pb2 import Objective
 from p2pnet.v1.records_pb2 import Comparison, Dataset, Manifest, PairedCounts, Pin, Source
 
 _DIGEST_BYTES = 32
@@ -29,6 +31,25 @@ _DOCUMENTS = re.compile(rf"documents/1 count={_COUNT} ")
 _CHAT_EXAMPLES = "examples saved in chats"
 _COMPARISON = "comparison:1 "
 _DECORATION = re.compile(r"^mem://|[#\[].*", re.DOTALL)  # around a name or id in a reference
+# A reward began with the version of its rules. Version 1 had no such line, and 3 is today's.
+_REWARD_2, _REWARD_3 = "version:2 (needs p2pnet 0.4.0)\n", "version:3 (needs p2pnet 0.5.0)\n"
+
+
+def convert_objective(objective: Objective) -> None:
+    """Moves the terms in a job's `earlier_reward` to `reward`."""
+    if text := objective.earlier_reward:
+        objective.ClearField("earlier_reward")
+        objective.reward = text.removeprefix(_REWARD_2).removeprefix(_REWARD_3)
+        objective.has_earlier_rules = not text.startswith(_REWARD_3)
+
+
+def earlier_objectives(objective: Objective) -> Iterator[Objective]:
+    """Yields each form that an objective with a reward had, since users' files have its digest."""
+    for version_line in ("", _REWARD_2, _REWARD_3) if objective.reward else ():
+        earlier = Objective(earlier_reward=version_line + objective.reward)
+        earlier.MergeFrom(objective)
+        earlier.ClearField("reward")
+        yield earlier
 
 
 def pin_in_nonce(manifest: Manifest) -> Pin | None:

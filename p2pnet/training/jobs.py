@@ -448,7 +448,10 @@ def progress_of(status: orchestrator_pb2.StatusReply) -> orchestrator_pb2.JobPro
 
 def with_reward(row: dict[str, Any], begin: log_pb2.JobBegin) -> dict[str, Any]:
     """A GRPO job's loss is 1 less its mean reward."""
-    return row | {"reward": 1 - row["loss"]} if begin.objective.kind == GRPO else row
+    if begin.objective.kind != GRPO:
+        return row
+    marked = {"earlier_rules": True} if begin.objective.has_earlier_rules else {}
+    return row | {"reward": 1 - row["loss"]} | marked
 
 
 def export_of(job: Mapping[str, Any]) -> str | None:

@@ -17,7 +17,6 @@ from p2pnet.language.generation.generator import TextGenerator
 from p2pnet.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.language.import_export import tokenizer_of
 from p2pnet.language.objectives.rewards import parse_reward
-from p2pnet.log.reward_versions import split_version
 from p2pnet.v1 import log_pb2
 from p2pnet.vnode.inference.sampling import Sampling
 
@@ -70,7 +69,7 @@ async def score_replies(
     mean, length, cut_off = (math.fsum(column) / count for column in zip(*results, strict=True))
     correct = sum(earned == 1 for earned, _, _ in results)
     score = log_pb2.JobScore(step=step, loss=1 - mean, correct=correct, answers=count)
-    names = split_version(terms.reward)[1].split("\n")
+    names = terms.reward.split("\n")
     shares = [sum(column) / count for column in zip(*all_verdicts, strict=True)]
     return RewardScore(score, mean, length, cut_off, dict(zip(names, shares, strict=True)))
 

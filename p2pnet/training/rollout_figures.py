@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from p2pnet.log.jobs import add_rollouts
-from p2pnet.log.reward_versions import requires_end, split_version
 from p2pnet.v1.log_pb2 import Objective
 from p2pnet.v1.pnode_pb2 import RolloutTotals
 
@@ -27,6 +26,8 @@ def rollouts_json(totals: RolloutTotals) -> dict[str, Any]:
 
 def advice_on(rounds: Sequence[RolloutTotals], terms: Objective) -> Iterator[str]:
     """Yields a sentence for each problem that the latest rounds have."""
+    from p2pnet.language.objectives.rewards import requires_end
+
     last = RolloutTotals()
     for totals in reversed(rounds):
         add_rollouts(last, totals)
@@ -38,12 +39,9 @@ def advice_on(rounds: Sequence[RolloutTotals], terms: Objective) -> Iterator[str
         f"raise --reply-length above {terms.reply_tokens}, within the adapter's --max-length, or "
         "ask for short answers in the prompts"
     )
-    must_end = requires_end(split_version(terms.reward)[0], terms.reply_tokens)
+    must_end = requires_end(terms.reply_tokens)
     if must_end and last.cut_off == last.replies:
-        yield (
-            f"every reply is cut off and scores 0, so nothing is learned: {remedy}; to score "
-            "unfinished replies, add --reward version:2"
-        )
+        yield f"every reply is cut off and scores 0, so nothing is learned: {remedy}"
         return
     if 2 * last.cut_off > last.replies:
         yield f"most replies are cut off{' and score 0' if must_end else ''}: {remedy}"

@@ -28,11 +28,11 @@ from p2pnet.client.session import Session
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.lr_schedule import COSINE
+from p2pnet.graph.lr_schedule import CONSTANT, COSINE
 from p2pnet.graph.training_mode import mode_of
 from p2pnet.hops.tensors import Array
-from p2pnet.log.jobs import BY_PROGRAM, DONE, STEPS_MAX, STOPPED, begun, schedule_of
-from p2pnet.log.reward_versions import split_version, version_in
+from p2pnet.log.jobs import BY_PROGRAM, DONE, GRPO, STEPS_MAX, STOPPED, begun, schedule_of
+from p2pnet.records.earlier_formats import earlier_objectives
 from p2pnet.training import jobs
 from p2pnet.training.epochs import EpochBatches
 from p2pnet.training.evaluation import evaluate
@@ -45,6 +45,7 @@ from p2pnet.v1 import log_pb2, orchestrator_pb2
 logger = logging.getLogger(__name__)
 
 _RESUME_FILE_BYTES_MAX = 4096
+_GRPO_SIZES_OF_0_3 = {"batch_size": 8, "group_size": 8, "reply_length": 256}  # its defaults
 
 
 class ResumeFile:
@@ -227,7 +228,8 @@ async def begin_or_resume_job(
         UsageError: see `jobs.begin`; or the interrupted run has a learning rate schedule.
     """
     file, key = ResumeFile(network), network.owner()
-    digest, saved = await _job_digest(network.session, terms), file.read()
+    saved = file.read()
+    digest = await _job_digest(network.session, terms, saved.get("what"))
     status = await network.status()
     graph = await network.graph()
     in_epoch = jobs.steps_in_epoch(graph, samples, terms.batch_size)
@@ -240,6 +242,11 @@ async def begin_or_resume_job(
         and (status.job.begin.public_key == key.public_key or has_moved)
         and last.after_step + last.steps == saved["after_step"] + epochs * in_epoch
     )
+    if is_interrupted and last.objective.has_earlier_rules:
+        notify(
+            f"the interrupted run of {network.name} began with the rewards of an earlier release, "
+            "and continues with today's: its earlier scores are not comparable with later ones"
+        )
     if is_interrupted and (not status.job.HasField("end") or status.job.end.state == DONE):
         notify(f"the same run of {network.name} was interrupted or is under way: following its job")
         return epochs - int(last.epochs)
@@ -271,34 +278,21 @@ async def begin_or_resume_job(
     return int(epochs_done)
 
 
-async def with_earlier_reward(
-    network: NetworkHandle, terms: log_pb2.JobBegin, reward: str | Sequence[str] | None
-) -> log_pb2.JobBegin | None:
-    """These terms with the reward of an interrupted run, if only its version differs.
-
-    None if there is no such run, or if the user's `reward` names a version.
-    """
-    given = reward.split("\n") if isinstance(reward, str) else reward
-    if not given or any(map(version_in, given)) or not ResumeFile(network).read():
-        return None
-    earlier, latest = begun((await network.status()).job.begin).objective, terms.objective
-    if earlier.reward == latest.reward:
-        return None
-    if split_version(earlier.reward)[1] != split_version(latest.reward)[1]:
-        return None
-    changed = copy(terms)
-    changed.objective.reward = earlier.reward
-    return changed
-
-
-async def earlier_recipe(network: NetworkHandle, options: Mapping[str, Any]) -> dict[str, int]:
-    """The values of the automatic options in an interrupted run from before 0.6.0, if any."""
-    saved, names = ResumeFile(network).read(), automatic_options(options)
-    if not (saved and names) or "version" in saved:
+async def earlier_recipe(network: NetworkHandle, options: Mapping[str, Any]) -> dict[str, Any]:
+    """The values that an earlier release chose for the options of an interrupted run, if any."""
+    saved = ResumeFile(network).read()
+    if not saved or saved.get("version") not in (None, "0.6.0"):  # the first to write its version
         return {}
+    graph, defaults = await network.graph(), dict[str, Any]()
+    if graph.training_version <= 2 and graph.has_usual_schedule:  # a network from before 0.4.0
+        is_grpo = options.get("objective") == GRPO
+        defaults = {"schedule": CONSTANT, **(_GRPO_SIZES_OF_0_3 if is_grpo else {})}
+    chosen = {name: value for name, value in defaults.items() if options.get(name) is None}
+    if "version" in saved or not (names := automatic_options(options)):
+        return chosen
     job = begun((await network.status()).job.begin)
     values = {"epochs": job.epochs, "rehearsal": job.rehearsal.per_step}
-    chosen = {name: values[name] for name in names}
+    chosen |= {name: values[name] for name in names}
     if chosen.get("epochs", 1) > 1 and options.get("validation") is not None:
         chosen["validate_every"] = options.get("validate_every") or job.validate_every
     return chosen
@@ -306,7 +300,8 @@ async def earlier_recipe(network: NetworkHandle, options: Mapping[str, Any]) -> 
 
 async def is_interrupted_run(network: NetworkHandle, terms: log_pb2.JobBegin) -> bool:
     """Whether this user's unfinished run has these terms and data."""
-    return ResumeFile(network).read().get("what") == await _job_digest(network.session, terms)
+    saved = ResumeFile(network).read().get("what")
+    return saved == await _job_digest(network.session, terms, saved)
 
 
 def _resumes_at_commit(graph: CompiledGraph, terms: log_pb2.JobBegin) -> bool:
@@ -337,12 +332,23 @@ def how_to_resume(graph: CompiledGraph, job: log_pb2.JobBegin | None, *, resume:
     return f"to resume {graph.name} with the interrupted epoch, {command}"
 
 
-async def _job_digest(session: Session, terms: log_pb2.JobBegin) -> str:
-    """Identifies a job by its terms and data, not by dataset ids, which differ on each upload."""
-    settings = copy(terms)
+async def _job_digest(session: Session, terms: log_pb2.JobBegin, saved: str | None) -> str:
+    """Identifies a job by its terms and data, not by dataset ids, which differ on each upload.
+
+    That is the `saved` digest, if an earlier release has computed it for the same job.
+    """
+    settings, data = copy(terms), b""
     settings.dataset = settings.validation = ""
-    digest = hashlib.sha256(settings.SerializeToString(deterministic=True))
     for dataset_id in filter(None, (terms.dataset, terms.validation)):
         dataset, _ = await datasets.existing(session, dataset_id)
-        digest.update(b"".join(dataset.about.parts) + b"\0")
-    return digest.hexdigest()
+        data += b"".join(dataset.about.parts) + b"\0"
+
+    def digest() -> str:
+        return hashlib.sha256(settings.SerializeToString(deterministic=True) + data).hexdigest()
+
+    current = digest()
+    for objective in earlier_objectives(terms.objective):
+        settings.objective.CopyFrom(objective)
+        if (earlier := digest()) == saved:
+            return earlier
+    return current

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 from community_club import founded
-from objective_jobs import imported, pairs, write_model
+from objective_jobs import GRPO, earlier_rewards, imported, pairs, write_model
 
 from p2pnet.cli.community.releases import _release_text
 from p2pnet.client.callbacks import Callback
@@ -35,18 +35,15 @@ async def test_reward_is_the_share_of_right_greedy_replies_on_any_cpu(tmp_path, 
         found = await model.evaluate(rows, reward=["exact", "json"], reply_length=6)
         assert (found["reward"], found["accuracy"]) == (0.375, 0)
         assert found["terms"] == {"exact": 0.75, "json": 0}
-        for version, score in ((2, 1), (3, 0)):
-            reward = ["pattern:.", f"version:{version}"]
-            found = await model.evaluate(rows[:1], reward=reward, reply_length=9)
-            assert found["cut_off"] == 1
-            assert found["reward"] == found["terms"]["pattern:."] == score
+        found = await model.evaluate(rows[:1], reward="pattern:.", reply_length=9)
+        assert (found["cut_off"], found["reward"], found["terms"]) == (1, 0, {"pattern:.": 0})
         with pytest.raises(UsageError, match="--reply-length needs --reward"):
             await model.evaluate(rows, reply_length=6)
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("reward", [["pattern:[a-z]"], ["pattern:[a-z]", "version:1"]])
-async def test_a_governor_reproduces_the_reward_of_a_release(tmp_path, reward):
+async def test_a_governor_reproduces_the_reward_of_a_release(tmp_path):
+    reward = ["pattern:[a-z]"]
     rounds, callback = [], Callback()
     callback.on_rollouts = rounds.append
     async with founded(tmp_path, "a") as club:
@@ -74,6 +71,20 @@ async def test_a_governor_reproduces_the_reward_of_a_release(tmp_path, reward):
     assert f"reward {found['reward']:.4g}" in lines[0]
     flags = ["--reply-length=3", *(f"--reward={term}" for term in reward)]
     assert shlex.split(lines[-2])[-len(flags) :] == flags
+
+
+@pytest.mark.more
+async def test_a_score_by_earlier_rewards_is_marked(tmp_path):
+    async with founded(tmp_path, "a") as club:
+        base = await club.founder.import_model(write_model(tmp_path / "model"), name="tiny")
+        adapter = await base.adapter(2, lr=0.02)
+        with earlier_rewards(""):
+            await adapter.train(PROMPTS[:4], **GRPO, validation=PROMPTS[8:])
+        assert (await adapter.job())["best"]["earlier_rules"]
+        await club.founder.propose(release="latest", of=adapter.name)
+        (release,) = await club.bob.releases()
+    assert release["score"]["evaluate"] is None
+    assert "not comparable" in next(_release_text(release))
 
 
 @pytest.mark.more

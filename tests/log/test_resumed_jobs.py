@@ -16,6 +16,7 @@ from p2pnet.log.history import History
 from p2pnet.log.jobs import STOPPED, sign_job
 from p2pnet.log.loss_curve import LossCurve
 from p2pnet.log.new_entries import new_checkpoint, new_commit, new_job_entry
+from p2pnet.log.scores import best_score
 from p2pnet.v1 import log_pb2
 
 A, NOW_MS, START = given.key(1), 10**12, 20
@@ -59,6 +60,26 @@ class Training:
 
 def results(history: History) -> tuple[list[float], list[int]]:
     return [score.loss for score in history.job.all_scores], [c.step for c in history.job.kept]
+
+
+@pytest.mark.parametrize(
+    ("version_line", "scores"),
+    [
+        ("", [5]),
+        ("version:2 (needs p2pnet 0.4.0)\n", [5]),
+        ("version:3 (needs p2pnet 0.5.0)\n", [2, 3, 5]),
+    ],
+)
+def test_scores_by_earlier_rewards_are_not_inherited(version_line: str, scores: list[int]) -> None:
+    stored = log_pb2.Objective(kind="grpo", earlier_reward=f"{version_line}number\n2*json")
+    training = Training(keep_best=True, objective=stored)
+    training.train(2, 3)
+    assert training.history.job.begin.objective.reward == "number\n2*json"
+    training.begin.objective.CopyFrom(log_pb2.Objective(kind="grpo", reward="number\n2*json"))
+    training.resume()
+    training.train(5)
+    assert results(training.history)[0] == scores
+    assert best_score(training.history).loss == min(scores)
 
 
 def test_the_best_commit_is_kept_until_a_better_one_follows() -> None:

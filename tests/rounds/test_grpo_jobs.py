@@ -10,17 +10,18 @@ from typing import Any
 
 import pytest
 from community_rounds import counted, quarantined, resign, rows, tamper
-from objective_jobs import GRPO, imported, last_score, prompts
+from objective_jobs import GRPO, earlier_rewards, imported, last_score, prompts
 from packed_rounds import slow_down
+from virtual_time import InlineCompute
 
 from p2pnet.client.callbacks import Callback
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.language.objectives import grpo
 from p2pnet.log.jobs import NO_TERMS, begun
-from p2pnet.log.reward_versions import split_version
 from p2pnet.rounds import rounds as round_rules
 from p2pnet.rounds.algorithm.inner_loop import InnerLoop, RoundStart
 from p2pnet.rounds.algorithm.outer_step import apply_outer_step
+from p2pnet.training.audit import audit
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -53,26 +54,53 @@ async def test_an_interrupted_job_resumes_and_learns(tmp_path: Path) -> None:
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("changes", "version"),
-    [({}, 1), ({"seed": 1}, 3), ({"reward": [GRPO["reward"], "version:2"]}, 2)],
+    ("version_line", "has_earlier_rules"),
+    [
+        ("", True),
+        ("version:2 (needs p2pnet 0.4.0)\n", True),
+        ("version:3 (needs p2pnet 0.5.0)\n", False),
+    ],
 )
-async def test_only_a_resumed_job_keeps_the_version_of_its_reward(
-    tmp_path: Path, changes: dict[str, Any], version: int
+async def test_a_job_of_an_earlier_release_resumes_with_todays_rewards(
+    tmp_path: Path, version_line: str, has_earlier_rules: bool
 ) -> None:
-    options, data = {**GRPO, "resume": True}, prompts(range(16))
+    options, data, notices = {**GRPO, "resume": True}, prompts(range(16)), []
     async with imported(tmp_path) as (swarm, base):
         adapter = await base.adapter(2, rounds=2)
         slow_down(swarm["a"], 1.0)
-        first = options | {"reward": [GRPO["reward"], "version:1"]}
-        run = asyncio.create_task(adapter.train(data, **first))
-        await swarm.until(lambda: swarm["a"].host.compute.steps == 6)
+        with earlier_rewards(version_line):
+            run = asyncio.create_task(adapter.train(data, **options))
+            await swarm.until(lambda: swarm["a"].host.compute.steps == 6)
         run.cancel()
         await asyncio.gather(run, return_exceptions=True)
-        assert begun((await adapter.status()).job.begin).objective.reward == GRPO["reward"]
-        await adapter.train(data, **options | changes, on_notice=lambda _: None)
+        stored = begun((await adapter.status()).job.begin).objective
+        assert (stored.reward, stored.has_earlier_rules) == (GRPO["reward"], has_earlier_rules)
+
+        await adapter.train(data, **options, on_notice=notices.append)
         job = begun((await adapter.status()).job.begin)
-        assert split_version(job.objective.reward) == (version, GRPO["reward"])
-        assert bool(job.done) == (version == 1)
+        assert job.done
+        assert (job.objective.reward, job.objective.has_earlier_rules) == (GRPO["reward"], False)
+        assert any("not comparable" in notice for notice in notices) == has_earlier_rules
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("version_line", ["", "version:3 (needs p2pnet 0.5.0)\n"])
+async def test_audit_refuses_only_commits_by_earlier_rewards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version_line: str
+) -> None:
+    monkeypatch.setattr("p2pnet.log.new_entries.PROTOCOL_VERSION", 0)  # as before 0.7.0
+    monkeypatch.setattr("p2pnet.training.audit.round_replayer._LAST_LABEL", 0)
+    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
+    monkeypatch.setattr(InlineCompute, "fingerprint_of", lambda self, device: "alike")
+    async with imported(tmp_path) as (_, base):
+        adapter, data = await base.adapter(2, rounds=2), prompts(range(4))
+        with earlier_rewards(version_line):
+            await adapter.train(data, **GRPO)
+        if version_line:
+            assert (await adapter.audit(data)).verdict == "same"
+        else:
+            with pytest.raises(UsageError, match=r"earlier rules.*p2pnet 0\.6\.0 can"):
+                await adapter.audit(data)
 
 
 @pytest.mark.more

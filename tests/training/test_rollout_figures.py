@@ -36,15 +36,14 @@ def test_advice_follows_the_latest_rounds(rounds, expected):
 
 
 @pytest.mark.parametrize(
-    ("version", "length", "last", "words"),
+    ("length", "last", "words"),
     [
-        (3, 9, totals(cut_off=32), "add --reward version:2"),
-        (3, 9, totals(7, 1, 17), "cut off and score 0: raise"),
-        (3, 8, totals(7, 1, 32), "cut off: raise"),
-        (2, 9, totals(7, 1, 32), "cut off: raise"),
+        (9, totals(cut_off=32), "every reply is cut off and scores 0"),
+        (9, totals(7, 1, 17), "cut off and score 0: raise"),
+        (8, totals(7, 1, 32), "cut off: raise"),
     ],
 )
-def test_advice_says_whether_cut_off_replies_score(version, length, last, words):
-    terms = Objective(reward=f"version:{version}\nnumber", reply_tokens=length)
+def test_advice_says_whether_cut_off_replies_score(length, last, words):
+    terms = Objective(reward="number", reply_tokens=length)
     (advice,) = advice_on([last] * 2, terms)
     assert words in advice

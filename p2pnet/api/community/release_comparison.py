@@ -23,7 +23,6 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.log.frozen import frozen_states
 from p2pnet.log.history import History
 from p2pnet.log.jobs import GRPO
-from p2pnet.log.reward_versions import reward_options
 from p2pnet.log.scores import best_score, jobs_before, reward_job, score_of
 from p2pnet.records.community import Community
 from p2pnet.records.policy import OPEN_SWARM
@@ -211,6 +210,8 @@ def _add_best(
         return
     if not job.begin.after_step < candidate.step <= job.last_step:
         return
+    if job.begin.objective.has_earlier_rules:  # so its scores may be by different rules
+        return
     assert log.genesis is not None
     graph = from_json(log.genesis.graph)
     own = row["candidate"] if is_on_its_data else None  # a stopped job's last commit has no score
@@ -293,7 +294,7 @@ async def _evaluate(
         from p2pnet.language.objectives.rewards import parse_reward
 
         parse_reward(terms.reward)  # a job's reward must not name a file of this machine
-        reward = reward_options(terms.reward)
+        reward = terms.reward.split("\n")
         return await network.evaluate(data, reward=reward, reply_length=terms.reply_tokens)
 
 

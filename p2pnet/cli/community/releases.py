@@ -37,7 +37,7 @@ def releases(name: str, common: CommonOptions) -> None:
     date, proposed_at_ms, why: of its first proposal; date is in ISO 8601
     score: {"loss", "accuracy"} on its job's validation data, or null; after grpo also
         "reward", and "evaluate": the {"data", "reward", "reply_length"} with which a governor
-        reproduces it
+        reproduces it; null, and "earlier_rules" is true, if today's rewards score differently
     comparison: of its replies with its predecessor's, or null: {"against", "new", "earlier",
         "ordinary", "drift", "worse"} as for `evaluate --against`, without "total", and "text"
     data: what that network's jobs trained on, each {"id", "name"}; either may be null

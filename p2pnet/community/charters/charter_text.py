@@ -131,7 +131,8 @@ def value_text(value: Any) -> str:
 def score_text(score: Mapping[str, Any], digits: int = 4) -> str:
     accuracy = "" if score["accuracy"] is None else f", accuracy {score['accuracy']:.1%}"
     name = "reward" if "reward" in score else "loss"
-    return f"{name} {score[name]:.{digits}g}{accuracy}"
+    rules = " (by an earlier release's rewards, not comparable)" * ("earlier_rules" in score)
+    return f"{name} {score[name]:.{digits}g}{accuracy}{rules}"
 
 
 def decision_text(row: dict[str, Any]) -> str:

@@ -23,7 +23,6 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.log.credits import credits
 from p2pnet.log.history import History
 from p2pnet.log.jobs import descriptors_of
-from p2pnet.log.reward_versions import reward_options
 from p2pnet.log.scores import jobs_before, known_entries, reward_job
 from p2pnet.records.charter import is_release
 from p2pnet.records.dataset_sources import has_source
@@ -31,6 +30,7 @@ from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
 from p2pnet.training.data.data_sources import MEM_SCHEME
+from p2pnet.training.jobs import with_reward
 from p2pnet.v1.log_pb2 import JobBegin
 from p2pnet.v1.records_pb2 import Dataset, Release
 
@@ -113,10 +113,11 @@ def _row(
     if score and trained and (job := reward_job(trained, release.step)):
         options = {
             "data": MEM_SCHEME + job.validation,
-            "reward": reward_options(job.objective.reward),
+            "reward": job.objective.reward.split("\n"),
             "reply_length": job.objective.reply_tokens,
         }
-        score = score | {"reward": 1 - score["loss"], "evaluate": options}
+        is_reproducible = not job.objective.has_earlier_rules
+        score = with_reward(score, job) | {"evaluate": options if is_reproducible else None}
     return {
         "number": found.number,
         "network": name if trained is None else manifest_of(trained).name,

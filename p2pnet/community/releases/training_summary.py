@@ -152,6 +152,7 @@ def _job_settings(job: JobBegin) -> dict[str, Any]:
         "objective": job.objective.kind,
         "beta": job.objective.beta,
         "reward": job.objective.reward,
+        "scored by an earlier release's rules": job.objective.has_earlier_rules,
     }
     return {name: value for name, value in settings.items() if value} | {"seed": job.seed}
 

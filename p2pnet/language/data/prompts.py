@@ -60,20 +60,20 @@ class PromptEncoder(RecordEncoder):
         return [sample]
 
     def _answer(self, problem: Problem) -> str:
-        """A row's answer as text. Version 1 skips none, so that its jobs keep their samples."""
+        """A row's answer as text."""
         answer, reward = problem.answer, self._reward
         if answer is None:
             return ""
         if problem.options:
             answer = problem.options.resolve(answer, as_letter=LETTER in reward.needs)
-        if reward.version > 1 and problem.is_ambiguous_number and NUMBER in reward.needs:
+        if problem.is_ambiguous_number and NUMBER in reward.needs:
             raise SkippedError(_AMBIGUOUS_NUMBER)
         match answer:
             case str(text) | [str(text)] | [{"content": str(text)}]:
                 return text
-            case [int() | float() as number] if reward.version > 1:
+            case [int() | float() as number]:
                 return json.dumps(number)
-            case list() | dict() if reward.version > 1:
+            case list() | dict():
                 raise SkippedError(_SEVERAL_ANSWERS)
         return json.dumps(answer, ensure_ascii=False)
 

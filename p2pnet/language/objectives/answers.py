@@ -1,8 +1,8 @@
-"""Finds the final answer in a reply or a worked solution, from version 2 of the rewards. Sans-I/O.
+"""Finds the final answer in a reply or a worked solution. Sans-I/O.
 
 A text has at most one answer, so listing several gains nothing. Every expression takes linear time,
 and avoids what differs between versions of Python: Unicode tables, and possessive quantifiers on
-groups (CPython issue 106052). Peers must agree on scores, so a change needs a new version.
+groups (CPython issue 106052). Peers must agree on scores, so a change needs a new reward.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Reads the numbers in prose and in LaTeX, and tells them from parts of formulas. Sans-I/O.
 
-This is part of version 2 of the rewards, so the constraints in `answers` apply here too.
+Rewards depend on this, so the constraints in `answers` apply here too.
 """
 
 from __future__ import annotations

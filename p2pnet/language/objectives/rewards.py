@@ -2,8 +2,7 @@
 
 A reward is a weighted mean of terms, written `[WEIGHT*]NAME[:ARGUMENT]`, one per line. Volunteers
 compute it and verifiers repeat it, so it runs no code, and its value must not depend on the
-machine. Changing what an existing name scores would make honest peers disagree: add a new name, or
-a new version (`p2pnet.log.reward_versions`).
+machine. Changing what an existing name scores would make honest peers disagree: add a new name.
 """
 
 from __future__ import annotations
@@ -14,40 +13,25 @@ from collections.abc import Callable, Sequence
 from fractions import Fraction
 from itertools import compress
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from p2pnet.base.versions import REWARD_VERSION
 from p2pnet.data.files import read_text
 from p2pnet.errors import UsageError
-from p2pnet.language.objectives import answers, answers_v1
+from p2pnet.language.objectives import answers
 from p2pnet.language.objectives.answers import SPACE, collapsed
 from p2pnet.language.objectives.patterns import Check, PatternCompiler, parse_json
 from p2pnet.language.text.reasoning import THINK, THINK_END
 from p2pnet.language.text.tokenizer import PretrainedTokenizer, Tokenizer
-from p2pnet.log.reward_versions import requires_end, split_version, version_in, with_version
 
 REWARD_CHARS_MAX, TERMS_MAX, LABELS_MAX = 4096, 8, 100
 REPLY_CHARS_MAX = 1 << 16  # a longer reply scores 0
+PREFIX_TOKENS_MAX = 8  # a reply length with no room for a sentence asks how replies begin
 SCHEMA_FILE_BYTES_MAX = 1 << 16
 CATALOGUE = "number, exact, choice, choice:LABEL,LABEL, pattern:REGEX, json or json:SCHEMA_FILE"
 NUMBER, LETTER = "one number", "one letter from A to J"  # what terms need of an answer
 
 _TERM = re.compile(r"(?:(\d{1,6}(?:\.\d{1,6})?|\.\d{1,6}) ?\* ?)?([a-z]+)(?::(.+))?", re.ASCII)
 _CODE_BLOCK = re.compile(r"```(?:json)?(.*)```", re.DOTALL)
-
-
-class _Reader(Protocol):
-    """How one version finds answers; see `answers`."""
-
-    def marked(self, text: str) -> str | None: ...
-    def expected_number(self, answer: str) -> Fraction | None: ...
-    def final_number(self, reply: str) -> Fraction | None: ...
-    def expected_choice(self, answer: str, labels: Sequence[str], /) -> str | None: ...
-    def final_choice(self, reply: str, labels: Sequence[str]) -> str | None: ...
-    def is_exactly(self, reply: str, answer: str) -> bool: ...
-
-
-_READERS: dict[int, _Reader] = {1: answers_v1, 2: answers, 3: answers}
 
 
 class _Term(NamedTuple):
@@ -61,8 +45,8 @@ class _Term(NamedTuple):
 class Reward:
     """A function of a reply and a row's answer. `parse_reward` makes one."""
 
-    def __init__(self, terms: Sequence[tuple[Fraction, _Term]], version: int) -> None:
-        self._terms, self.version = terms, version
+    def __init__(self, terms: Sequence[tuple[Fraction, _Term]]) -> None:
+        self._terms = terms
 
     def __call__(self, reply: str, answer: str) -> float:
         """Scores a reply: exactly 1 if every term accepts it."""
@@ -87,11 +71,11 @@ class Reward:
         """Whether a reply's text counts. If not, it was cut off, and fails every term."""
         if not tokenizer.ends or reply[-1] in tokenizer.ends:
             return True
-        return not requires_end(self.version, reply_tokens)
+        return not requires_end(reply_tokens)
 
     def reply_text(self, tokenizer: Tokenizer, prompt: Sequence[int], reply: Sequence[int]) -> str:
-        """The text that is scored. Since version 2 its reasoning is in tags, as `chat` shows it."""
-        if self.version > 1 and isinstance(tokenizer, PretrainedTokenizer):
+        """The text that is scored. Its reasoning is in tags, as `chat` shows it."""
+        if isinstance(tokenizer, PretrainedTokenizer):
             decoder = tokenizer.reply_decoder(prompt)
         else:
             decoder = tokenizer.decoder(begins=True)
@@ -107,7 +91,7 @@ class Reward:
         """What the terms read of a row's answer: only the result of a worked solution."""
         if not self.needs:
             return ""
-        return (_READERS[self.version].marked(answer) or answer).strip(SPACE)
+        return (answers.marked(answer) or answer).strip(SPACE)
 
     def unmet_need(self, answer: str) -> str:
         """What a short answer would have to be for some reply to score 1; "" if it is usable."""
@@ -118,32 +102,31 @@ class Reward:
         return [_spelled(term.expected(answer)) for _, term in self._terms if term.needs]
 
 
-def reward_text(given: str | Sequence[str]) -> str:
-    """Validates a user's terms, and returns a text that needs no file. Raises UsageError.
+def requires_end(reply_tokens: int) -> bool:
+    """Whether a reply scores 0 if it is cut off, at a reply length of `reply_tokens`.
 
-    It has the latest version, unless a term such as `version:1` names another.
+    Its text may stop at the right number by chance. If that is likelier than a right conclusion,
+    rewarding it teaches a model never to finish.
     """
-    lines, version = [], REWARD_VERSION
+    return reply_tokens > PREFIX_TOKENS_MAX
+
+
+def reward_text(given: str | Sequence[str]) -> str:
+    """Validates a user's terms, and returns a text that needs no file. Raises UsageError."""
+    lines = []
     for term in [given] if isinstance(given, str) else given:
         match = _TERM.fullmatch(term)
         if match and match[2] == "json" and match[3] and not match[3].lstrip().startswith("{"):
             schema = _schema(read_text(Path(match[3]).expanduser(), SCHEMA_FILE_BYTES_MAX))
             lines.append(term[: match.start(3)] + json.dumps(schema, separators=(",", ":")))
-            continue
-        for line in term.split("\n"):
-            if (named := version_in(line)) is None:
-                lines.append(line)
-            else:
-                version = named
-    _check_version(version)
-    parse_reward(joined := with_version(version, "\n".join(lines)))
+        else:
+            lines.append(term)
+    parse_reward(joined := "\n".join(lines))
     return joined
 
 
 def parse_reward(text: str) -> Reward:
     """Parses the result of `reward_text`, which may come from a stranger. Raises UsageError."""
-    version, text = split_version(text)
-    _check_version(version)
     lines = text.split("\n")
     if len(text) > REWARD_CHARS_MAX or len(lines) > TERMS_MAX:
         raise UsageError(
@@ -153,45 +136,34 @@ def parse_reward(text: str) -> Reward:
     compiler, terms = PatternCompiler(), []
     for line in lines:
         match = _TERM.fullmatch(line)
-        term = match and _term(match[2], match[3], compiler, version)
+        term = match and _term(match[2], match[3], compiler)
         if not (match and term and (weight := Fraction(match[1] or 1))):
             raise UsageError(
                 f"{line[:60]!r} is not a reward: give {CATALOGUE}; for a sum, repeat --reward "
                 "with weights above 0, as in '0.2*json'"
             )
         terms.append((weight, term))
-    return Reward(terms, version)
+    return Reward(terms)
 
 
-def _check_version(version: int) -> None:
-    if version not in _READERS:
-        raise UsageError(
-            f"this p2pnet has rewards of version 1 to {REWARD_VERSION}, not {version}: for a later "
-            "one, update it"
-        )
-
-
-def _term(name: str, argument: str | None, compiler: PatternCompiler, version: int) -> _Term | None:
-    reader = _READERS[version]
+def _term(name: str, argument: str | None, compiler: PatternCompiler) -> _Term | None:
     match name, argument:
         case "number", None:
             return _Term(
-                lambda reply, number: reader.final_number(_conclusion(reply)) == number,
-                reader.expected_number,
+                lambda reply, number: answers.final_number(_conclusion(reply)) == number,
+                answers.expected_number,
                 NUMBER,
             )
         case "exact", None:
             return _Term(
-                lambda reply, text: reader.is_exactly(_conclusion(reply), str(text)),
+                lambda reply, text: answers.is_exactly(_conclusion(reply), str(text)),
                 lambda answer: collapsed(answer) or None,
                 "a text",
             )
         case "choice", _:
-            return _choice(argument, reader)
+            return _choice(argument)
         case "pattern", str():
             matches = compiler.pattern(argument)
-            if version == 1:
-                return _Term(lambda reply, _: matches(reply.strip(SPACE)))
             return _Term(lambda reply, _: any(map(matches, _with_and_without_space(reply))))
         case "json", _:
             schema = _schema(argument or '{"type": ["object", "array"]}')
@@ -205,14 +177,14 @@ def _with_and_without_space(reply: str) -> set[str]:
     return {reply, reply.lstrip(SPACE), reply.strip(SPACE)}
 
 
-def _choice(listed: str | None, reader: _Reader) -> _Term:
+def _choice(listed: str | None) -> _Term:
     labels = [label.strip(SPACE) for label in listed.split(",")] if listed else []
     if listed and not (2 <= len(labels) <= LABELS_MAX and all(labels)):
         raise UsageError(f"choice takes 2 to {LABELS_MAX} labels, as in choice:yes,no")
     longest_first = sorted(labels, key=len, reverse=True)
     return _Term(
-        lambda reply, label: reader.final_choice(_conclusion(reply), longest_first) == label,
-        lambda answer: reader.expected_choice(answer, longest_first),
+        lambda reply, label: answers.final_choice(_conclusion(reply), longest_first) == label,
+        lambda answer: answers.expected_choice(answer, longest_first),
         f"one of {', '.join(labels)}" if labels else LETTER,
     )
 

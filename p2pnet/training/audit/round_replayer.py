@@ -47,6 +47,7 @@ class RoundReplayer(Replayer):
         commits: list[Commit] = []
         # By step, then by `rounds.base_in`: the terms and the job of a round after that step.
         self._bases: dict[int, dict[bytes, tuple[TrainingTerms, Job]]] = {}
+        self._has_earlier_rewards: dict[int, bool] = {}  # by a commit's step: whether its job has
         history = History(self.network.network_id)
         for signed in await entries_of(self.session, self.network):
             history.add(signed)
@@ -56,7 +57,10 @@ class RoundReplayer(Replayer):
             if not commits or commits[-1].log != last:
                 commits = [commit for commit in commits if commit.step < step]
                 commits.append(Commit(step, last.states, log=last))
-                self._bases[step] = {}
+                self._bases[step], job = {}, history.job
+                self._has_earlier_rewards[step] = bool(
+                    job and job.begin.objective.has_earlier_rules
+                )
             if history.job is not None:
                 base = rounds.base_in(history, last)
                 self._bases[step][base] = history.terms, history.job
@@ -65,7 +69,10 @@ class RoundReplayer(Replayer):
         return commits
 
     def has_todays_rules(self, commit: Commit) -> bool:
-        return commit.log.protocol_version > 0 or self.graph.training_version >= _LAST_LABEL
+        if commit.log.protocol_version > 0:
+            return True
+        is_latest = self.graph.training_version >= _LAST_LABEL
+        return is_latest and not self._has_earlier_rewards[commit.step]
 
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
         self._source = await self.run.data.open(await job_data(self.run.data, self.run.batches))

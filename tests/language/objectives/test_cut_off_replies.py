@@ -1,4 +1,4 @@
-"""From version 3 of the rewards, GRPO gives nothing for a reply that stops at the right number."""
+"""GRPO gives nothing for a reply that is cut off at the right number."""
 
 from types import SimpleNamespace
 
@@ -15,10 +15,8 @@ from p2pnet.v1.log_pb2 import Objective
 TOKENIZER = PretrainedTokenizer(tokenizer_files())
 
 
-@pytest.mark.parametrize(
-    ("version", "length", "cut_off_score"), [(1, 9, 1), (2, 9, 1), (3, 9, 0), (3, 8, 1)]
-)
-def test_the_same_text_is_scored_by_whether_it_ends(monkeypatch, version, length, cut_off_score):
+@pytest.mark.parametrize(("length", "cut_off_score"), [(9, 0), (8, 1)])
+def test_the_same_text_is_scored_by_whether_it_ends(monkeypatch, length, cut_off_score):
     right, wrong, end = TOKENIZER.encode("So 41"), TOKENIZER.encode("So 77"), min(TOKENIZER.ends)
 
     def sample_groups(*_, **__):
@@ -29,7 +27,7 @@ def test_the_same_text_is_scored_by_whether_it_ends(monkeypatch, version, length
     monkeypatch.setattr(grpo, "sample_groups", sample_groups)
     monkeypatch.setattr(grpo, "prompts_of", lambda *_: [(TOKENIZER.encode("Q"), "41")])
     monkeypatch.setattr(grpo.Grpo, "weighted", lambda _, graph, found: groups.extend(found))
-    terms = Objective(reward=reward_text(["number", f"version:{version}"]), reply_tokens=length)
+    terms = Objective(reward="number", reply_tokens=length)
     graph, rows = SimpleNamespace(max_length=64, context_tokens=64), np.arange(1)
     trainer = SimpleNamespace(runner=SimpleNamespace(graph=graph))
     list(grpo.Grpo(terms, TOKENIZER).at([range(1)]).batch(trainer, (rows, rows), rows, "seed"))

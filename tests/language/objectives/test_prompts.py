@@ -70,15 +70,14 @@ def test_unusable_rows_are_named_by_line():
         decoded("number", {"text": "T"})
 
 
-def scored_text(tokenizer, prompt, reply, version):
-    reward = parse_reward(reward_text(["number", f"version:{version}"]))
+def scored_text(tokenizer, prompt, reply):
+    reward = parse_reward("number")
     tokens = [*tokenizer.encode(reply), *tokenizer.ends]
     return reward.reply_text(tokenizer, tokenizer.encode(prompt), tokens)
 
 
 def test_reasoning_that_the_prompt_opens_has_its_tag():
-    assert scored_text(TOKENIZER, "Q<think>\n", "süß", 2) == "<think>\nsüß"
-    assert scored_text(TOKENIZER, "Q<think>\n", "süß", 1) == "süß"
+    assert scored_text(TOKENIZER, "Q<think>\n", "süß") == "<think>\nsüß"
 
 
 def test_a_reasoning_channel_stays_apart_from_the_answer():
@@ -86,8 +85,7 @@ def test_a_reasoning_channel_stays_apart_from_the_answer():
     model.add_special_tokens(list(GEMMA_TOKENS))
     tokenizer = PretrainedTokenizer(tokenizer_files() | {"tokenizer.json": model.to_str()})
     reply = "<|channel>thought\n7<channel|>42"
-    assert scored_text(tokenizer, "Q", reply, 2) == "<think>\n7\n</think>\n\n42"
-    assert scored_text(tokenizer, "Q", reply, 1) == "thought\n742"
+    assert scored_text(tokenizer, "Q", reply) == "<think>\n7\n</think>\n\n42"
 
 
 @pytest.mark.parametrize("name", ["test.jsonl", "test.parquet", "test.csv"])

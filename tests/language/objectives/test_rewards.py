@@ -53,19 +53,6 @@ CASES = [
       '{"name": "Al", "age": -1}', '{"name": "Al", "x": 1}', '{"name": "Al", "pets": []}',
       '{"name": "Al", "pets": [true]}']),
     ('json:{"oneOf": [{"maximum": 5}, {"const": 5}]}', "", ["4", '"a"'], ["5", "6"]),
-]  # fmt: skip
-
-
-# Stored jobs depend on these mistakes.
-VERSION_1 = [
-    ("number", "3",
-     ["The answer is 24 (8 crates of 3).", "10-3", r"\sqrt{3}"], [r"\boxed{\frac62}"]),
-    ("number", "t^3 + t + 7", ["7"], []),
-    ("choice", "B", [], ["B) 40 °C"]),
-    ("exact", "Lisbon", [], ["The answer is **Lisbon**."]),
-    (r"pattern:a\n$", "", [], ["a\n"]),
-]  # fmt: skip
-VERSION_2 = [
     ("number", "24",
      ["The answer is 24 (8 crates of 3).", "She has 24 eggs (8 crates of 3).", "It is 24, not 25.",
       "The answer is 24 eggs in 8 crates.", "She earns **$24** in 2 days.", "It is 24!", "24km/h",
@@ -100,15 +87,11 @@ VERSION_2 = [
     ("exact", r"\left( 3, \frac{\pi}{2} \right)", [r"\boxed{(3,\dfrac{\pi}{2})}"], [r"\boxed{3}"]),
     (r"pattern:^<a>\n.*\n</a>\n$", "", ["<a>\n1\n</a>\n"], ["<a>\n1\n</a>"]),
 ]  # fmt: skip
-VERSIONED = [(1, *case) for case in CASES + VERSION_1]
-VERSIONED += [(version, *case) for version in (2, 3) for case in CASES + VERSION_2]
 
 
-@pytest.mark.parametrize(
-    ("version", "text", "answer", "right", "wrong"), VERSIONED, ids=range(len(VERSIONED))
-)
-def test_replies_are_scored(version, text, answer, right, wrong):
-    reward = parse_reward(reward_text([text, f"version:{version}"]))
+@pytest.mark.parametrize(("text", "answer", "right", "wrong"), CASES, ids=range(len(CASES)))
+def test_replies_are_scored(text, answer, right, wrong):
+    reward = parse_reward(reward_text(text))
     scores = {reply: reward(reply, answer) for reply in right + wrong}
     assert scores == dict.fromkeys(right, 1) | dict.fromkeys(wrong, 0)
 
@@ -122,16 +105,6 @@ def test_only_a_plain_number_is_a_target():
         "at least 5", "5 or more", "5!", "4:30", r"0.\overline{3}", "52_8", "May 5", "2 pi",
     ]  # fmt: skip
     assert [answer for answer in others if not reward.unmet_need(answer)] == []
-
-
-def test_a_reward_records_its_version():
-    assert reward_text("number") == "version:3 (needs p2pnet 0.5.0)\nnumber"
-    assert reward_text(["number", "version:2"]) == "version:2 (needs p2pnet 0.4.0)\nnumber"
-    assert reward_text(["number", "version:1"]) == "number"
-    assert parse_reward("number").version == 1
-    for read in (parse_reward, reward_text):
-        with pytest.raises(UsageError, match="version 1 to 3, not 4"):
-            read("version:4\nnumber")
 
 
 def test_sum_is_normalized_and_has_its_schema_inlined(tmp_path):
@@ -150,6 +123,7 @@ def test_sum_is_normalized_and_has_its_schema_inlined(tmp_path):
         ("number+exact", "repeat --reward"),
         ("0*number", "weights above 0"),
         ("number:1", "is not a reward"),
+        ("number\nversion:2", "'version:2' is not a reward"),
         ("choice:yes", "2 to 100 labels"),
         ("number\n" * 9, "too long"),
         (r"pattern:(a)\1", "invalid: backreferences are not supported"),
@@ -185,7 +159,7 @@ PIECES = ["a", "1", ",000", "1 ", " ", "\\boxed{", "\\text{", "answer: 1", "1 ("
 
 @pytest.mark.more
 @pytest.mark.parametrize("piece", PIECES)
-def test_time_is_linear_in_the_reply_and_the_answer_in_version_2(piece):
+def test_time_is_linear_in_the_reply_and_the_answer(piece):
     reward = parse_reward(reward_text(["number", "exact", "choice"]))
     text = "1" + piece * (REPLY_CHARS_MAX // 2 // len(piece))
     began = time.process_time()

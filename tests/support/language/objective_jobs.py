@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 from job_swarm import FedSwarm
@@ -16,6 +18,8 @@ from safetensors.numpy import save_file
 from scripted_model import config, tokenizer_files
 
 from p2pnet import AsyncClient, AsyncNetwork
+from p2pnet.training import jobs, runs
+from p2pnet.v1.log_pb2 import JobBegin
 
 # About one in five random replies begins with a letter.
 GRPO: dict[str, Any] = {
@@ -57,6 +61,29 @@ def pairs(numbers: range) -> list[dict[str, Any]]:
 def prompts(numbers: range) -> list[dict[str, Any]]:
     """Rows for `GRPO`, whose reward reads no answer."""
     return [{"prompt": f"{n}?", "answer": ""} for n in numbers]
+
+
+@contextmanager
+def earlier_rewards(version_line: str) -> Iterator[None]:
+    """Meanwhile, a job's reward is signed and remembered as releases up to 0.6 did it."""
+    sign_job, job_digest = jobs.sign_job, runs._job_digest
+
+    def as_earlier(begin: JobBegin) -> JobBegin:
+        earlier = deepcopy(begin)
+        earlier.objective.earlier_reward = version_line + begin.objective.reward
+        earlier.objective.ClearField("reward")
+        return earlier
+
+    def sign(*args: Any, **statement: Any) -> Any:
+        if "begin" in statement:
+            statement["begin"] = as_earlier(statement["begin"])
+        return sign_job(*args, **statement)
+
+    with (
+        mock.patch.object(jobs, "sign_job", sign),
+        mock.patch.object(runs, "_job_digest", lambda s, t, _: job_digest(s, as_earlier(t), None)),
+    ):
+        yield
 
 
 class Owner(AsyncClient):

@@ -1,4 +1,4 @@
-"""A run that 0.3.0 began keeps the first version of the rewards."""
+"""A run that 0.3.0 began resumes with today's rewards."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ ADAPTER = "--adapter", "r=2,rounds=2", "--name", "tuned"
 def grpo_flags(folder: Path) -> tuple[str | Path, ...]:
     data = written(folder / "prompts.jsonl", *prompts(range(48)))
     reward = "--reward", "pattern:^[A-Za-z]", "--reply-length", "2"
-    return "--objective", "grpo", *reward, "--batch-size", "3", "--data", data
+    return "--objective", "grpo", *reward, "--data", data
 
 
-def test_an_old_run_resumes_with_its_own_version(tmp_path: Path) -> None:
+def test_an_old_run_resumes_with_todays_rewards(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         ann = Machine(swarm, "ann", VERSION_0_3)
         model, flags = write_model(tmp_path / "model"), grpo_flags(tmp_path)
@@ -37,6 +37,6 @@ def test_an_old_run_resumes_with_its_own_version(tmp_path: Path) -> None:
         ann.ask_when_back("status", "tuned")
         resumed = ann.attempt(*train)
         assert resumed.rc == 0, resumed
-        assert "keeps its version of the rewards" in resumed.err
+        assert "earlier scores are not comparable" in resumed.err
         assert "resumes an interrupted run after step" in resumed.err
         ann.ask("audit", "tuned", "--data", tmp_path / "prompts.jsonl")
