@@ -7,7 +7,6 @@ from p2pnet.base.memory_advice import join_advice
 from p2pnet.base.tasks import call_each
 from p2pnet.base.units import format_size
 from p2pnet.client.session import Session
-from p2pnet.client.training_version import named_peers
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.round_needs import least_memory_bytes, trusted_needs
@@ -56,7 +55,7 @@ async def why_disk_is_short(
         if room_bytes < needed:
             return (
                 f"the commits and rounds of {graph.name} need {format_size(needed)} of disk on the "
-                f"trusted node {named_peers([record.peer_id])}, which has "
+                f"trusted node {short(record.peer_id)}, which has "
                 f"{format_size(room_bytes)} for them: restart it with more --disk and free space, "
                 "make room with `p2pnet cancel`, `prune` or `data drop`, or train fewer parameters"
             )

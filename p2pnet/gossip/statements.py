@@ -64,7 +64,6 @@ class Capabilities:
         user: shows its user's key; see `p2pnet.records.member_keys`.
         workers: its compute workers; 0 if it does not host.
         disk_bytes: its room for weights and data when it started, used or not; 0 if unknown.
-        training_version: the latest that it supports; 0 in old versions, which support version 1.
         name: the machine's name, which is only its own claim.
     """
 
@@ -95,7 +94,6 @@ class Capabilities:
     charter_version: int = 0
     user: bytes = b""
     workers: int = 0
-    training_version: int = 0
     disk_bytes: int = 0
     name: str = ""
 

@@ -353,7 +353,7 @@ class CompiledGraph(Settings):
         # Keys that were added later are omitted at their defaults, so that the bytes of
         # existing networks do not change.
         top = dataclasses.asdict(self)
-        for setting in (*dataclasses.fields(Settings), *LABELS):
+        for setting in (*dataclasses.fields(Settings), *EARLIER_LABELS):
             if setting.name not in FIRST_SETTINGS and top[setting.name] == setting.default:
                 del top[setting.name]
         for node in (*top["nodes"], top["loss"]):
@@ -366,7 +366,7 @@ class CompiledGraph(Settings):
         return json.dumps(top, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 
-LABELS = tuple(key for key in dataclasses.fields(CompiledGraph) if not key.compare)
+EARLIER_LABELS = tuple(key for key in dataclasses.fields(CompiledGraph) if not key.compare)
 FIRST_SETTINGS = ("learning", "seed", "micro_batches", "cut_every")
 _LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen")
 _LATER_CONFIG = {

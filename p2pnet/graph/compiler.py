@@ -28,9 +28,9 @@ from p2pnet.graph.catalogue.kinds import Component
 from p2pnet.graph.catalogue.losses_and_optimizers import find_loss, find_optimizer
 from p2pnet.graph.catalogue.shapes import ShapeError, as_shape, show
 from p2pnet.graph.compiled import (
+    EARLIER_LABELS,
     FIRST_SETTINGS,
     FORMAT_VERSION,
-    LABELS,
     CompiledGraph,
     Node,
     Optimizer,
@@ -158,7 +158,9 @@ def from_json(data: bytes) -> CompiledGraph:
             settings=Settings(**settings),
         )
         labels: dict[str, Any] = {
-            key.name: _get(top, key.name, type(key.default)) for key in LABELS if key.name in top
+            key.name: _get(top, key.name, type(key.default))
+            for key in EARLIER_LABELS
+            if key.name in top
         }
         graph = dataclasses.replace(graph, **labels) if labels else graph
     except (ValueError, RecursionError):

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import IO, Any, Protocol
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import MalformedError
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.hops.frames import Buffer, Request
@@ -47,7 +46,6 @@ class MemberView:
     up_bytes_per_s: int = 0  # measured bandwidth to other sites; 0: not measured yet
     down_bytes_per_s: int = 0
     near_bytes_per_s: int = 0  # to peers at its own site
-    training_version: int = field(default=TRAINING_VERSION, repr=False)  # the latest that it knows
     credentials: tuple[bytes, ...] = field(default=(), repr=False)  # for `Policy.may_compute`
     community: str = ""  # that it claims to have joined; only a hint
     workers: int = 1  # compute workers, each with `gflops`

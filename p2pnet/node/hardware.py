@@ -24,7 +24,6 @@ import trio
 
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.units import AUTO_DEVICE, CPU, CUDA, GPU_ENVIRONMENT, MPS, Device, format_size
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.gossip.statements import ARCH_CHARS_MAX, DEVICE_CHARS_MAX, DEVICES_MAX, Capabilities
 from p2pnet.node.cgroups import own_limits
@@ -120,7 +119,6 @@ def local_capabilities(
         arch=platform.machine()[:ARCH_CHARS_MAX],
         devices=find_devices(),
         hosting=True,
-        training_version=TRAINING_VERSION,
     )
 
 

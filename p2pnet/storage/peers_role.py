@@ -146,7 +146,6 @@ def view_of(member: Member) -> MemberView:
         coordinate=coordinate,
         suspect=member.state is State.SUSPECT,
         neighbours=offer.neighbours,
-        training_version=offer.training_version,
         workers=max(1, min(offer.workers, int(offer.cpus))),
         fingerprint=offer.fingerprint,
         authorities=authorities_of(offer.credentials, member.peer_id, clock.wall_ms()),

@@ -10,9 +10,8 @@ import logging
 from collections.abc import Sequence
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import peer_id_of
+from p2pnet.base.keys import peer_id_of, short
 from p2pnet.client.session import Session
-from p2pnet.client.training_version import named_peers
 from p2pnet.community.membership.seat_table import ask_trusted, tell_trusted
 from p2pnet.errors import RemoteError
 from p2pnet.records.community import Community
@@ -108,7 +107,7 @@ class Handover:
         session, missing = self._session, []
         held, statuses = await held_for_community(session, nodes)
         if statuses is None:
-            return [f"the datasets of {named_peers(list(nodes))} (no answer)"]
+            return [f"the datasets of {', '.join(map(short, sorted(nodes)))} (no answer)"]
         for dataset, holders in held.values():
             if not self._community.accepts(dataset):
                 is_inherited = self._history.has_resigned(peer_id_of(dataset.about.owner))

@@ -23,7 +23,6 @@ from virtual_time import InlineCompute
 
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import UnreachableError
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
@@ -66,7 +65,6 @@ class Node(SimulatedPNode):
         self.authorities: tuple[str, ...] = ()
         self.credentials: tuple[bytes, ...] = ()
         self.joined = swarm.community
-        self.training_version = TRAINING_VERSION
         self.disk_bytes = 0  # that it advertises
         self.directory = swarm.directory / name
         self._swarm = swarm
@@ -130,7 +128,6 @@ class Node(SimulatedPNode):
                 memory_bytes=self.advertised_bytes,
                 memory_used_bytes=self.host.usage.memory_bytes,
                 disk_bytes=self.disk_bytes,
-                training_version=self.training_version,
                 vnodes=self.host.usage.vnodes,
                 serving=self.host.serving,
                 credentials=self.credentials,
@@ -164,7 +161,6 @@ class Node(SimulatedPNode):
             or authorities_of(self.credentials, self.peer_id, wall_ms()),
             credentials=self.credentials,
             community=self.joined.community_id if self.joined else "",
-            training_version=self.training_version,
         )
 
     async def provide(self, key: bytes) -> None:
