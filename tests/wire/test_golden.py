@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -88,7 +89,8 @@ def training_log() -> Log:
     """A network's log with one claim and one commit, on one replica."""
     log = Log(small_graph(), log_replicas=["keeper"])
     log.claim("orchestrator", dict.fromkeys(log.graph.vnodes(), "host"))
-    log.commit("orchestrator", 3)
+    with mock.patch("p2pnet.log.new_entries.PROTOCOL_VERSION", 0):  # which commits once lacked
+        log.commit("orchestrator", 3)
     return log
 
 
