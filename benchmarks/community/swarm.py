@@ -263,7 +263,7 @@ class Swarm:
 
         batch, options = self.setup.batch, dict[str, Any]()
         if validate_every:
-            options = {"validate": samples(held_out or batch), "validate_every": validate_every}
+            options = {"validation": samples(held_out or batch), "validate_every": validate_every}
         data, epochs = samples(_DATASET_BATCHES * batch), steps // _DATASET_BATCHES
         await network.begin_job(data, epochs=epochs, batch_size=batch, **options)
 

@@ -92,7 +92,7 @@ class AsyncNetwork(LanguageModel, HostStanding, NetworkTrainer, NetworkInference
             if key in options:
                 how[key] = options.pop(key)
         read = partial(recognize, columns=columns, label=label, max_length=max_length)
-        if (validation := options.get("validation", options.pop("validate", None))) is not None:
+        if (validation := options.get("validation")) is not None:
             validation = await read(validation, self._data, held_out=True)
         if adapter is None:
             adapter = "" if (await self.graph()).trainable and not name else USUAL_ADAPTER

@@ -291,9 +291,9 @@ class LanguageModel(NetworkInference, NetworkWeights):
 
         router = await self._router()
         tokenizer = await self.tokenizer()
-        if self._draft_model is None and tokenizer.guesser:
-            load = serve_locally(self._network.session, tokenizer.guesser, tokenizer)
-            self._draft_model = DraftModel(tokenizer.guesser, load)
+        if self._draft_model is None and tokenizer.draft_model:
+            load = serve_locally(self._network.session, tokenizer.draft_model, tokenizer)
+            self._draft_model = DraftModel(tokenizer.draft_model, load)
         return TextGenerator(router, tokenizer, together=together, draft_model=self._draft_model)
 
     async def _export_checkpoint(

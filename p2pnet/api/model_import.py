@@ -44,7 +44,6 @@ class ModelImporter(Connected):
         progress: Callable[[int, int], object] = lambda done, total: None,
         chat_template: str = "",
         draft_model: NetworkRef = "",
-        guesser: NetworkRef = "",
         stored: Callable[[int, int], object] = lambda done, total: None,
         from_scratch: bool = False,
         tokenizer: NetworkRef | Path = "",
@@ -75,7 +74,6 @@ class ModelImporter(Connected):
             chat_template: a Jinja template that replaces the model's own.
             draft_model: the name of a smaller network with the same tokenizer, for speculative
                 decoding. The caller's node runs it, and hosts verify several tokens per pass.
-            guesser: an alias of `draft_model`.
             stored: called with the bytes of weights uploaded so far, and the total.
             from_scratch: read only the config, and train all weights from random values.
             tokenizer: with `from_scratch`, the model whose tokenizer and chat template are used: a
@@ -115,8 +113,6 @@ class ModelImporter(Connected):
         from p2pnet.language.text.tokenizer import PretrainedTokenizer, with_draft_model
         from p2pnet.language.weight_format import suggesting_format
 
-        if draft_model and guesser:
-            raise UsageError("guesser is an alias of draft_model: pass only one of them")
         if from_scratch:
             if train or weights not in ("", "float32"):
                 raise UsageError(
@@ -129,7 +125,7 @@ class ModelImporter(Connected):
                 "--check, --max-length and --rounds are for training: add --train or "
                 "--from-scratch, or give them to `p2pnet train --adapter`"
             )
-        session, draft_model = self.session, draft_model or guesser
+        session = self.session
         if not isinstance(draft_model, str):
             draft_model = draft_model.info.name  # it is stored, and ids change with trusted nodes
         tokenizer = str(tokenizer) if isinstance(tokenizer, Path) else network_name(tokenizer)

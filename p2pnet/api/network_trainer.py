@@ -352,7 +352,7 @@ class NetworkTrainer(NetworkBase):
                 or `step:EVERY:FACTOR`. The default is as for `p2pnet train`.
             warmup: the number of learning rate warm-up steps.
             lr: the learning rate from now on, also for later runs. By default it is unchanged.
-            validation: the validation data. `validate` is an alias.
+            validation: the validation data.
             validate_every: the number of steps between validations; by default one epoch.
             keep: `best` (by validation loss) or `last:N`: commits that `weights(step)` can read.
             stop_after: early stopping, after this many validations without a lower loss.
@@ -373,7 +373,7 @@ class NetworkTrainer(NetworkBase):
         warn_of_unused_auto(graph, terms, options)
         if after and (earlier := await with_timeout(job_to_wait_for(network, network_name(after)))):
             terms.after.CopyFrom(earlier)
-        validation = options.get("validation", options.get("validate"))
+        validation = options.get("validation")
         source, held_out = await self._job_data(*await self._recognize(data, validation))
         samples = await self._upload(terms, source, held_out, options)
         await self._state_recipe(terms)

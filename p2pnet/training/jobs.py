@@ -115,11 +115,10 @@ class TrainingOptions(ObjectiveOptions, total=False):
 
 
 class JobOptions(TrainingOptions, total=False):
-    """The keyword arguments of `AsyncNetwork.begin_job`; `validate` is the same as `validation`."""
+    """The keyword arguments of `AsyncNetwork.begin_job`."""
 
     epochs: int | Literal["auto"]
     lr: float | None
-    validate: Any
 
 
 def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
@@ -132,7 +131,7 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
             raise UsageError(f"training has no option {name!r}: it has {known}")
     schedule = options.get("schedule")
     rates = parse_schedule(CONSTANT if schedule is None else schedule, options.get("warmup") or 0)
-    has_validation = options.get("validation") is not None or options.get("validate") is not None
+    has_validation = options.get("validation") is not None
     batch_size, lr, keep = options.get("batch_size"), options.get("lr"), options.get("keep", "")
     epochs, rehearsal = options.get("epochs", 1), options.get("rehearsal", 0)
     try:

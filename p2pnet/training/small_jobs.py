@@ -143,7 +143,7 @@ async def apply_recipe(
     if options.get("epochs") != AUTOMATIC or not (recipe.weights or has_table):
         return JobData(data, terms.epochs)
     samples = len((await data.samples(session, graph))[1])
-    if is_validated := any(options.get(name) is not None for name in ("validation", "validate")):
+    if is_validated := options.get("validation") is not None:
         in_pass = math.ceil(samples / terms.batch_size)
         passes_between = math.ceil(_VALIDATED_EVERY_MIN / in_pass)
         terms.validate_every = terms.validate_every or passes_between * in_pass

@@ -82,7 +82,7 @@ async def test_jobs_and_registered_datasets_use_the_names(tmp_path: Path) -> Non
         net = await client.submit(SMALL)
         await client.register_data("few", few)
         assert (await client.samples("few"))[1].tolist() == [1, 0]
-        await net.begin_job(first, validate="few")
+        await net.begin_job(first, validation="few")
         job = await net.job()
         assert job is not None
         dataset, _ = await datasets.fetch_rows(client.session, job["dataset"], slice(None))

@@ -111,7 +111,7 @@ async def test_models_jobs_releases_and_exports(
         adapter = await trained(club, local)
         await club.decide(release=STEP, of=adapter.name)
         await club.ann.import_model(local, name="lm")  # is recognized as the same
-        await adapter.begin_job([str(diary), f"{url}#weight=2"], validate=str(diary))
+        await adapter.begin_job([str(diary), f"{url}#weight=2"], validation=str(diary))
         release = await club.eve.network(club.charter)
         await release.export(exported / "adapter")
         for name in ("merged", "merged.gguf"):

@@ -143,7 +143,7 @@ async def test_a_newcomer_takes_part_from_the_next_round_on(tmp_path: Path) -> N
 @pytest.mark.medium
 async def test_validation_runs_between_rounds(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
-        network = await start_job(swarm, validate=data(), validate_every=10)
+        network = await start_job(swarm, validation=data(), validate_every=10)
         job = await ended(network)
         assert [score["step"] for score in job["scores"]] == [10, 20, STEPS]
 

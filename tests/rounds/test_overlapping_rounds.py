@@ -118,7 +118,7 @@ async def test_half_train_while_the_others_verify(
         assert all(by_a[digest] <= 1 for digest in replays), "only the author sends an update"
 
         await asyncio.sleep(POLL_LEASE_S + 1)
-        kept = swarm["x"].blobs._needs._blobs.values()
+        kept = swarm["x"].blobs.local.retention._blobs.values()
         assert not [blob for blob in kept if network.info.network_id in blob.networks]
         assert (await network.audit(tokens(), epochs=EPOCHS, batch_size=BATCH)).is_clear
 
@@ -193,7 +193,7 @@ async def test_a_death_neither_skips_nor_repeats_samples(
 @pytest.mark.more
 async def test_rounds_go_on_during_validation_which_sees_only_commits(tmp_path: Path) -> None:
     async with community(tmp_path) as swarm:
-        network = await start(swarm, validate=tokens(), validate_every=12)
+        network = await start(swarm, validation=tokens(), validate_every=12)
         await succeeds(network)
         scored = [score["step"] for score in (await ended(network))["scores"]]
         assert len(scored) > 2

@@ -55,7 +55,7 @@ def short_lives(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_jobs_data_expires_only_after_its_end(tmp_path: Path, kind: str) -> None:
     async with unfed(tmp_path, kind) as swarm:
         network = await submitted(swarm, hosts_min=1)
-        await network.begin_job(data(), validate=data())
+        await network.begin_job(data(), validation=data())
         used, _ = await stored(swarm), await register(swarm, "")
         await asyncio.sleep(RECHECK_S + 2 * UPKEEP_S)
         assert await stored(swarm) == used != {}

@@ -116,7 +116,7 @@ async def test_best_state_by_validation_loss_is_kept(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm, optimizer={"type": "Adam", "lr": 0.3})
         await network.begin_job(
-            (x, y), epochs=6, batch_size=BATCH, seed=SEED, validate=(x[:20], 2 - y[:20]),
+            (x, y), epochs=6, batch_size=BATCH, seed=SEED, validation=(x[:20], 2 - y[:20]),
             validate_every=5, keep="best",
         )  # fmt: skip
         await swarm.until(lambda: any(event["step"] >= 12 for event in swarm.emitted("decided")))
@@ -140,7 +140,7 @@ async def test_job_needs_only_its_owners_permissions(tmp_path: Path) -> None:
     x, y = data()
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm, access=dict.fromkeys(USES, "owner"))
-        await network.begin_job((x, y), batch_size=BATCH, seed=SEED, validate=(x, y))
+        await network.begin_job((x, y), batch_size=BATCH, seed=SEED, validation=(x, y))
         job = await asyncio.wait_for(ended(network), 120)
         assert (job["state"], len(job["scores"])) == (DONE, 1)
         assert job["model_digest"] == await network.digest()

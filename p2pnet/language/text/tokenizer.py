@@ -48,7 +48,7 @@ class Tokenizer(ABC):
     Attributes:
         writes: whether the model generates text, rather than only embeddings.
         advice: its default temperature, top_p, top_k and repetition, as fields of `Sampling`.
-        guesser: the name of its draft model's network, or "".
+        draft_model: the name of its draft model's network, or "".
         pooling: how token embeddings are pooled: MEAN, FIRST or LAST; "" if unsupported.
         delimiters: the special tokens that delimit channels in its replies, by id.
         digest: identifies its files.
@@ -56,7 +56,7 @@ class Tokenizer(ABC):
 
     writes = True
     advice: Mapping[str, float] = {}
-    guesser = ""
+    draft_model = ""
     pooling = MEAN
     delimiters: Mapping[int, str] = {}
     digest = "bytes"
@@ -293,7 +293,7 @@ class PretrainedTokenizer(Tokenizer):
         self.pooling = POOLINGS.get(pooling_of(self._settings[POOLING]), "")
         self.writes = self._settings[CONFIG].get("model_type") not in config_json.ENCODERS
         self.advice = sampling_defaults(self._settings[GENERATION])
-        self.guesser = str(self._settings[GENERATION].get(DRAFT_MODEL_KEY, ""))
+        self.draft_model = str(self._settings[GENERATION].get(DRAFT_MODEL_KEY, ""))
 
     def check(self) -> None:
         """Raises SpecError if something is unsupported; called before a model is imported."""
