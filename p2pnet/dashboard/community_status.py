@@ -222,7 +222,7 @@ def _sentences(seen: Observed, status: Row) -> Iterator[tuple[str, str]]:
         yield "release", f"{number}{release['name']}"
     if cost := status["cost"]:
         yield "cost", _cost_text(cost, seen.offer)
-    if machine:
+    if machine and seen.figures.HasField("traffic"):  # not before the node's first answer
         yield "traffic", traffic_text(seen.figures)
 
 

@@ -18,14 +18,16 @@ from p2pnet.v1.orchestrator_pb2 import OverviewReply
 
 TRUSTED = [GOVERNOR.peer_id, keypair_of("b").peer_id, keypair_of("c").peer_id]
 COMMUNITY = new_community(TRUSTED)
-COST = {"name": "tuned", "download_bytes": 1 << 28, "round_bytes": 1 << 20, "memory_bytes": 1 << 30}
+COST = {"name": "tuned", "download_bytes": 1 << 28, "round_bytes": 1 << 20}
+COST |= {"memory_bytes": 1 << 30, "least_memory_bytes": 1 << 30}
 DAY_S = 86_400
 
 
 def overview(step: int = 120, network_id: str = "n", **changes: Any) -> OverviewReply:
-    job = {"name": "tuned", "state": "running", "steps": 210, "in_rounds": True, **changes}
+    job = {"name": "tuned", "state": "running", "steps": 210, "in_rounds": True}
+    job |= {"progress": {"steps_done": step, "seconds_left": 1150}, **changes}
     return OverviewReply(
-        jobs=[job | {"step": step, "network_id": network_id, "seconds_left": 1150}],
+        jobs=[job | {"step": step, "network_id": network_id}],
         cost=COST, own={"samples": step, "replays": 3}, total={"samples": 4 * step},
     )  # fmt: skip
 
@@ -55,7 +57,7 @@ BENCHED = doing("waiting", notice={"why": "it was late", "advice": "wait", "roun
         ({"overview": overview(state="failed", detail="NaN")}, "job", "tuned, has failed: NaN"),
         ({"overview": None, "online": ()}, "job", "the trusted nodes are offline"),
         ({"online": TRUSTED[:1]}, "job", "2 of the 3 trusted nodes are offline"),
-        ({"overview": None, "problem": "they are old"}, "job", "unknown, since they are old"),
+        ({"overview": None, "problem": "they are busy"}, "job", "unknown, since they are busy"),
         ({"figures": doing("training")}, "machine", "trains tuned"),
         ({"figures": doing("verifying")}, "machine", "verifies another machine's update"),
         (
