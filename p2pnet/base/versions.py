@@ -3,4 +3,3 @@
 VERSION = "0.7.0"  # of p2pnet, as in pyproject.toml
 # Of gossip, gRPC and the arithmetic of training. Nodes work together only if theirs are equal.
 PROTOCOL_VERSION = 2
-TRAINING_VERSION = 5  # the latest `training_version` of a graph; see `p2pnet.graph.draft.Settings`

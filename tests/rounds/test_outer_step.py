@@ -297,3 +297,16 @@ def test_a_delta_is_as_small_as_planned_and_its_errors_cancel_over_rounds() -> N
     assert len(sent) / mean.size == pytest.approx(sent_delta_bytes(graph), abs=0.05)
     assert errors[0] < 0.1
     assert errors[-1] < errors[0] / 3
+
+
+@pytest.mark.parametrize("kind", ["momentum_buffer", "exp_avg"])
+def test_a_commit_with_either_optimizers_state_is_served_and_trained_on(kind: str) -> None:
+    stored, runner = {}, StageRunner(GRAPH, GRAPH.vnodes())
+    for vnode, state in states(0).items():
+        params = {name: each for name, each in decode_state(state)[0].items() if PARAM in name}
+        kept = {f"{OPTIMIZER}{name.removeprefix(PARAM)}.{kind}": params[name] for name in params}
+        stored[vnode] = encode_state(decode_state(state)[0] | kept, 3)
+        assert runner.do_make(vnode, stored[vnode]) == 3
+    updates = {"a": (1, update("a", states(0), states(1)))}
+    found, fresh = (apply_outer_step(GRAPH, each, updates, 6, 3)[0] for each in (stored, states(0)))
+    assert (found == fresh) == (kind != "momentum_buffer"), "it resets all but its own state"

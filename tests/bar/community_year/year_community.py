@@ -38,7 +38,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.records.service import open_service, service_id_of
 from p2pnet.rounds.algorithm.assignments import samples_of
-from p2pnet.rounds.community.orchestrator import coordinator, polls, roster
+from p2pnet.rounds.community.orchestrator import coordinator, polls
 from p2pnet.rounds.orchestrator import participants
 from p2pnet.testing.environment.machine import WALL_MS
 from p2pnet.testing.environment.scheduler import Scheduler
@@ -57,7 +57,6 @@ _CALL_S = 0.05
 _SELDOM = {
     coordinator: {"IDLE_POLL_S": 1200.0},
     polls: {"IDLE_POLL_S": 1200.0, "STRANGER_POLL_S": 1200.0},
-    roster: {"IDLE_POLL_S": 1200.0},
     participants: {"REFUSED_S": 300.0},
     heartbeats: {"HEARTBEAT_S": 4 * HOUR_S, "IDLE_HEARTBEAT_S": 4 * 3600},
     controller: {"IMPROVE_S": 4 * HOUR_S},
