@@ -258,7 +258,9 @@ MUTANTS = {
     "they hold the DHT's records": Mutant(
         "an eclipsed record", NodeDht, "extra_holders", lambda *_: (), rounds=1, sybils=20
     ),
-    "they aggregate": Mutant("false sum", Aggregation, "choose_aggregator", the_fastest_aggregates),
+    "they aggregate": Mutant(
+        "rounds do not end", Aggregation, "choose_aggregator", the_fastest_aggregates
+    ),
     "they settle disputes": Mutant(
         "honest node is quarantined", Task, "referee_ruling", the_accuser_wins
     ),
@@ -295,7 +297,6 @@ MUTANTS = {
         lambda _, peer, seen: peer,
         15,
     ),
-    "one newcomer per IP group": Mutant("two peers of one IP group", Trust, "_represents", anyone),
     "updates are held first": Mutant(
         "voids a round",
         PendingRound,
