@@ -18,7 +18,7 @@ from p2pnet.v1.log_pb2 import Objective
 from p2pnet.v1.records_pb2 import Comparison, Dataset, Manifest, PairedCounts, Pin, Source
 
 _DIGEST_BYTES = 32
-_SOURCE_CHARS_MAX = 512  # a longer one was cut off
+_CUT_OFF_AT_CHARS = 512
 _COUNT = r"([0-9]{1,18})"
 _ID = r"([0-9a-f]{32})"
 _LICENSE = re.compile(r"(.*)#license=([A-Za-z0-9][A-Za-z0-9.+-]{0,63})", re.DOTALL)
@@ -72,7 +72,7 @@ def convert_dataset(about: Dataset) -> None:
     """Moves the facts in a descriptor's `earlier_source` and name to their own fields."""
     if not (text := about.earlier_source):
         return
-    is_cut_off = len(text) >= _SOURCE_CHARS_MAX
+    is_cut_off = len(text) >= _CUT_OFF_AT_CHARS
     about.ClearField("earlier_source")
     about.is_from_page = about.name.startswith("upload-")
     if _convert_community_file(about, text):
